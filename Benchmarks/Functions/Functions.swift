@@ -33,11 +33,11 @@ func parseHead(_ bytes: [UInt8]) {
 }
 
 @_silgen_name("count_http_reply_head") @inline(never) func countReplyHead() {
-    let room = samples.pointee.room.assumingMemoryBound(to: UInt8.self).baseAddress!
+    let buffer = samples.pointee.buffer.assumingMemoryBound(to: UInt8.self).baseAddress!
     let date = HTTPDate(epochSeconds: 1_700_000_000)
     // A length that differs, or the compiler writes the same head once.
     for length in 0..<times {
-        var writer = ByteWriter(room, capacity: 4096)
+        var writer = ByteWriter(buffer, capacity: 4096)
         HTTPReplyHead.write(
             .ok, contentType: "application/json", contentLength: length, keepAlive: true,
             date: date,
@@ -86,16 +86,16 @@ func parseHead(_ bytes: [UInt8]) {
 // MARK: WebSocket
 
 @_silgen_name("count_websocket_head") @inline(never) func countWebSocketHead() {
-    let room = samples.pointee.room.assumingMemoryBound(to: UInt8.self).baseAddress!
+    let buffer = samples.pointee.buffer.assumingMemoryBound(to: UInt8.self).baseAddress!
     for _ in 0..<times {
-        var writer = ByteWriter(room, capacity: 4096)
+        var writer = ByteWriter(buffer, capacity: 4096)
         WebSocketFrame.writeHead(.text, payloadCount: 348, into: &writer)
         check(writer.count == 4, "no frame head")
     }
 }
 
 @_silgen_name("count_websocket_mask_348") @inline(never) func countMask() {
-    let start = samples.pointee.room.baseAddress!
+    let start = samples.pointee.buffer.baseAddress!
     for _ in 0..<times {
         var mask = WebSocketMask(key: 0x1234_5678)
         mask.unmask(start, count: 348)

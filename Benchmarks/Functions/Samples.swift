@@ -32,7 +32,7 @@ struct Samples: ~Copyable {
         """.utf8)
     let json: [UInt8]
     let respSet: [UInt8]
-    let room = UnsafeMutableRawBufferPointer.allocate(byteCount: 4096, alignment: 16)
+    let buffer = UnsafeMutableRawBufferPointer.allocate(byteCount: 4096, alignment: 16)
     var resp = RESPWriter()
     var space: Keyspace
     var log: JournalWriter
@@ -56,7 +56,7 @@ struct Samples: ~Copyable {
         respSet =
             Array("*3\r\n$3\r\nSET\r\n$11\r\nkey00000042\r\n$348\r\n".utf8) + json
             + Array("\r\n".utf8)
-        room.initializeMemory(as: UInt8.self, repeating: UInt8(ascii: "x"))
+        buffer.initializeMemory(as: UInt8.self, repeating: UInt8(ascii: "x"))
         var settings = Keyspace.Settings(seed: 12_345)
         settings.addressBytes = 1 << 30
         guard let space = try? Keyspace.make(settings) else { fatalError("no memory") }
@@ -73,8 +73,8 @@ struct Samples: ~Copyable {
     /// The key of a record: ten digits, in no order.
     func key(_ number: Int) -> Key {
         var left = UInt64(number) &* 0x9E37_79B9_7F4A_7C15 >> 31
-        for place in stride(from: Self.keyBytes - 1, through: 0, by: -1) {
-            key[place] = UInt8(ascii: "0") + UInt8(left % 10)
+        for index in stride(from: Self.keyBytes - 1, through: 0, by: -1) {
+            key[index] = UInt8(ascii: "0") + UInt8(left % 10)
             left /= 10
         }
         return Key(0, UnsafeRawBufferPointer(key), hasher: space.hasher)

@@ -12,8 +12,8 @@ func measureJournal(_ count: Int) {
     let wish = JournalWriter.firstSegmentRequest(epoch, shard: 0, sizes: sizes)
     guard let first = try? wish.createSegment(on: disk) else { return }
     var log = JournalWriter(first, sizes: sizes)
-    let key = Words.key(5)
-    let value = Words.value(5, bytes: valueBytes)
+    let key = SampleText.key(5)
+    let value = SampleText.value(5, bytes: valueBytes)
     key.withUnsafeBytes { key in
         value.withUnsafeBytes { value in
             for turn in [1, 16, 256] {
@@ -23,8 +23,8 @@ func measureJournal(_ count: Int) {
                 let rounds = count / 3 / turn
                 for round in 0..<rounds {
                     let from = now()
-                    for place in 0..<turn {
-                        let record = record(round * turn + place, key, value)
+                    for index in 0..<turn {
+                        let record = record(round * turn + index, key, value)
                         _ = log.checkSpace(for: record.encodedBytes)
                         log.append(record)
                         own += key.count + value.count
@@ -72,8 +72,8 @@ func measureSnapshot(_ count: Int) {
     var adding = 0.0
     var packing = 0.0
     for number in 0..<count {
-        let key = Words.key(number)
-        let value = Words.value(number, bytes: valueBytes)
+        let key = SampleText.key(number)
+        let value = SampleText.value(number, bytes: valueBytes)
         let from = now()
         key.withUnsafeBytes { key in
             value.withUnsafeBytes { value in rows.add(record(number, key, value)) }

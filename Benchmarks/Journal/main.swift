@@ -18,9 +18,9 @@ let count = arguments.count > 2 ? Int(arguments[2]) ?? 100_000 : 100_000
 let node = NodeID(high: 1, low: 2)
 let valueBytes = 348
 
-func rounded(_ number: Double, _ places: Int = 1) -> String {
+func rounded(_ number: Double, _ decimals: Int = 1) -> String {
     var text = [CChar](repeating: 0, count: 64)
-    _ = withVaList([number]) { vsnprintf(&text, 64, "%.\(places)f", $0) }
+    _ = withVaList([number]) { vsnprintf(&text, 64, "%.\(decimals)f", $0) }
     return String(decoding: text.prefix { $0 != 0 }.map { UInt8(bitPattern: $0) }, as: UTF8.self)
 }
 

@@ -78,16 +78,16 @@ enum CommandCost {
         var numbers = InlineArray<16, Int>(repeating: 0)
         var hashes = InlineArray<16, UInt64>(repeating: 0)
         for _ in 0..<commands / 16 {
-            for place in 0..<16 {
-                numbers[place] = load.roll(load.records)
-                hashes[place] = unsafe load.named(numbers[place]).hash
+            for index in 0..<16 {
+                numbers[index] = load.roll(load.records)
+                hashes[index] = unsafe load.named(numbers[index]).hash
             }
             if isPrefetched {
-                for place in 0..<16 { load.space.prefetchBucket(hashes[place]) }
-                for place in 0..<16 { load.space.prefetchRecord(hashes[place]) }
+                for index in 0..<16 { load.space.prefetchBucket(hashes[index]) }
+                for index in 0..<16 { load.space.prefetchRecord(hashes[index]) }
             }
-            for place in 0..<16
-            where unsafe load.space.get(load.named(numbers[place]), at: Load.start) != nil {
+            for index in 0..<16
+            where unsafe load.space.get(load.named(numbers[index]), at: Load.start) != nil {
                 seen += 1
             }
         }

@@ -39,8 +39,8 @@ import Keyspace
     func named(_ number: Int) -> Key {
         let scattered = UInt64(number) &* 0x9E37_79B9_7F4A_7C15 >> 31
         var left = scattered
-        for place in stride(from: Load.keyBytes - 1, through: 0, by: -1) {
-            unsafe key[place] = UInt8(ascii: "0") + UInt8(left % 10)
+        for index in stride(from: Load.keyBytes - 1, through: 0, by: -1) {
+            unsafe key[index] = UInt8(ascii: "0") + UInt8(left % 10)
             left /= 10
         }
         return unsafe Key(0, UnsafeRawBufferPointer(key), hasher: space.hasher)
@@ -81,11 +81,11 @@ func residentBytes() -> Int {
     let count = unsafe withUnsafeMutableBytes(of: &text) { unsafe read(file, $0.baseAddress, 64) }
     var fields = 0
     var pages = 0
-    for place in 0..<max(0, count) {
-        if text[place] == UInt8(ascii: " ") {
+    for index in 0..<max(0, count) {
+        if text[index] == UInt8(ascii: " ") {
             fields += 1
         } else if fields == 1 {
-            pages = pages * 10 + Int(text[place] - UInt8(ascii: "0"))
+            pages = pages * 10 + Int(text[index] - UInt8(ascii: "0"))
         }
     }
     return pages * 4096

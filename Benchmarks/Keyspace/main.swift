@@ -13,8 +13,8 @@ import Keyspace
 let arguments = CommandLine.arguments
 let verb = arguments.count > 1 ? arguments[1] : "memory"
 
-func number(_ place: Int, _ otherwise: Int) -> Int {
-    arguments.count > place ? Int(arguments[place]) ?? otherwise : otherwise
+func number(_ index: Int, _ otherwise: Int) -> Int {
+    arguments.count > index ? Int(arguments[index]) ?? otherwise : otherwise
 }
 
 do {

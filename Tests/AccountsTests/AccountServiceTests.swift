@@ -41,22 +41,22 @@ struct Front: ~Copyable {
     }
 
     /// The answers to `count` callers, waited for as a shard does: by its eventfd.
-    mutating func answers(_ count: Int) -> [UInt64: LoginResult] {
-        var answers: [UInt64: LoginResult] = [:]
+    mutating func waitForReplies(_ count: Int) -> [UInt64: LoginResult] {
+        var replies: [UInt64: LoginResult] = [:]
         while true {
-            while let (caller, answer) = service.nextReply(
+            while let (caller, reply) = service.nextReply(
                 nowMs: noonMs, monotonicNs: elapsedS * 1_000_000_000)
             {
-                #expect(answers[caller] == nil, "asker \(caller) was answered twice")
-                answers[caller] = answer
+                #expect(replies[caller] == nil, "asker \(caller) was answered twice")
+                replies[caller] = reply
             }
-            if answers.count >= count { return answers }
+            if replies.count >= count { return replies }
             store()
             if service.hasWork { continue }
             var wait = pollfd(fd: waker.descriptor, events: Int16(POLLIN), revents: 0)
             guard poll(&wait, 1, 60_000) == 1 else {
-                Issue.record("no wake-up in 60 s; \(answers.count) of \(count) answers")
-                return answers
+                Issue.record("no wake-up in 60 s; \(replies.count) of \(count) answers")
+                return replies
             }
             var wakes: UInt64 = 0
             _ = read(waker.descriptor, &wakes, 8)
@@ -72,10 +72,10 @@ struct Front: ~Copyable {
     }
 
     /// One login from start to end.
-    mutating func ask(
+    mutating func requestLogin(
         _ name: String, _ secret: String, from address: IPAddress = home
     ) -> LoginResult? {
-        login(name, secret, from: address) ?? answers(1)[1]
+        login(name, secret, from: address) ?? waitForReplies(1)[1]
     }
 }
 
@@ -104,10 +104,10 @@ extension LoginResult {
 @Suite("The account service") struct AccountServiceTests {
     @Test func `the first login makes the user, later ones need the same secret`() {
         var front = Front()
-        #expect(front.ask("alice", "horse")?.isCreated == true)
-        #expect(front.ask("alice", "horse")?.isAccepted == true)
-        #expect(front.ask("alice", "Horse") == .wrongSecret)
-        #expect(front.ask("alice", "horse")?.isAccepted == true)
+        #expect(front.requestLogin("alice", "horse")?.isCreated == true)
+        #expect(front.requestLogin("alice", "horse")?.isAccepted == true)
+        #expect(front.requestLogin("alice", "Horse") == .wrongSecret)
+        #expect(front.requestLogin("alice", "horse")?.isAccepted == true)
         #expect(front.service.accountCount == 1)
         #expect(front.service.loginsInFlight == 0)
     }
@@ -118,9 +118,9 @@ extension LoginResult {
             for caller in 0..<UInt64(8) {
                 #expect(front.login("user\(round)", "same", caller: caller) == nil)
             }
-            let answers = front.answers(8).values
-            #expect(answers.filter(\.isCreated).count == 1)
-            #expect(answers.filter(\.isAccepted).count == 7)
+            let replies = front.waitForReplies(8).values
+            #expect(replies.filter(\.isCreated).count == 1)
+            #expect(replies.filter(\.isAccepted).count == 7)
             #expect(front.service.accountCount == 1)
         }
     }
@@ -137,10 +137,10 @@ extension LoginResult {
             for caller in [first, 1 - first] {
                 #expect(front.login("user\(round)", "same", caller: caller) == nil)
             }
-            let answers = front.answers(2)
-            let made = answers.filter { $0.value.isCreated }
-            guard made.count == 1, answers.values.count(where: \.isAccepted) == 1 else {
-                Issue.record("user\(round): \(answers.mapValues(\.isCreated))")
+            let replies = front.waitForReplies(2)
+            let made = replies.filter { $0.value.isCreated }
+            guard made.count == 1, replies.values.count(where: \.isAccepted) == 1 else {
+                Issue.record("user\(round): \(replies.mapValues(\.isCreated))")
                 return
             }
             wins[Int(made.first!.key)] += 1
@@ -167,7 +167,7 @@ extension LoginResult {
             #expect(poll(&wait, 1, 60_000) == 1)
         }
         #expect(front.service.accountCount == 1)
-        #expect(front.ask("alice", "horse")?.isAccepted == true)
+        #expect(front.requestLogin("alice", "horse")?.isAccepted == true)
     }
 
     @Test(arguments: [
@@ -182,8 +182,8 @@ extension LoginResult {
         var front = Front()
         #expect(front.login("alice", "") == .badSecret)
         #expect(front.login("alice", String(repeating: "s", count: 1025)) == .badSecret)
-        #expect(front.ask("alice", String(repeating: "s", count: 1024))?.isCreated == true)
-        #expect(front.ask("bob", "s")?.isCreated == true)
+        #expect(front.requestLogin("alice", String(repeating: "s", count: 1024))?.isCreated == true)
+        #expect(front.requestLogin("bob", "s")?.isCreated == true)
     }
 
     @Test func `the admin logs in with the operator's password at once`() {
@@ -199,19 +199,19 @@ extension LoginResult {
         front.service.cancelRequest(caller: 1)
         #expect(front.service.loginsInFlight == 0)
         #expect(front.login("bob", "battery", caller: 1) == nil)
-        let answers = front.answers(1)
-        #expect(answers.count == 1)
-        #expect(answers[1]?.isCreated == true)
+        let replies = front.waitForReplies(1)
+        #expect(replies.count == 1)
+        #expect(replies[1]?.isCreated == true)
         // It was bob's answer: alice may be made or not, bob is.
-        #expect(front.ask("bob", "battery")?.isAccepted == true)
-        #expect(front.ask("bob", "horse") == .wrongSecret)
+        #expect(front.requestLogin("bob", "battery")?.isAccepted == true)
+        #expect(front.requestLogin("bob", "horse") == .wrongSecret)
     }
 
     @Test func `the thread that hashes is started by the first hash`() {
         var front = Front { $0.adminPassword = Array("correct horse".utf8) }
         #expect(front.login("admin", "correct horse")?.isAccepted == true)
         #expect(front.service.hasWorker == false)
-        #expect(front.ask("alice", "horse")?.isCreated == true)
+        #expect(front.requestLogin("alice", "horse")?.isCreated == true)
         #expect(front.service.hasWorker == true)
     }
 
@@ -237,7 +237,7 @@ extension LoginResult {
         let clock = ContinuousClock()
         var front = Front(cost: .standard)
         // How long one hash takes here and now.
-        let one = clock.measure { _ = front.ask("alice", "horse") }
+        let one = clock.measure { _ = front.requestLogin("alice", "horse") }
         queueHashes(&front)
         let start = clock.now
         end(front)

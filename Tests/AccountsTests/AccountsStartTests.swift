@@ -120,15 +120,15 @@ private struct Folder: ~Copyable {
         guard let address = try? SocketAddress.resolve(host: host, port: 0),
             let listener = try? Listener.listen(on: address)
         else { return nil }
-        var place = sockaddr_storage()
+        var storage = sockaddr_storage()
         var length = socklen_t(MemoryLayout<sockaddr_storage>.size)
-        return withUnsafeMutableBytes(of: &place) { bytes in
-            let place = bytes.baseAddress!.assumingMemoryBound(to: sockaddr.self)
-            #expect(getsockname(listener.fd, place, &length) == 0)
+        return withUnsafeMutableBytes(of: &storage) { bytes in
+            let pointer = bytes.baseAddress!.assumingMemoryBound(to: sockaddr.self)
+            #expect(getsockname(listener.fd, pointer, &length) == 0)
             let client = socket(
-                Int32(place.pointee.sa_family), Int32(SOCK_STREAM.rawValue), 0)
+                Int32(pointer.pointee.sa_family), Int32(SOCK_STREAM.rawValue), 0)
             defer { close(client) }
-            #expect(connect(client, place, length) == 0)
+            #expect(connect(client, pointer, length) == 0)
             let accepted = accept(listener.fd, nil, nil)
             defer { close(accepted) }
             return PeerAddress.read(ofSocket: accepted)

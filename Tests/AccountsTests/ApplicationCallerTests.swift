@@ -128,7 +128,7 @@ private func signed(
     @Test func `a login that ended on one shard has ended on all`() {
         let doors = Doors()
         var front = Front()
-        let token = front.ask("alice", "horse")!.token!
+        let token = front.requestLogin("alice", "horse")!.token!
         let alice = doors.caller(token)
         #expect(alice.isSignedIn && doors.callerThere(token) == alice)
         let id = doors.owners.identifier(of: alice.principal.rawValue)

@@ -43,16 +43,16 @@ private struct Door: ~Copyable {
 
 private func token(_ name: String, _ change: (inout AccountSettings) -> Void = { _ in }) -> String {
     var front = Front(change)
-    return String(decoding: front.ask(name, "horse")?.token ?? [], as: UTF8.self)
+    return String(decoding: front.requestLogin(name, "horse")?.token ?? [], as: UTF8.self)
 }
 
 @Suite("Who a request speaks for") struct CallerTests {
     @Test func `a token from the service speaks for its user under one number`() {
         var front = Front()
         var door = Door()
-        let first = String(decoding: front.ask("alice", "horse")!.token!, as: UTF8.self)
-        let second = String(decoding: front.ask("alice", "horse")!.token!, as: UTF8.self)
-        let other = String(decoding: front.ask("bob", "battery")!.token!, as: UTF8.self)
+        let first = String(decoding: front.requestLogin("alice", "horse")!.token!, as: UTF8.self)
+        let second = String(decoding: front.requestLogin("alice", "horse")!.token!, as: UTF8.self)
+        let other = String(decoding: front.requestLogin("bob", "battery")!.token!, as: UTF8.self)
         let alice = door.user("Bearer \(first)")
         #expect(alice?.owner == 2)
         #expect(alice?.scopes == [.read, .write])
@@ -139,15 +139,15 @@ private func token(_ name: String, _ change: (inout AccountSettings) -> Void = {
         let token = Array(token("alice").utf8)
         var door = Door()
         #expect(door.user("Bearer " + String(decoding: token, as: UTF8.self)) != nil)
-        for place in 0..<token.count {
+        for index in 0..<token.count {
             var forged = token
             // The last character holds two bits that decode to nothing: a decoder that is strict
             // about them refuses every other one too.
-            forged[place] =
-                forged[place] == UInt8(ascii: "A") ? UInt8(ascii: "B") : UInt8(ascii: "A")
+            forged[index] =
+                forged[index] == UInt8(ascii: "A") ? UInt8(ascii: "B") : UInt8(ascii: "A")
             #expect(
                 door.authenticate("Bearer " + String(decoding: forged, as: UTF8.self)) == .invalid,
-                "character \(place)")
+                "character \(index)")
         }
     }
 }

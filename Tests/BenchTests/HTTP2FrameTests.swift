@@ -4,33 +4,36 @@ import Testing
 @testable import Bench
 
 @Suite("HTTP/2, as a listener speaks it") struct HTTP2FrameTests {
-    /// What came out: a word for each frame that matters, the data of each stream, and the bytes
+    /// What came out: a summary of each frame that matters, the data of each stream, and the bytes
     /// that count for flow control.
-    private func read(_ pieces: [[UInt8]]) -> (words: [String], data: [UInt32: String], flow: Int) {
+    private func read(_ pieces: [[UInt8]]) -> (
+        summaries: [String], data: [UInt32: String], flow: Int
+    ) {
         var reader = HTTP2Reader()
-        var (words, data, flow) = ([String](), [UInt32: String](), 0)
+        var (summaries, data, flow) = ([String](), [UInt32: String](), 0)
         for piece in pieces {
             var used = 0
             while used < piece.count {
                 let step = reader.parse(piece.bytes.extracting(droppingFirst: used))
                 switch step.kind {
-                case .violation: return (words + ["violation"], data, flow)
+                case .violation: return (summaries + ["violation"], data, flow)
                 case .other: break
-                case .head(let isOK): words.append("\(isOK ? "ok" : "refused") \(step.stream)")
-                case .settings: words.append("settings")
-                case .ping: words.append("ping \(reader.pingPayload[0]) \(reader.pingPayload[7])")
-                case .goAway(let last): words.append("goaway \(last)")
+                case .head(let isOK): summaries.append("\(isOK ? "ok" : "refused") \(step.stream)")
+                case .settings: summaries.append("settings")
+                case .ping:
+                    summaries.append("ping \(reader.pingPayload[0]) \(reader.pingPayload[7])")
+                case .goAway(let last): summaries.append("goaway \(last)")
                 }
                 if step.dataCount > 0 {
                     let bytes = piece[(used + step.dataStart)...].prefix(step.dataCount)
                     data[step.stream, default: ""] += String(decoding: bytes, as: UTF8.self)
                 }
-                if step.endsStream { words.append("end \(step.stream)") }
+                if step.endsStream { summaries.append("end \(step.stream)") }
                 flow += step.flowCount
                 used += step.consumed
             }
         }
-        return (words, data, flow)
+        return (summaries, data, flow)
     }
 
     private func frame(_ type: UInt8, _ flags: UInt8, _ stream: UInt32, _ bytes: [UInt8]) -> [UInt8]
@@ -49,13 +52,13 @@ import Testing
             frame(99, 1, 1, [1]), frame(0, 1, 1, []), frame(3, 0, 3, [0, 0, 0, 8]),
             frame(7, 0, 0, [0, 0, 0, 5, 0, 0, 0, 0]),
         ]
-        let words = [
+        let summaries = [
             "settings", "ok 1", "ok 3", "refused 5", "end 5", "ping 1 8", "end 1", "end 3",
             "goaway 5",
         ]
         for pieces in cuttings(frames.flatMap { $0 }) {
             let result = read(pieces)
-            #expect(result.words == words)
+            #expect(result.summaries == summaries)
             #expect(result.data == [1: long, 3: "hi"])
             #expect(result.flow == 105)
         }
@@ -63,7 +66,7 @@ import Testing
 
     @Test func `a reply of HTTP1 and too much padding are violations`() {
         for bytes in [Array("HTTP/1.1 400 Bad Request\r\n".utf8), frame(0, 8, 1, [3, 0, 0])] {
-            for pieces in cuttings(bytes) { #expect(read(pieces).words == ["violation"]) }
+            for pieces in cuttings(bytes) { #expect(read(pieces).summaries == ["violation"]) }
         }
     }
 

@@ -8,19 +8,19 @@ import func TestClient.becomes
 import func TestClient.freePort
 import func TestClient.inOneOfSeveralTries
 import var TestClient.isMeasuring
-import var TestClient.patienceMs
+import var TestClient.waitMsMax
 import func TestClient.requireInTime
 
 @testable import Bench
 
 /// The instrument against a server whose faults are known: it has to report those, and no others.
 @Suite("The load generator", .serialized) struct InstrumentTests {
-    private func settings(_ words: String, port: UInt16) throws -> Settings {
-        var arguments = words.split(separator: " ").map(String.init)
+    private func settings(_ commandLine: String, port: UInt16) throws -> Settings {
+        var arguments = commandLine.split(separator: " ").map(String.init)
         arguments.insert("127.0.0.1:\(port)", at: 1)
         // A run ends as soon as everything has arrived, so these only detect a hang.
         for option in ["--timeout", "--drain"] where !arguments.contains(option) {
-            arguments += [option, "\(patienceMs)ms"]
+            arguments += [option, "\(waitMsMax)ms"]
         }
         guard case .run(let settings) = try Invocation.parse(arguments + ["--quiet"]) else {
             throw UsageError("not a run")
@@ -28,10 +28,10 @@ import func TestClient.requireInTime
         return settings
     }
 
-    private func run(_ words: String, _ faults: Faults) throws -> (Report, Injected) {
+    private func run(_ commandLine: String, _ faults: Faults) throws -> (Report, Injected) {
         let server = try FaultyServer(faults)
         defer { server.stop() }
-        let report = try Bench.runWorkload(try settings(words, port: server.port))
+        let report = try Bench.runWorkload(try settings(commandLine, port: server.port))
         return (report, server.injected)
     }
 
@@ -152,7 +152,7 @@ import func TestClient.requireInTime
     @Test func `what is never answered in an open loop is not left out`() throws {
         var faults = Faults()
         faults.stallAtMs = 0
-        faults.stallMs = patienceMs
+        faults.stallMs = waitMsMax
         let (report, _) = try run(
             "get --duration 500ms --warmup 0 --connections 2 --rate 100 --arrivals even "
                 + "--drain 200ms", faults)
@@ -169,13 +169,13 @@ import func TestClient.requireInTime
 
     @Test(.alsoMeasures, arguments: [false, true], ["", "--writers 3", "--ws"])
     func `a good server's events are all heard, once, in order`(
-        _ splits: Bool, _ words: String
+        _ splits: Bool, _ commandLine: String
     ) throws {
         var faults = Faults()
         faults.splits = splits
         let (report, injected) = try run(
             push + "--duration 1s --rate 100 --listeners 12 --threads 2 --keys 3 --stale 60s "
-                + words, faults)
+                + commandLine, faults)
         #expect(injected.events == 100)
         #expect(report.metric("events") == 100)
         #expect(report.metric("events_heard_by_all") == 100)
@@ -183,7 +183,7 @@ import func TestClient.requireInTime
         for fault in ["missed", "duplicates", "out_of_order", "stale", "behind_at_end"] {
             #expect(report.metric(fault) == 0, "\(fault)")
         }
-        #expect(injected.pongs == (words == "--ws" ? 12 : 0))
+        #expect(injected.pongs == (commandLine == "--ws" ? 12 : 0))
         #expect(report.latency("delivery")?.count == UInt64(injected.deliveries))
         // The kernel begins to stamp segments a moment after the first socket asks for it.
         let stamped = Double(report.latency("by the kernel")?.count ?? 0)
@@ -228,14 +228,14 @@ import func TestClient.requireInTime
 
     @Test(arguments: ["", "--ws"])
     func `streams that end are gone on with from the last id, and nothing is missed`(
-        _ words: String
+        _ commandLine: String
     ) throws {
         var faults = Faults()
         faults.cutEvery = 10
         faults.cutsBeforeEvent = 50
         let (report, injected) = try run(
             push + "--duration 1s --rate 50 --listeners 4 --connections 1 --stale 60s "
-                + words, faults)
+                + commandLine, faults)
         #expect(injected.cut > 0)
         #expect(injected.resumed > 0)
         #expect(report.metric("resumed") == Double(injected.resumed))
@@ -259,14 +259,14 @@ import func TestClient.requireInTime
     }
 
     @Test(arguments: ["", "--ws"])
-    func `what a reset stands for was not missed`(_ words: String) throws {
+    func `what a reset stands for was not missed`(_ commandLine: String) throws {
         var faults = Faults()
         faults.cutEvery = 10
         faults.cutsBeforeEvent = 50
         faults.resumption = .reset
         let (report, injected) = try run(
             push + "--duration 1s --rate 50 --listeners 3 --connections 1 --stale 60s "
-                + words, faults)
+                + commandLine, faults)
         #expect(injected.resumed > 0)
         #expect(report.metric("resets") == Double(injected.resumed))
         #expect(report.metric("missed") == 0)
@@ -291,11 +291,11 @@ import func TestClient.requireInTime
     }
 
     @Test(arguments: ["", "--ws"])
-    func `events left out with a word are conflated, not missed`(_ words: String) throws {
+    func `events left out with a word are conflated, not missed`(_ commandLine: String) throws {
         var faults = Faults()
         faults.laggedEvery = 7
         let (report, injected) = try run(
-            push + "--duration 1s --rate 100 --listeners 4 --stale 60s " + words, faults)
+            push + "--duration 1s --rate 100 --listeners 4 --stale 60s " + commandLine, faults)
         #expect(injected.lagged > 0)
         #expect(report.metric("lagged") == Double(injected.lagged))
         #expect(report.metric("skipped_said") == Double(injected.lagged))
@@ -322,7 +322,7 @@ import func TestClient.requireInTime
         #expect(report.metric("stopped.deliveries") == 200)
         #expect(report.metric("stopped.missed") == 0)
         #expect(report.metric("stopped.behind_at_end") == 0)
-        // What they heard late is in no latency.
+        // What they received late is in no latency.
         #expect(report.latency("delivery")?.count == 400)
         #expect(report.metric("events_heard_by_all") == 100)
     }
@@ -335,7 +335,8 @@ import func TestClient.requireInTime
             let (report, _) = try run(
                 push + "--duration 1s --rate 20 --listeners 2 --connections 1 --stale 60s"
                     + shortDrain, faults)
-            // Every second event is left out, so a change is 50 ms old when the next one is heard.
+            // Every second event is left out, so a change is 50 ms old when the next one is
+            // received.
             try requireInTime((report.latency("delivery")?["p50"] ?? 0) < 40_000_000)
             #expect((report.latency("behind")?["p50"] ?? 0) >= 49_000_000)
         }
@@ -347,7 +348,7 @@ import func TestClient.requireInTime
 
     @Test func `listeners that lose their network end with all that a good server has`() throws {
         var faults = Faults()
-        faults.tellsState = true
+        faults.sendsState = true
         let (report, _) = try run(drops + "--drain 30s", faults)
         #expect((report.metric("outages") ?? 0) >= 4)
         #expect((report.metric("deliveries") ?? 0) + (report.metric("conflated") ?? 0) == 400)
@@ -386,13 +387,15 @@ import func TestClient.requireInTime
     }
 
     @Test(arguments: ["", "--ws"])
-    func `skimming a busy topic overlooks no event, no copy and no notice`(_ words: String) throws {
+    func `skimming a busy topic overlooks no event, no copy and no notice`(_ commandLine: String)
+        throws
+    {
         var faults = Faults()
         faults.laggedEvery = 61
         faults.doubledEvery = 7
         let (report, _) = try run(
             "busy --flood --warmup 0 --duration 1s --listeners 3 --timeout 30s --drain 30s "
-                + words, faults)
+                + commandLine, faults)
         let (deliveries, conflated) = (
             report.metricOrZero("deliveries"), report.metricOrZero("conflated")
         )
@@ -438,9 +441,9 @@ import func TestClient.requireInTime
 
     @Test func `the quiet topic beside a busy one has its own key in a payload too`() throws {
         let settings = try settings("busy --peer centrifugo", port: 1)
-        let (peer, maker) = try Bench.resolveTarget(settings)
+        let (peer, builder) = try Bench.resolveTarget(settings)
         let busy = BusyRun(
-            pushRun: PushRun(settings: settings, peer: peer, factory: maker, headers: []))
+            pushRun: PushRun(settings: settings, peer: peer, factory: builder, headers: []))
         #expect(busy.quietTopic.payload?.contains(#""{key}-quiet""#) == true)
         #expect(busy.quietTopic.effectiveSubscribePath.contains("{key}-quiet"))
     }
@@ -468,8 +471,8 @@ import func TestClient.requireInTime
     @Test func `connections that are opened side by side all carry their listener`() throws {
         let server = try FaultyServer()
         defer { server.stop() }
-        let words = push + "--duration 200ms --rate 50 --listeners 130 --connections 110"
-        var settings = try settings(words, port: server.port)
+        let commandLine = push + "--duration 200ms --rate 50 --listeners 130 --connections 110"
+        var settings = try settings(commandLine, port: server.port)
         var idle = Histogram()
         idle.record(1_000_000)
         settings.network = Network(idle: idle)

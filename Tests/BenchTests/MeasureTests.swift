@@ -6,7 +6,7 @@ import Testing
 
 @Suite("Histograms") struct HistogramTests {
     /// Shapes that latencies take, among them those that lie on bucket borders.
-    static let shapes: [(name: String, value: @Sendable (inout Random) -> UInt64)] = [
+    static let distributions: [(name: String, value: @Sendable (inout Random) -> UInt64)] = [
         ("small", { UInt64($0.next(below: 300)) }),
         ("uniform", { UInt64($0.next(below: 50_000_000)) }),
         ("long tail", { UInt64(20_000 / (1.0000001 - $0.nextFraction())) }),
@@ -19,22 +19,24 @@ import Testing
         ("all the same", { _ in 123_456_789 }),
     ]
 
-    @Test(arguments: shapes.indices, [1, 2, 10, 999, 100_000])
+    @Test(arguments: distributions.indices, [1, 2, 10, 999, 100_000])
     func `percentiles agree with exact sorting within one in a hundred`(
-        _ shape: Int, _ count: Int
+        _ distribution: Int, _ count: Int
     ) {
-        var random = Random(seed: UInt64(shape * 1000 + count))
-        let values = (0..<count).map { _ in HistogramTests.shapes[shape].value(&random) }
+        var random = Random(seed: UInt64(distribution * 1000 + count))
+        let values = (0..<count).map { _ in
+            HistogramTests.distributions[distribution].value(&random)
+        }
         var histogram = Histogram()
         for value in values { histogram.record(value) }
         let sorted = values.sorted()
         for share in [0.0, 0.01, 0.25, 0.5, 0.9, 0.99, 0.999, 0.9999, 1] {
             let rank = max(Int((share * Double(count)).rounded(.up)), 1)
             let exact = Double(sorted[rank - 1])
-            let answer = Double(histogram.percentile(share))
+            let reply = Double(histogram.percentile(share))
             #expect(
-                abs(answer - exact) <= exact * 0.01,
-                "\(HistogramTests.shapes[shape].name) of \(count), \(share): \(answer), not \(exact)"
+                abs(reply - exact) <= exact * 0.01,
+                "\(HistogramTests.distributions[distribution].name) of \(count), \(share): \(reply), not \(exact)"
             )
         }
         #expect(histogram.minimum == sorted[0])
@@ -101,8 +103,8 @@ import Testing
         }
         times.sort()
         #expect(times.first == 5_000_000_000)
-        for (place, time) in times.enumerated() {
-            let exact = 5_000_000_000 + UInt64(place) * 1_000_000
+        for (index, time) in times.enumerated() {
+            let exact = 5_000_000_000 + UInt64(index) * 1_000_000
             #expect(max(time, exact) - min(time, exact) <= 1)
         }
     }
@@ -165,7 +167,7 @@ import Testing
     }
 }
 
-@Suite("What a listener has heard") struct HeardTests {
+@Suite("What a listener has heard") struct SequenceWindowTests {
     /// Written one after another: each was answered before the next was sent.
     @Test(
         arguments: [
@@ -184,9 +186,9 @@ import Testing
     }
 
     private func letters(_ events: [(UInt32, UInt32)]) -> String {
-        var heard = SequenceWindow()
-        let letters = events.map { number, settled -> Character in
-            switch heard.recordEvent(number, acknowledgedUpTo: settled) {
+        var window = SequenceWindow()
+        let letters = events.map { number, acknowledgedUpTo -> Character in
+            switch window.recordEvent(number, acknowledgedUpTo: acknowledgedUpTo) {
             case .new: "n"
             case .overtaken: "v"
             case .outOfOrder: "o"
@@ -199,20 +201,20 @@ import Testing
 
 @Suite("The account of a listener") struct AccountTests {
     /// Events by number, each answered before the next; `s` marks the present state.
-    private func account(_ words: String) -> (DeliveryTracker, verdicts: String) {
+    private func account(_ script: String) -> (DeliveryTracker, verdicts: String) {
         var account = DeliveryTracker()
         account.didConnect(isResuming: false)
         var verdicts = ""
-        for word in words.split(separator: " ") {
-            switch word {
+        for token in script.split(separator: " ") {
+            switch token {
             case "reset": account.didReset()
             case "connect": account.didConnect(isResuming: false)
             case "resume": account.didConnect(isResuming: true)
-            case _ where word.hasPrefix("lagged"):
-                account.didLag(skipped: UInt32(word.dropFirst(6)) ?? 0)
+            case _ where token.hasPrefix("lagged"):
+                account.didLag(skipped: UInt32(token.dropFirst(6)) ?? 0)
             default:
-                let isState = word.hasPrefix("s")
-                let number = UInt32(isState ? word.dropFirst() : word) ?? 0
+                let isState = token.hasPrefix("s")
+                let number = UInt32(isState ? token.dropFirst() : token) ?? 0
                 let stamp = Stamp(
                     run: 1, event: number - 1, key: 0, sequence: number,
                     acknowledgedUpTo: number - 1,
@@ -242,11 +244,11 @@ import Testing
             ("1 2 connect 3", "nnn", 0, 0), ("1 connect 3", "nn", 1, 0),
         ] as [(String, String, UInt32, UInt32)])
     func `what was left out is told apart by whether it was said`(
-        _ words: String, _ verdicts: String, _ missed: UInt32, _ conflated: UInt32
+        _ script: String, _ verdicts: String, _ missed: UInt32, _ conflated: UInt32
     ) {
-        let (account, got) = account(words)
+        let (account, got) = account(script)
         #expect(got == verdicts)
-        #expect(account.missingEvents(of: 3) == (missed, conflated), "\(words)")
+        #expect(account.missingEvents(of: 3) == (missed, conflated), "\(script)")
     }
 
     @Test func `who has the last event, or one written beside it, is at the truth`() {
@@ -276,8 +278,8 @@ import Testing
 @Suite("Words") struct WordTests {
     private func text(_ count: Int, seed: UInt64) -> String {
         var bytes = [UInt8](repeating: 0, count: count)
-        var room = bytes.mutableSpan
-        ProseGenerator.shared.fill(&room, at: 0, count: count, seed: seed)
+        var buffer = bytes.mutableSpan
+        ProseGenerator.shared.fill(&buffer, at: 0, count: count, seed: seed)
         return String(decoding: bytes, as: UTF8.self)
     }
 

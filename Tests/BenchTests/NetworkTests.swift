@@ -38,7 +38,7 @@ import Testing
     private func verdicts(
         over link: Link, pausesWhenIdle: Bool = false, server: (Double) -> Double
     ) -> Set<Verdict> {
-        let words = (0..<50).map { seed in
+        let texts = (0..<50).map { seed in
             var random = Random(seed: UInt64(seed))
             let idle = link.times(count: 750, &random) { pausesWhenIdle ? Self.pause($0) : 0 }
             let network = Network(idle: idle, pausedShare: pausesWhenIdle ? 0.6 : 0)
@@ -46,7 +46,7 @@ import Testing
             let line = Verdicts.Line.push(loaded, network: network)
             return Verdicts(lines: [line]).verdict(for: line)
         }
-        return Set(words)
+        return Set(texts)
     }
 
     @Test(arguments: Link.all)
@@ -109,13 +109,13 @@ import Testing
     }
 
     @Test func `the verdict names the smallest delay that jitter lets it detect`() {
-        func answer(jitterMs: Double) -> String {
+        func conclusion(jitterMs: Double) -> String {
             let times = histogram { $0 < 0.9 ? 100 : 100 + jitterMs }
             let line = Verdicts.Line.push(times, network: Network(idle: times))
             return Verdicts(command: .measure, lines: [line]).conclusion
         }
-        #expect(answer(jitterMs: 3) == "PASS: this node keeps the promise for push.")
-        #expect(answer(jitterMs: 10).hasSuffix("is 5 ms, or 20 ms if only a few are delayed."))
+        #expect(conclusion(jitterMs: 3) == "PASS: this node keeps the promise for push.")
+        #expect(conclusion(jitterMs: 10).hasSuffix("is 5 ms, or 20 ms if only a few are delayed."))
     }
 
     @Test func `a rate gets the connections that the round trip needs, unless they are given`() {

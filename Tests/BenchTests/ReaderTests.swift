@@ -3,11 +3,11 @@ import Testing
 
 @testable import Bench
 
-/// Cuts bytes in every way that matters: whole, byte by byte, and in two at each place.
+/// Cuts bytes in every way that matters: whole, byte by byte, and in two at each offset.
 func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
     var all = [[bytes], bytes.map { [$0] }]
-    for place in bytes.indices.dropFirst() {
-        all.append([Array(bytes[..<place]), Array(bytes[place...])])
+    for offset in bytes.indices.dropFirst() {
+        all.append([Array(bytes[..<offset]), Array(bytes[offset...])])
     }
     return all
 }
@@ -328,8 +328,8 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
             acknowledgedUpTo: 0x1234_5678,
             sentNs: 1 << 62)
         var bytes = [UInt8](repeating: 0x2E, count: Stamp.byteCount)
-        var room = bytes.mutableSpan
-        stamp.write(to: &room, at: 0)
+        var buffer = bytes.mutableSpan
+        stamp.write(to: &buffer, at: 0)
         for envelope in ["", "n", "ntb1", "{\"value\":\"", "ntb1zzzzzzzz", "nnnnntb"] {
             let whole = Array(envelope.utf8) + bytes + Array("\"}".utf8)
             let found = Stamp.find(in: whole.bytes)
@@ -364,9 +364,9 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
                 == "*2\r\n$3\r\nGET\r\n$17\r\nbench:key00000012\r\n")
         let write = texts.write
         let set = write.bytes(key: 99_999_999)
-        let said = String(decoding: set, as: UTF8.self)
-        #expect(said.hasPrefix("*3\r\n$3\r\nSET\r\n$17\r\nbench:key99999999\r\n$3\r\n"))
-        #expect(said.count == "*3\r\n$3\r\nSET\r\n$17\r\nbench:key99999999\r\n$3\r\nabc\r\n".count)
+        let text = String(decoding: set, as: UTF8.self)
+        #expect(text.hasPrefix("*3\r\n$3\r\nSET\r\n$17\r\nbench:key99999999\r\n$3\r\n"))
+        #expect(text.count == "*3\r\n$3\r\nSET\r\n$17\r\nbench:key99999999\r\n$3\r\nabc\r\n".count)
     }
 
     @Test(arguments: [

@@ -7,24 +7,24 @@ import Testing
         CommandTokenizer.split(Array(text.utf8))
     }
 
-    private func words(_ words: String...) -> CommandTokenizer.Split {
-        .arguments(words.map { Array($0.utf8) })
+    private func arguments(_ arguments: String...) -> CommandTokenizer.Split {
+        .arguments(arguments.map { Array($0.utf8) })
     }
 
     @Test func `blanks part words, quotes keep them together`() {
-        #expect(split("") == words())
-        #expect(split("  get   a\tb ") == words("get", "a", "b"))
-        #expect(split("set a \"b c\"") == words("set", "a", "b c"))
-        #expect(split("set a 'b \"c\" d'") == words("set", "a", "b \"c\" d"))
-        #expect(split("a \"\" ''") == words("a", "", ""))
-        #expect(split("ab\"c d\"") == words("abc d"))
-        #expect(split("über \"日本 語\"") == words("über", "日本 語"))
+        #expect(split("") == arguments())
+        #expect(split("  get   a\tb ") == arguments("get", "a", "b"))
+        #expect(split("set a \"b c\"") == arguments("set", "a", "b c"))
+        #expect(split("set a 'b \"c\" d'") == arguments("set", "a", "b \"c\" d"))
+        #expect(split("a \"\" ''") == arguments("a", "", ""))
+        #expect(split("ab\"c d\"") == arguments("abc d"))
+        #expect(split("über \"日本 語\"") == arguments("über", "日本 語"))
     }
 
     @Test func `double quotes know escapes, single quotes only their own`() {
         #expect(split(#""a\n\r\t\b\a\\\"\q""#) == .arguments([[97, 10, 13, 9, 8, 7, 92, 34, 113]]))
         #expect(split(#""\x00\xfF\xg0""#) == .arguments([[0, 255, 120, 103, 48]]))
-        #expect(split(#"'a\n\'b'"#) == words(#"a\n'b"#))
+        #expect(split(#"'a\n\'b'"#) == arguments(#"a\n'b"#))
     }
 
     @Test func `what is not closed is open, what goes on behind a quote is wrong`() {

@@ -24,7 +24,7 @@ import Testing
         let child = try Child(
             ["-p", "\(server.port)"] + arguments, input: directory + "/in",
             output: directory + "/out", errors: directory + "/err",
-            program: program ?? Server.beside("needletail-cli"))
+            program: program ?? Server.builtProgram("needletail-cli"))
         let status = child.status()
         return (status, contents(directory + "/out") ?? "", contents(directory + "/err") ?? "")
     }
@@ -105,8 +105,8 @@ import Testing
             ["-p", "\(server.port)", "watch", "default/told"], output: directory + "/out",
             errors: directory + "/err")
         #expect(try run(["set", "told", "now"]).output == "OK\n")
-        let isTold = becomes { contents(directory + "/out")?.contains("\"now\"") == true }
-        #expect(isTold)
+        let isPrinted = becomes { contents(directory + "/out")?.contains("\"now\"") == true }
+        #expect(isPrinted)
         #expect(watching.status(withinMs: 0) == nil)
     }
 
@@ -181,8 +181,10 @@ import Testing
     }
 
     @Test func `commands are piped in, and errors are counted`() throws {
-        let words = (0..<20_000).map { "*3\r\n$3\r\nSET\r\n$6\r\n\($0 + 100_000)\r\n$1\r\nv\r\n" }
-        let good = try run(["--pipe"], input: words.joined())
+        let commands = (0..<20_000).map {
+            "*3\r\n$3\r\nSET\r\n$6\r\n\($0 + 100_000)\r\n$1\r\nv\r\n"
+        }
+        let good = try run(["--pipe"], input: commands.joined())
         #expect(good.status == 0 && good.errors == "20000 replies, 0 errors\n")
         let bad = try run(["--pipe"], input: "*2\r\n$4\r\nINCR\r\n$6\r\n100000\r\n")
         #expect(bad.status == 1 && bad.errors.hasSuffix("1 replies, 1 errors\n"))

@@ -31,7 +31,7 @@ final class Person {
     }
 
     /// Looks until the screen shows a text; blanks at its end can't be seen.
-    func sees(_ text: String, withinMs: Int = patienceMs) -> Bool {
+    func sees(_ text: String, withinMs: Int = waitMsMax) -> Bool {
         let text = text.hasSuffix(" ") ? String(text.dropLast()) : text
         let deadline = Deadline.after(ms: withinMs)
         while !grid.text.contains(text) {
@@ -42,7 +42,7 @@ final class Person {
 
     /// Waits for the program to end; its exit status.
     func end() -> Int32? {
-        let deadline = Deadline.after(ms: patienceMs)
+        let deadline = Deadline.after(ms: waitMsMax)
         while look(deadline) {}
         return child.status()
     }
@@ -66,7 +66,7 @@ final class Child {
     init(
         _ arguments: [String], environment: [String] = [], terminal: String? = nil,
         input: String = "/dev/null", output: String = "/dev/null", errors: String = "/dev/null",
-        program: String = Server.beside("needletail-cli")
+        program: String = Server.builtProgram("needletail-cli")
     ) throws {
         var actions = posix_spawn_file_actions_t()
         posix_spawn_file_actions_init(&actions)
@@ -89,14 +89,14 @@ final class Child {
         sigemptyset(&none)
         posix_spawnattr_setsigmask(&attributes, &none)
         posix_spawnattr_setflags(&attributes, 0x80 | Int16(POSIX_SPAWN_SETSIGMASK))
-        let words = [program] + arguments
-        let argv: [UnsafeMutablePointer<CChar>?] = words.map { strdup($0) } + [nil]
+        let command = [program] + arguments
+        let argv: [UnsafeMutablePointer<CChar>?] = command.map { strdup($0) } + [nil]
         let variables = ["PATH=/usr/bin:/bin", "TERM=xterm", "LANG=C.UTF-8"] + environment
         let envp: [UnsafeMutablePointer<CChar>?] = variables.map { strdup($0) } + [nil]
         defer { for text in argv + envp { free(text) } }
         var pid: pid_t = 0
-        let code = posix_spawn(&pid, words[0], &actions, &attributes, argv, envp)
-        guard code == 0 else { throw StartError(description: "\(words[0]): errno \(code)") }
+        let code = posix_spawn(&pid, command[0], &actions, &attributes, argv, envp)
+        guard code == 0 else { throw StartError(description: "\(command[0]): errno \(code)") }
         self.pid = pid
     }
 
@@ -106,7 +106,7 @@ final class Child {
         _ = status()
     }
 
-    func status(withinMs: Int = patienceMs) -> Int32? {
+    func status(withinMs: Int = waitMsMax) -> Int32? {
         _ = becomes(withinMs: withinMs) {
             var status: Int32 = 0
             if ended == nil, waitpid(pid, &status, WNOHANG) == pid { ended = status >> 8 & 0xFF }

@@ -55,7 +55,7 @@ struct TerminalTests {
         #expect(person.sees("127.0.0.1:\(redis.port)[3]>"))
         person.type("quit\r")
         #expect(person.end() == 0)
-        #expect(try redis.ask("GET", "p2").string == "日本")
+        #expect(try redis.call("GET", "p2").string == "日本")
 
         // The next one remembers; and Ctrl-D ends it.
         let next = try sit()
@@ -71,12 +71,12 @@ struct TerminalTests {
         let person = try sit()
         person.type("subscribe news\r")
         #expect(person.sees("3) (integer) 1"))
-        #expect(try redis.ask("PUBLISH", "news", "hello").int == 1)
+        #expect(try redis.call("PUBLISH", "news", "hello").int == 1)
         #expect(person.sees("3) \"hello\""))
         person.type("\u{03}")
         person.type("blpop nothing 0\r")
         let isBlocked = try becomes {
-            try redis.ask("INFO", "clients").string?.contains("blocked_clients:1") == true
+            try redis.call("INFO", "clients").string?.contains("blocked_clients:1") == true
         }
         #expect(isBlocked)
         person.type("\u{03}ping\r")
@@ -87,11 +87,11 @@ struct TerminalTests {
         let person = try sit()
         person.type("select 2\r")
         #expect(person.sees("[2]>"))
-        try redis.ask("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
+        try redis.call("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
         person.type("set k v\r")
         #expect(person.sees("connecting again\nOK"))
-        try redis.ask("SELECT", "2")
-        #expect(try redis.ask("GET", "k").string == "v")
+        try redis.call("SELECT", "2")
+        #expect(try redis.call("GET", "k").string == "v")
     }
 
     @Test func `without a server the prompt says so`() throws {
@@ -143,7 +143,7 @@ struct TerminalTests {
     }
 
     @Test func `passwords come from the environment, options or the URL`() throws {
-        try redis.ask("ACL", "SETUSER", "alice", "on", ">p:w", "~*", "+@all")
+        try redis.call("ACL", "SETUSER", "alice", "on", ">p:w", "~*", "+@all")
         let name = ["ACL", "WHOAMI"]
         #expect(
             try run(["--user", "alice", "--pass", "p:w", "--no-auth-warning"] + name).output
@@ -190,8 +190,8 @@ struct TerminalTests {
         try TestClient.write(Array(script.utf8), to: directory + "/in")
         for options in [[], ["--no-raw"], ["--csv"], ["-3"], ["-3", "--no-raw"], ["-3", "--csv"]] {
             var outputs: [String] = []
-            for program in [redisCLI, Server.beside("needletail-cli")] {
-                try redis.ask("FLUSHALL")
+            for program in [redisCLI, Server.builtProgram("needletail-cli")] {
+                try redis.call("FLUSHALL")
                 let output = directory + "/out"
                 let child = try Child(
                     ["-p", "\(redis.port)"] + options, input: directory + "/in", output: output,

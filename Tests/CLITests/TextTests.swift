@@ -97,10 +97,10 @@ import Wire
 }
 
 @Suite("Command line of needletail-cli") struct SettingsTests {
-    private func read(_ words: String..., environment: [String: String] = [:])
+    private func read(_ arguments: String..., environment: [String: String] = [:])
         -> Settings.ParseResult
     {
-        Settings.parse(words.map { Array($0.utf8) }) { environment[$0] }
+        Settings.parse(arguments.map { Array($0.utf8) }) { environment[$0] }
     }
 
     private func settings(_ change: (inout Settings) -> Void) -> Settings.ParseResult {
@@ -155,15 +155,15 @@ import Wire
         (["-u", "http://a"], "is not redis://"),
         (["--wrong"], "no such option"), (["-i", "-1"], "not a number of seconds"),
     ])
-    func `what can't be meant is refused by name`(_ words: [String], _ why: String) {
+    func `what can't be meant is refused by name`(_ arguments: [String], _ reason: String) {
         guard
-            case .refused(let said) = Settings.parse(
-                words.map { Array($0.utf8) }, environment: { _ in nil })
+            case .refused(let message) = Settings.parse(
+                arguments.map { Array($0.utf8) }, environment: { _ in nil })
         else {
             Issue.record("was not refused")
             return
         }
-        #expect(said.contains(why) && said.hasPrefix(words[0]))
+        #expect(message.contains(reason) && message.hasPrefix(arguments[0]))
     }
 
     @Test func `passwords are not kept in the history`() {
@@ -189,9 +189,9 @@ import Wire
                 EventReader.Event(name: "reset", data: "x\ny"),
             ])
         #expect(whole.retryMs == 50 && whole.lastID == "8")
-        for place in 0...stream.count {
+        for offset in 0...stream.count {
             var split = EventReader()
-            let found = split.feed(Array(stream[..<place])) + split.feed(Array(stream[place...]))
+            let found = split.feed(Array(stream[..<offset])) + split.feed(Array(stream[offset...]))
             #expect(found == events)
         }
     }
@@ -223,8 +223,8 @@ import Wire
         #expect(shown.contains("12:00:00") && shown.contains("t/k"))
         #expect(shown.hasSuffix(#"{"state":"late","at":{"gate":4}}"# + "\n"))
         let gone = Array(#"{"event":"Deleted","table":"t","key":"a\u001b[2Jb","version":2}"#.utf8)
-        let told = try #require(ChangeText(isForPeople: true).formatLine(gone, time: ""))
-        #expect(String(decoding: told, as: UTF8.self).contains("t/a[2Jb"))
-        #expect(String(decoding: told, as: UTF8.self).contains("deleted"))
+        let output = try #require(ChangeText(isForPeople: true).formatLine(gone, time: ""))
+        #expect(String(decoding: output, as: UTF8.self).contains("t/a[2Jb"))
+        #expect(String(decoding: output, as: UTF8.self).contains("deleted"))
     }
 }

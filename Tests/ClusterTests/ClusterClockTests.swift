@@ -5,11 +5,12 @@ import Testing
     private static let dayMs: Int64 = 86_400_000
     private static let hourMs: Int64 = 3_600_000
 
-    /// A clock at its start, which then hears members whose clocks are ahead by these times.
-    private static func clock(hearing aheadMs: [Int64]) -> ClusterClock {
+    /// A clock at its start, which then gets heartbeats from members whose clocks are ahead by
+    /// these times.
+    private static func clock(withPeersAheadMs aheadMs: [Int64]) -> ClusterClock {
         var clock = ClusterClock(systemMs: dayMs, at: 0)
-        for (place, ms) in aheadMs.map({ dayMs + $0 }).enumerated() {
-            clock.record(.init(systemMs: ms, usedMs: ms, stampMs: ms), of: Origin(place + 2), at: 0)
+        for (index, ms) in aheadMs.map({ dayMs + $0 }).enumerated() {
+            clock.record(.init(systemMs: ms, usedMs: ms, stampMs: ms), of: Origin(index + 2), at: 0)
         }
         return clock
     }
@@ -22,7 +23,7 @@ import Testing
     func `takes a large step only when most other members agree`(
         stepMs: Int64, others: [Int64], takenMs: Int64
     ) {
-        var clock = Self.clock(hearing: others)
+        var clock = Self.clock(withPeersAheadMs: others)
         let usedMs = clock.tick(
             systemMs: Self.dayMs + 100 + stepMs, stampMs: Self.dayMs, at: 100, silenceMs: 1500)
         #expect(usedMs == Self.dayMs + 100 + takenMs)
@@ -36,7 +37,7 @@ import Testing
     func `is far when it or its stamps are over a minute from most that it hears`(
         others: [Int64], stampAheadMs: Int64, isFar: Bool
     ) {
-        var clock = Self.clock(hearing: others)
+        var clock = Self.clock(withPeersAheadMs: others)
         let stampMs = Self.dayMs + stampAheadMs
         _ = clock.tick(systemMs: Self.dayMs, stampMs: stampMs, at: 0, silenceMs: 1500)
         #expect(clock.isFar == isFar)

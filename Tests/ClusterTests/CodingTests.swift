@@ -69,9 +69,9 @@ import Testing
         }
         let day: Int64 = 86_400_000
         var membership = Membership()
-        for place in 1...3 {
-            let added = membership.add(node("n\(place)"), at: 0)
-            #expect(added?.origin == Origin(place))
+        for index in 1...3 {
+            let added = membership.add(node("n\(index)"), at: 0)
+            #expect(added?.origin == Origin(index))
         }
         // A new disk at an old address is a new member.
         #expect(membership.add(node("n2"), at: day)?.origin == 4)

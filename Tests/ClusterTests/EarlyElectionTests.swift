@@ -25,10 +25,10 @@ private let followers = [engine("a"), engine("b")]
 extension EarlyElection {
     /// Gives the same answers in each tick. Returns the ticks that request votes, counted from 1.
     fileprivate mutating func requests(
-        in count: Int, _ answers: [Report], running: Set<String> = ["a", "b"]
+        in count: Int, _ replies: [Report], running: Set<String> = ["a", "b"]
     ) -> [Int] {
         (1...count).filter { _ in
-            tick(answers, running: running).contains {
+            tick(replies, running: running).contains {
                 if case .requestVotes = $0 { true } else { false }
             }
         }
@@ -70,8 +70,8 @@ extension EarlyElection {
 
     @Test mutating func `a tick without a majority counts for nothing`() {
         #expect(rule.requests(in: 2, followers) == [])
-        for answers in [[], [engine("a")], [engine("a"), engine("a")]] {
-            for _ in 0..<20 { #expect(rule.tick(answers, running: ["a"]) == []) }
+        for replies in [[], [engine("a")], [engine("a"), engine("a")]] {
+            for _ in 0..<20 { #expect(rule.tick(replies, running: ["a"]) == []) }
         }
         #expect(rule.requests(in: 1, followers) == [1])
     }

@@ -51,8 +51,8 @@ import Testing
     }
 
     @Test func `a passed write runs at most once in any storm`() throws {
-        var counts = PassTrial.Counts()
-        for seed in 0..<UInt64(30) { counts.add(try PassTrial.run(seed: seed)) }
+        var counts = ForwardTrial.Counts()
+        for seed in 0..<UInt64(30) { counts.add(try ForwardTrial.run(seed: seed)) }
         #expect(counts.answered > 0 && counts.failed > 0 && counts.breaks > 0)
     }
 }

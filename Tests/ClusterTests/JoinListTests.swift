@@ -5,8 +5,8 @@ import Testing
     private let empty = JoinList.Verdict.empty(first: "a")
     private let silent = JoinList.Verdict.unknown(reason: "silent")
 
-    private func step(_ answers: JoinList.Verdict..., hasData: Bool = false) -> JoinList.Step {
-        JoinList(zip(["a", "b", "c"], answers).map { ($0, $1) }).nextStep(hasData: hasData)
+    private func step(_ replies: JoinList.Verdict..., hasData: Bool = false) -> JoinList.Step {
+        JoinList(zip(["a", "b", "c"], replies).map { ($0, $1) }).nextStep(hasData: hasData)
     }
 
     private func awaited(_ step: JoinList.Step) -> [String] {

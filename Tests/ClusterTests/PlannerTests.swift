@@ -11,7 +11,7 @@ private struct Obedient {
     init(members: Int, replicas: Int, zones: Int = 1) {
         planner = Planner(replicas: replicas)
         for origin in 1...members { add(Origin(origin), zone: "\(origin % zones)") }
-        settle()
+        planUntilStable()
     }
 
     mutating func add(_ origin: Origin, zone: String = "0") {
@@ -20,7 +20,7 @@ private struct Obedient {
             report: Report(number: map?.number ?? 0, whole: map == nil ? .all : []))
     }
 
-    mutating func settle() {
+    mutating func planUntilStable() {
         copies = 0
         for _ in 0..<200 {
             guard let next = planner.nextMap(after: map) else { return }
@@ -42,10 +42,10 @@ private struct Obedient {
 @Suite("The planner of the map") struct PlannerTests {
     @Test func `gives an unfit member no primaries, and gives them back later`() {
         var cluster = Obedient(members: 4, replicas: 2)
-        for isFit in [false, true] {
-            cluster.planner.members[2]?.isReady = isFit
-            cluster.settle()
-            #expect(cluster.map!.groups.contains { $0.primary == 2 } == isFit)
+        for isReady in [false, true] {
+            cluster.planner.members[2]?.isReady = isReady
+            cluster.planUntilStable()
+            #expect(cluster.map!.groups.contains { $0.primary == 2 } == isReady)
             #expect(cluster.copies == 0)
         }
     }
@@ -55,17 +55,17 @@ private struct Obedient {
         let links = all.flatMap { one in all.filter { $0 > one }.map { Set([one, $0]) } }
         for cuts in 0..<1 << links.count {
             var ballots: [Origin: Ballot] = [:]
-            func heard(by me: Origin) -> [Origin: Ballot] {
+            func ballotsSeen(by me: Origin) -> [Origin: Ballot] {
                 ballots.filter { other, _ in
                     links.firstIndex(of: [me, other]).map { cuts >> $0 & 1 == 0 } ?? false
                 }
             }
             for me in all + all + all {
                 ballots[me] = Ballot(
-                    of: me, isReady: heard(by: me).count >= 2, reachable: heard(by: me))
+                    of: me, isReady: ballotsSeen(by: me).count >= 2, reachable: ballotsSeen(by: me))
             }
             let planners = all.filter {
-                ballots[$0]!.electsAsPlanner($0, reachable: heard(by: $0), members: 5)
+                ballots[$0]!.electsAsPlanner($0, reachable: ballotsSeen(by: $0), members: 5)
             }
             #expect(planners.count == (ballots.values.contains(where: \.isReady) ? 1 : 0))
         }
@@ -105,12 +105,12 @@ private struct Obedient {
     func `moves only a member's share when it joins, and when another is forgotten`(members: Int) {
         var cluster = Obedient(members: members, replicas: 3)
         cluster.add(100)
-        cluster.settle()
+        cluster.planUntilStable()
         #expect(cluster.isEven && cluster.copies == cluster.map!.groups(servedBy: 100).count)
         for gone in cluster.living {
             var rest = cluster
             rest.planner.members[gone] = nil
-            rest.settle()
+            rest.planUntilStable()
             #expect(
                 rest.isEven && rest.copies * 100 <= cluster.map!.groups(servedBy: gone).count * 105)
         }
@@ -119,10 +119,10 @@ private struct Obedient {
     @Test func `takes a silent member's primaries at once, and its groups when it is lost`() {
         var cluster = Obedient(members: 6, replicas: 3)
         cluster.planner.members[2]?.state = .silent
-        cluster.settle()
+        cluster.planUntilStable()
         #expect(cluster.copies == 0 && !cluster.map!.groups.contains { $0.primary == 2 })
         cluster.planner.members[2]?.state = .lost
-        cluster.settle()
+        cluster.planUntilStable()
         #expect(cluster.isEven && cluster.map!.groups(keptBy: 2).isEmpty)
     }
 
@@ -130,13 +130,13 @@ private struct Obedient {
         var cluster = Obedient(members: 6, replicas: 2)
         let dead = cluster.map!.replicas(of: 0)
         for origin in dead { cluster.planner.members[origin]?.state = .lost }
-        cluster.settle()
+        cluster.planUntilStable()
         #expect(Set(cluster.map!.groups[0].roles.keys) == Set(dead))
         cluster.planner.members[dead[0]] = nil
-        cluster.settle()
+        cluster.planUntilStable()
         #expect(cluster.map!.groupsLost(without: dead[1]).has(0))
         cluster.planner.members[dead[1]] = nil
-        cluster.settle()
+        cluster.planUntilStable()
         #expect(cluster.isEven && cluster.map!.replicas(of: 0).count == 2)
     }
 
@@ -153,7 +153,7 @@ private struct Obedient {
     @Test func `shares by weight, and empties a member of weight 0`() {
         var cluster = Obedient(members: 6, replicas: 2)
         cluster.planner.weights = [1: 0, 2: 200]
-        cluster.settle()
+        cluster.planUntilStable()
         #expect(cluster.loads[0] == 0 && abs(cluster.loads[1] - 2 * cluster.loads[2]) <= 2)
     }
 
@@ -167,7 +167,7 @@ private struct Obedient {
     @Test func `puts the copies of a group into different zones`() {
         var cluster = Obedient(members: 6, replicas: 3, zones: 3)
         cluster.add(7, zone: "1")
-        cluster.settle()
+        cluster.planUntilStable()
         #expect(cluster.map!.groups.allSatisfy { Set($0.roles.keys.map { $0 % 3 }).count == 3 })
         #expect(cluster.map!.groups(servedBy: 7).count >= 42)
     }

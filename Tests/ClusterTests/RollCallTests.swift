@@ -19,9 +19,9 @@ import Testing
         return call
     }
 
-    private func verdict(_ answer: RollCall, plansRegrouping: Bool = false) -> RollCall.Verdict {
+    private func verdict(_ reply: RollCall, plansRegrouping: Bool = false) -> RollCall.Verdict {
         Self.call(from: 1).verdict(
-            forReply: answer, members: [1, 2, 3], plansRegrouping: plansRegrouping)
+            forReply: reply, members: [1, 2, 3], plansRegrouping: plansRegrouping)
     }
 
     @Test func `a member that restarts is confirmed`() {
@@ -41,8 +41,8 @@ import Testing
 
     @Test func `a member removed by force learns it, and a survivor stays`() {
         #expect(verdict(Self.call(id: "abc_4_2")) == .removed)
-        let answer = Self.call(id: "abc_4_1", seen: Self.progress(0, 0))
-        #expect(verdict(answer, plansRegrouping: true) == .unrelated)
+        let reply = Self.call(id: "abc_4_1", seen: Self.progress(0, 0))
+        #expect(verdict(reply, plansRegrouping: true) == .unrelated)
         let survivor = Self.call(from: 1, id: "abc_4_1")
         #expect(
             survivor.verdict(forReply: Self.call(), members: [1, 2], plansRegrouping: false)
@@ -50,10 +50,10 @@ import Testing
     }
 
     @Test func `a member that has missed a regrouping follows it`() {
-        var answer = Self.call(id: "abc_4_1", seen: Self.progress(0, 0))
-        answer.membership = Membership()
-        #expect(RollCall(packed: answer.packed) == answer)
-        #expect(verdict(answer) == .regrouped(Membership()))
+        var reply = Self.call(id: "abc_4_1", seen: Self.progress(0, 0))
+        reply.membership = Membership()
+        #expect(RollCall(packed: reply.packed) == reply)
+        #expect(verdict(reply) == .regrouped(Membership()))
     }
 
     @Test func `a stranger at a member's address cannot stop a node`() {

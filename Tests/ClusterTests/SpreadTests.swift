@@ -65,9 +65,9 @@ private struct MergedKeys: Records {
         gainer.didSync(point)
         var request: CopyRequest?
         for now: Int64 in [0, 1000] {
-            for case .copy(let asked, from: 1) in gainer.advanceMoves(
+            for case .copy(let requested, from: 1) in gainer.advanceMoves(
                 at: now, living: [1], reports: [:], sequence: sequence, &records)
-            { request = asked }
+            { request = requested }
         }
         return try #require(request)
     }

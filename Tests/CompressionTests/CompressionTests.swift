@@ -25,8 +25,8 @@ import Testing
         _ coding: ContentCoding
     ) throws {
         var compressor = PieceCompressor()
-        let words = (0..<9_000).map { "{\"value\":\($0 * 7919 % 1000),\"owner\":\"alice\"}," }
-        let text = Array(words.joined().utf8)
+        let records = (0..<9_000).map { "{\"value\":\($0 * 7919 % 1000),\"owner\":\"alice\"}," }
+        let text = Array(records.joined().utf8)
         // What can't be compressed: the numbers of a generator with a period beyond this.
         var state: UInt64 = 1
         let noise = (0..<150_000).map { _ in
@@ -42,18 +42,18 @@ import Testing
         ]
             + Array(repeating: PieceCompressor.pieceBytesMax, count: 8)
         {
-            for (place, source) in sources.enumerated() where from[place] < source.count {
-                let end = min(source.count, from[place] + size)
-                source[from[place]..<end].withUnsafeBytes {
-                    made[place] += compressor.compress(
-                        $0, of: replies[place], isLast: end == source.count)
+            for (index, source) in sources.enumerated() where from[index] < source.count {
+                let end = min(source.count, from[index] + size)
+                source[from[index]..<end].withUnsafeBytes {
+                    made[index] += compressor.compress(
+                        $0, of: replies[index], isLast: end == source.count)
                 }
-                from[place] = end
+                from[index] = end
             }
         }
-        for (place, source) in sources.enumerated() {
-            #expect(from[place] == source.count)
-            let read = try coding == .gzip ? Unpacked.gzip(made[place]) : Unpacked.zstd(made[place])
+        for (index, source) in sources.enumerated() {
+            #expect(from[index] == source.count)
+            let read = try coding == .gzip ? Unpacked.gzip(made[index]) : Unpacked.zstd(made[index])
             #expect(read == source)
         }
         #expect(made[0].count * 5 < text.count, "\(made[0].count) of \(text.count)")

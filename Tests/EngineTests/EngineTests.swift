@@ -19,7 +19,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
     @Test func `three engines keep streams in order and pass on what is said live`() throws {
         let engines = try Engines(3)
         for index in 0..<3 {
-            #expect(engines.hearConnected(index), "\(engines.links[index].lastError ?? "")")
+            #expect(engines.waitUntilConnected(index), "\(engines.links[index].lastError ?? "")")
         }
         engines.links[1].subscribe("l.*")
         engines.links[2].subscribe("r.*")
@@ -28,10 +28,10 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
         #expect(engines.provide(1, members: 3) == nil, "twice is as good as once")
 
         // Live, with an answer.
-        try #require(engines.hearEachOther())
+        try #require(engines.reachEachOther())
         let inbox = engines.links[0].newInbox()
         engines.links[0].publish("l.5", Array("who?".utf8), replyTo: inbox)
-        let replyTo = engines.hear(1) { event -> String? in
+        let replyTo = engines.waitForEvent(1) { event -> String? in
             if case .message("l.5", Array("who?".utf8), let replyTo) = event {
                 replyTo
             } else {
@@ -39,10 +39,10 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
             }
         }
         engines.links[1].publish(try #require(replyTo), Array("me".utf8))
-        let answer = engines.hear(0) { event -> [UInt8]? in
+        let reply = engines.waitForEvent(0) { event -> [UInt8]? in
             if case .message(inbox, let payload, nil) = event { payload } else { nil }
         }
-        #expect(answer == Array("me".utf8))
+        #expect(reply == Array("me".utf8))
 
         // In order, by an expected sequence.
         let first = try #require(engines.appendSurely(0, "s.5", "a", expecting: 0))
@@ -50,7 +50,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
         #expect(engines.append(1, "s.5", "late", expecting: 0) == .refused(last: first))
         let second = try #require(engines.appendSurely(2, "s.5", "b", expecting: first))
         #expect(second > first + 1, "sequences are those of the stream")
-        let followed = engines.hear(2) { event -> StoredMessage? in
+        let followed = engines.waitForEvent(2) { event -> StoredMessage? in
             if case .followed("s.5", let stored) = event, stored.sequence == second {
                 stored
             } else {
@@ -78,7 +78,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
         // Cut off at its front when it is too large; the only message of another chain stays.
         let tidied = engines.newTicket()
         engines.links[0].trimChains(bytesMax: 1000, ticket: tidied)
-        #expect(engines.hearDone(0, tidied) == .some(nil))
+        #expect(engines.waitUntilDone(0, tidied) == .some(nil))
         repeatWhile(all.count == Self.chainCount) {
             all = engines.read(2, "e.2", after: 0)
         }
@@ -86,7 +86,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
         #expect(engines.read(0, "e.1", after: 0).map(\.sequence) == [old])
         let ticket = engines.newTicket()
         engines.links[0].trim("e.2", before: last, ticket: ticket)
-        #expect(engines.hearDone(0, ticket) == .some(nil))
+        #expect(engines.waitUntilDone(0, ticket) == .some(nil))
         #expect(engines.appendSurely(0, "e.2", "next", expecting: last) == last + 1)
         var left: [StoredMessage] = []
         repeatWhile(left.first?.sequence != last) {
@@ -97,7 +97,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
 
     @Test func `a leader that is killed takes nothing with it and comes back`() throws {
         let engines = try Engines(3)
-        for index in 0..<3 { #expect(engines.hearConnected(index)) }
+        for index in 0..<3 { #expect(engines.waitUntilConnected(index)) }
         #expect(engines.provide(0, members: 3) == nil)
         var last: UInt64 = 0
         var sequences: [UInt64] = []
@@ -133,7 +133,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
 
     @Test func `old changes leave the engine, except the last of each node`() throws {
         let engines = try Engines(2)
-        for index in 0..<2 { #expect(engines.hearConnected(index)) }
+        for index in 0..<2 { #expect(engines.waitUntilConnected(index)) }
         // With one replica, every read sees every append.
         #expect(engines.provide(0, members: 1) == nil)
         func append(_ subject: String, after: UInt64) throws -> UInt64 {
@@ -143,7 +143,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
             let ticket = engines.newTicket()
             let ageMs = UInt64(max(0, -since.timeIntervalSinceNow * 1000))
             engines.links[0].trimChains(bytesMax: .max, ageMsMax: ageMs, ticket: ticket)
-            #expect(engines.hearDone(0, ticket) == .some(nil))
+            #expect(engines.waitUntilDone(0, ticket) == .some(nil))
             return ["e.1", "e.2"].flatMap { engines.read(0, $0, after: 0).map(\.sequence) }
         }
         // The age limit counts whole seconds.
@@ -165,7 +165,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
 
     @Test func `another user who listens at the engine's port gets no password`() throws {
         let engines = try Engines(2)
-        #expect(engines.hearConnected(0))
+        #expect(engines.waitUntilConnected(0))
         let link = EngineLink([engines.supervisors[0].address], clusterID: Engines.clusterID)
         link.engineUser += 1
         for _ in 0..<600 where link.lastError?.contains("another user") != true {
@@ -177,7 +177,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
 
     @Test func `the log names the signal that killed the engine`() throws {
         let engines = try Engines(2)
-        #expect(engines.hearConnected(0))
+        #expect(engines.waitUntilConnected(0))
         let id = try String(
             contentsOfFile: "\(engines.folder)/0/engine/engine.pid", encoding: .utf8)
         kill(try #require(Int32(id.dropLast())), SIGKILL)
@@ -191,7 +191,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
 
     @Test func `a member that is gone for good counts no more`() throws {
         let engines = try Engines(3)
-        for index in 0..<3 { #expect(engines.hearConnected(index)) }
+        for index in 0..<3 { #expect(engines.waitUntilConnected(index)) }
         #expect(engines.provide(0, members: 3) == nil)
         engines.supervisors[2].stop()
         var failure = ""
@@ -212,7 +212,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
 
     @Test func `an engine without its data gets it from the others under a new name`() throws {
         let engines = try Engines(3)
-        for index in 0..<3 { #expect(engines.hearConnected(index)) }
+        for index in 0..<3 { #expect(engines.waitUntilConnected(index)) }
         #expect(engines.provide(0, members: 3) == nil)
         let stored = engines.appendSurely(1, "s.1", "a", expecting: 0)
         engines.supervisors[2].stop()
@@ -238,7 +238,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
 
     @Test func `an engine that a killed node left behind is ended by the next start`() throws {
         let engines = try Engines(2)
-        for index in 0..<2 { #expect(engines.hearConnected(index)) }
+        for index in 0..<2 { #expect(engines.waitUntilConnected(index)) }
         let path = "\(engines.folder)/0/engine/engine.pid"
         let id = try #require(Int32(try String(contentsOfFile: path, encoding: .utf8).dropLast()))
         // The keeper of the next start knows nothing of this child.
@@ -307,7 +307,9 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
         try body(EngineLink([address], clusterID: "mine", isShared: true))
     }
 
-    private func hear<Result>(_ link: EngineLink, _ wanted: (EngineEvent) -> Result?) -> Result? {
+    private func waitForEvent<Result>(_ link: EngineLink, _ wanted: (EngineEvent) -> Result?)
+        -> Result?
+    {
         let end = Date() + 30
         while Date() < end {
             for event in link.waitForEvents(timeoutMs: 100, alsoReadable: -1) {
@@ -322,23 +324,23 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
     @Test(hasEngine, arguments: ["", AddressTests.encrypted])
     func `one server alone serves, with TLS if it asks for it`(_ lines: String) throws {
         try connect(lines, user: "ann", isSecure: !lines.isEmpty) { link in
-            let isConnected = hear(link) { event -> Bool? in
+            let isConnected = waitForEvent(link) { event -> Bool? in
                 if case .connected = event { true } else { nil }
             }
             #expect(isConnected == true, "\(link.lastError ?? "")")
             link.provision(streamsFor: 3, ticket: 1)
-            let provided = hear(link) { event -> String?? in
+            let provided = waitForEvent(link) { event -> String?? in
                 if case .done(1, let failure) = event { .some(failure) } else { nil }
             }
             #expect(provided == .some(nil))
             let long = [UInt8](repeating: 7, count: 900_000)
             link.append("s.1", long, expecting: 0, ticket: 2)
-            let stored = hear(link) { event -> Appended? in
+            let stored = waitForEvent(link) { event -> Appended? in
                 if case .appended(2, let result) = event { result } else { nil }
             }
             #expect(stored == .stored(1))
             link.requestMessages("s.1", after: 0, ticket: 3)
-            let messages = hear(link) { event -> [StoredMessage]? in
+            let messages = waitForEvent(link) { event -> [StoredMessage]? in
                 if case .read(3, let messages, true) = event { messages } else { nil }
             }
             #expect(messages == [StoredMessage(sequence: 1, previous: 0, payload: long)])
@@ -349,12 +351,14 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
     func `a server without TLS off loopback, or with another password, gets nothing`()
         throws
     {
-        for (user, isSecure, word) in [("ann", true, "secure"), ("eve", false, "Authorization")] {
+        for (user, isSecure, fragment) in [
+            ("ann", true, "secure"), ("eve", false, "Authorization"),
+        ] {
             try connect("", user: user, isSecure: isSecure) { link in
-                repeatWhile(link.lastError?.contains(word) != true) {
+                repeatWhile(link.lastError?.contains(fragment) != true) {
                     _ = link.waitForEvents(timeoutMs: 50, alsoReadable: -1)
                 }
-                #expect(link.lastError?.contains(word) == true, "\(link.lastError ?? "")")
+                #expect(link.lastError?.contains(fragment) == true, "\(link.lastError ?? "")")
                 #expect(!link.isConnected)
             }
         }
@@ -362,13 +366,13 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
 }
 
 @Suite("Care for an engine") struct CareTests {
-    private func health(_ isHealthy: Bool, why: String = "", sequence: Int = 1)
+    private func health(_ isHealthy: Bool, reason: String = "", sequence: Int = 1)
         -> EngineSupervisor.Health
     {
         var health = EngineSupervisor.Health()
         health.isHealthy = isHealthy
         health.hasReplied = true
-        health.reason = why
+        health.reason = reason
         health.sequences = ["id_S": 1, "id_E": UInt64(sequence)]
         return health
     }
@@ -417,14 +421,16 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
     }
 
     @Test func `one that copies streams from the others has half an hour`() {
-        let why = "JetStream stream 'NEEDLETAIL > id_E' is not current: stream catching up"
-        let found = verdicts(1805, { health(false, why: why, sequence: $0) }, others: { _ in true })
+        let reason = "JetStream stream 'NEEDLETAIL > id_E' is not current: stream catching up"
+        let found = verdicts(
+            1805, { health(false, reason: reason, sequence: $0) }, others: { _ in true })
         #expect(found == [1800: .stop])
     }
 
     @Test func `a stream that is stuck is not hidden by the other one`() {
-        let why = "JetStream stream 'NEEDLETAIL > id_S' is not current: stream not found"
-        let found = verdicts(35, { health(false, why: why, sequence: $0) }, others: { _ in true })
+        let reason = "JetStream stream 'NEEDLETAIL > id_S' is not current: stream not found"
+        let found = verdicts(
+            35, { health(false, reason: reason, sequence: $0) }, others: { _ in true })
         #expect(found == [30: .stop])
     }
 
@@ -436,7 +442,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
 
     @Test func `one that gave up on a full disk is restarted when there is room`() {
         let found = verdicts(
-            200, { health($0 > 100, why: $0 > 100 ? "" : "JetStream not enabled") },
+            200, { health($0 > 100, reason: $0 > 100 ? "" : "JetStream not enabled") },
             others: { _ in false }, hasDiskSpace: { $0 >= 100 })
         #expect(found == [100: .restart])
     }

@@ -23,7 +23,7 @@ final class Engines: @unchecked Sendable {
     private var settings: [EngineSupervisor.Settings] = []
     private(set) var supervisors: [EngineSupervisor] = []
     private(set) var links: [EngineLink] = []
-    private var heard: [[EngineEvent]] = []
+    private var received: [[EngineEvent]] = []
     private let host = Host()
     private var ticket: UInt64 = 0
 
@@ -45,7 +45,7 @@ final class Engines: @unchecked Sendable {
         for index in 0..<count {
             try start(index)
             links.append(EngineLink([supervisors[index].address], clusterID: Self.clusterID))
-            heard.append([])
+            received.append([])
         }
     }
 
@@ -95,30 +95,30 @@ final class Engines: @unchecked Sendable {
         return ticket
     }
 
-    /// Waits until a link tells something, and takes it. Others hear meanwhile, too.
-    func hear<Result>(
+    /// Waits for an event of a link and removes it. The other links keep receiving meanwhile.
+    func waitForEvent<Result>(
         _ index: Int, for seconds: Double = 30, _ wanted: (EngineEvent) -> Result?
     ) -> Result? {
         let end = Date() + seconds
         while true {
-            for (place, event) in heard[index].enumerated() {
+            for (position, event) in received[index].enumerated() {
                 if let result = wanted(event) {
-                    heard[index].remove(at: place)
+                    received[index].remove(at: position)
                     return result
                 }
             }
             guard Date() < end else { return nil }
             for other in links.indices {
                 let waitMs = other == index ? 20 : 0
-                heard[other] += links[other].waitForEvents(timeoutMs: waitMs, alsoReadable: -1)
+                received[other] += links[other].waitForEvents(timeoutMs: waitMs, alsoReadable: -1)
             }
         }
     }
 
     /// Restarts the engine meanwhile, as a node does. Another socket may have taken its client port.
-    func hearConnected(_ index: Int) -> Bool {
+    func waitUntilConnected(_ index: Int) -> Bool {
         for _ in 0..<30 {
-            let isConnected = hear(index, for: 1) { event -> Bool? in
+            let isConnected = waitForEvent(index, for: 1) { event -> Bool? in
                 if case .connected = event { true } else { nil }
             }
             if isConnected == true { return true }
@@ -129,18 +129,18 @@ final class Engines: @unchecked Sendable {
 
     /// Waits until each engine knows the others' subscriptions. NATS drops a live message before
     /// that, and a stream can have a leader while two followers still lack their route.
-    func hearEachOther() -> Bool {
-        links.indices.allSatisfy { listener in
-            links.indices.allSatisfy { $0 == listener || probe(from: $0, to: listener) }
+    func reachEachOther() -> Bool {
+        links.indices.allSatisfy { receiver in
+            links.indices.allSatisfy { $0 == receiver || probe(from: $0, to: receiver) }
         }
     }
 
-    private func probe(from sender: Int, to listener: Int) -> Bool {
-        let subject = "probe.\(sender).\(listener)"
-        links[listener].subscribe(subject)
+    private func probe(from sender: Int, to receiver: Int) -> Bool {
+        let subject = "probe.\(sender).\(receiver)"
+        links[receiver].subscribe(subject)
         for _ in 0..<150 {
             links[sender].publish(subject, [1])
-            let hasArrived = hear(listener, for: 0.2) { event -> Bool? in
+            let hasArrived = waitForEvent(receiver, for: 0.2) { event -> Bool? in
                 if case .message(subject, _, _) = event { true } else { nil }
             }
             if hasArrived == true { return true }
@@ -149,8 +149,8 @@ final class Engines: @unchecked Sendable {
     }
 
     /// The failure, if any, once an errand is done.
-    func hearDone(_ index: Int, _ ticket: UInt64) -> String?? {
-        hear(index) { event -> String?? in
+    func waitUntilDone(_ index: Int, _ ticket: UInt64) -> String?? {
+        waitForEvent(index) { event -> String?? in
             if case .done(ticket, let failure) = event { .some(failure) } else { nil }
         }
     }
@@ -161,10 +161,10 @@ final class Engines: @unchecked Sendable {
         for _ in 0..<60 {
             let ticket = newTicket()
             links[index].provision(streamsFor: members, ticket: ticket)
-            failure = hearDone(index, ticket) ?? "nothing was said"
+            failure = waitUntilDone(index, ticket) ?? "nothing was said"
             if failure == nil { return nil }
             // A leader that misses an engine refuses at once. Pause, and keep the links served.
-            _ = hear(index, for: 0.5) { _ -> Bool? in nil }
+            _ = waitForEvent(index, for: 0.5) { _ -> Bool? in nil }
         }
         return failure
     }
@@ -174,7 +174,7 @@ final class Engines: @unchecked Sendable {
     ) -> Appended? {
         let ticket = newTicket()
         links[index].append(subject, Array(text.utf8), expecting: expecting, ticket: ticket)
-        return hear(index) { event -> Appended? in
+        return waitForEvent(index) { event -> Appended? in
             if case .appended(ticket, let result) = event { result } else { nil }
         }
     }
@@ -209,7 +209,7 @@ final class Engines: @unchecked Sendable {
             let ticket = newTicket()
             links[index].requestMessages(
                 subject, after: all.last?.sequence ?? after, ticket: ticket)
-            let isWhole = hear(index) { event -> Bool? in
+            let isWhole = waitForEvent(index) { event -> Bool? in
                 switch event {
                 case .read(ticket, let messages, let isWhole):
                     all += messages

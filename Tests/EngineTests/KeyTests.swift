@@ -24,9 +24,9 @@ import Testing
         #expect(Self.ours.open(sealed, for: "join 6") == nil)
         #expect(Self.others.open(sealed, for: "join 5") == nil)
         #expect(sealed != Self.ours.seal(message, for: "join 5"))
-        for place in sealed.indices.prefix(40) {
+        for index in sealed.indices.prefix(40) {
             var changed = sealed
-            changed[place] ^= 1
+            changed[index] ^= 1
             #expect(Self.ours.open(changed, for: "join 5") == nil)
         }
         #expect(Self.ours.open(Array(sealed.dropLast()), for: "join 5") == nil)

@@ -33,7 +33,7 @@ private final class Conversation {
         return lines.map { $0.split(separator: " ")[2] }
     }
 
-    func answerWithNothing(_ subject: Substring) {
+    func sendEmptyReply(_ subject: Substring) {
         say("HMSG \(subject) 0 16 16\r\nNATS/1.0 404\r\n\r\n\r\n")
     }
 
@@ -59,8 +59,8 @@ private final class Conversation {
         conversation.link.requestMessages("s.0", after: 0, ticket: 7)
         conversation.wait { conversation.reads.count >= 2 }
         try #require(conversation.reads.count >= 2)
-        conversation.answerWithNothing(conversation.reads[first])
-        conversation.answerWithNothing(conversation.reads[1 - first])
+        conversation.sendEmptyReply(conversation.reads[first])
+        conversation.sendEmptyReply(conversation.reads[1 - first])
         // This comes after any other event of the read.
         conversation.say("MSG test.end 1 0\r\n\r\n")
         conversation.wait { conversation.events.count >= 2 }

@@ -37,7 +37,7 @@ private struct Repeatable: RandomNumberGenerator {
         if kind == "continuations" { pair.take(frame(1, 0, 1, getFields)) }
         var sent = 0
         var id: UInt32 = 1
-        while !pair.isRefused, pair.client.goneAway == nil, sent < 20_000 {
+        while !pair.isRefused, pair.client.goAwayCode == nil, sent < 20_000 {
             sent += 1
             id += 2
             switch kind {
@@ -88,7 +88,7 @@ private struct Repeatable: RandomNumberGenerator {
         #expect(pair.isRefused)
         #expect(!pair.session.isOver)
         pair.client.receive(pair.givenOut())
-        #expect(pair.client.goneAway == NGHTTP2_ENHANCE_YOUR_CALM.rawValue)
+        #expect(pair.client.goAwayCode == NGHTTP2_ENHANCE_YOUR_CALM.rawValue)
         #expect(pair.session.isOver)
     }
 
@@ -113,7 +113,7 @@ private struct Repeatable: RandomNumberGenerator {
             nghttp2_submit_ping(pair.client.handle, 0, nil)
             pair.exchange()
         }
-        #expect(!pair.isRefused && pair.client.goneAway == nil)
+        #expect(!pair.isRefused && pair.client.goAwayCode == nil)
     }
 
     @Test func `a few bytes of compressed fields do not become megabytes at once`() {
@@ -186,8 +186,8 @@ private struct Repeatable: RandomNumberGenerator {
     @Test func `random and damaged bytes end in an error or in silence`() {
         var random = Repeatable()
         let client = HTTP2Client()
-        client.ask("POST", "/", [("cookie", "a")], body: [1, 2, 3])
-        client.ask("GET", "/t/subscribe/k")
+        client.submit("POST", "/", [("cookie", "a")], body: [1, 2, 3])
+        client.submit("GET", "/t/subscribe/k")
         let honest = client.output()
         for _ in 0..<2000 {
             let pair = Pair()

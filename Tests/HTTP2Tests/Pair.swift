@@ -7,8 +7,8 @@ import Testing
 final class Pair {
     final class Line {
         let stream: HTTP2Stream
-        var heard: [UInt8] = []
-        var text: String { String(decoding: heard, as: UTF8.self) }
+        var received: [UInt8] = []
+        var text: String { String(decoding: received, as: UTF8.self) }
         var hasEnded = false
         var isGone = false
         /// The parts of the reply, each sent when the one before it has left.
@@ -46,7 +46,7 @@ final class Pair {
     var piece = Int.max
     var nowMs: UInt64 = 1000
     /// Carried out when a request has come, as a node does in the middle of its events.
-    var answer: ((Line) -> Void)?
+    var reply: ((Line) -> Void)?
 
     init(_ limits: HTTP2Limits = .init()) { session = HTTP2Session(limits) }
 
@@ -79,8 +79,8 @@ final class Pair {
                     lines.append(Line(stream))
                 }
                 let line = lines[Int(stream.connection!)]
-                line.heard += bytes
-                answer?(line)
+                line.received += bytes
+                reply?(line)
             case .ended(let stream): lines[Int(stream.connection!)].hasEnded = true
             case .sent(let stream):
                 let line = lines[Int(stream.connection!)]
@@ -98,10 +98,10 @@ final class Pair {
     func givenOut() -> [UInt8] {
         var all: [UInt8] = []
         // A call that gives nothing may still have let a stream go on.
-        var room = [UInt8](repeating: 0, count: 5000)
+        var buffer = [UInt8](repeating: 0, count: 5000)
         while session.hasOutput {
-            let count = room.withUnsafeMutableBytes { session.writeFrames(into: $0) }
-            all += room.prefix(count)
+            let count = buffer.withUnsafeMutableBytes { session.writeFrames(into: $0) }
+            all += buffer.prefix(count)
             handleEvents()
         }
         return all

@@ -36,7 +36,7 @@ import Testing
     func `a request reads as HTTP/1_1, however it is split`(_ example: Example, _ piece: Int) {
         let pair = Pair()
         pair.piece = piece
-        let id = pair.client.ask(
+        let id = pair.client.submit(
             example.method, example.path, example.fields, body: example.body.map { Array($0.utf8) })
         pair.exchange()
         #expect(pair.lines.map(\.text) == [example.reads])
@@ -49,9 +49,9 @@ import Testing
 
     @Test func `a body of unknown length arrives in chunks`() {
         let pair = Pair()
-        let id = pair.client.ask("POST", "/", body: Array("hello".utf8), ends: false)
+        let id = pair.client.submit("POST", "/", body: Array("hello".utf8), ends: false)
         pair.exchange()
-        pair.client.goOn(id, [UInt8](repeating: 0x61, count: 20), ends: true)
+        pair.client.continueUpload(id, [UInt8](repeating: 0x61, count: 20), ends: true)
         pair.exchange()
         #expect(
             pair.lines[0].text
@@ -64,7 +64,7 @@ import Testing
         limits.headBytesMax = 2000
         let pair = Pair(limits)
         let long = String(repeating: "x", count: 900)
-        pair.client.ask("GET", "/", (0..<10).map { ("x-\($0)", long) })
+        pair.client.submit("GET", "/", (0..<10).map { ("x-\($0)", long) })
         pair.exchange()
         let text = pair.lines[0].text
         #expect(text.utf8.count > 2000 && text.utf8.count < 4000)
@@ -91,7 +91,7 @@ import Testing
         ], [1, 2, 5, Int.max])
     func `a reply arrives whole, however it is sent`(_ example: (String, String), _ piece: Int) {
         let pair = Pair()
-        let id = pair.client.ask("GET", "/")
+        let id = pair.client.submit("GET", "/")
         pair.exchange()
         pair.reply(0, Array(example.0.utf8).pieces(of: piece), finishes: true)
         let reply = pair.client.replies[id]
@@ -104,7 +104,7 @@ import Testing
 
     @Test func `fields of the connection are left out, others keep their values`() {
         let pair = Pair()
-        let id = pair.client.ask("HEAD", "/")
+        let id = pair.client.submit("HEAD", "/")
         pair.exchange()
         pair.reply(
             0,
@@ -117,23 +117,24 @@ import Testing
 
     @Test func `100 Continue comes before the reply`() {
         let pair = Pair()
-        let id = pair.client.ask(
+        let id = pair.client.submit(
             "PUT", "/", [("expect", "100-continue"), ("content-length", "2")], body: [], ends: false
         )
         pair.exchange()
         pair.reply(0, "HTTP/1.1 100 Continue\r\n\r\n")
         #expect(pair.client.replies[id]?.status == "100")
-        pair.client.goOn(id, Array("ab".utf8), ends: true)
+        pair.client.continueUpload(id, Array("ab".utf8), ends: true)
         pair.exchange()
         #expect(pair.lines[0].text.hasSuffix("\r\n\r\nab"))
         pair.reply(0, "HTTP/1.1 201 Created\r\nContent-Length: 0\r\n\r\n")
-        #expect(pair.client.replies[id]?.earlier == ["100"])
+        #expect(pair.client.replies[id]?.interimStatuses == ["100"])
         #expect(pair.client.replies[id]?.status == "201")
     }
 
     @Test func `a client that is answered early need not send the rest`() {
         let pair = Pair()
-        let id = pair.client.ask("PUT", "/", [("content-length", "9")], body: [1, 2], ends: false)
+        let id = pair.client.submit(
+            "PUT", "/", [("content-length", "9")], body: [1, 2], ends: false)
         pair.exchange()
         pair.reply(0, "HTTP/1.1 413 Content Too Large\r\nContent-Length: 0\r\n\r\n")
         #expect(pair.client.replies[id]?.status == "413")
@@ -145,7 +146,7 @@ import Testing
 
     @Test func `hundreds of live streams share a connection, each with its own events`() {
         let pair = Pair()
-        let ids = (0..<500).map { pair.client.ask("GET", "/t/subscribe/\($0)") }
+        let ids = (0..<500).map { pair.client.submit("GET", "/t/subscribe/\($0)") }
         pair.exchange()
         #expect(pair.lines.count == 500)
         for line in 0..<500 {
@@ -170,16 +171,16 @@ import Testing
 
     @Test func `a stream that is not read blocks no other`() {
         let pair = Pair()
-        // Room for the connection, none for a single stream but the first 64 KiB.
+        // A window for the connection, none for a single stream but the first 64 KiB.
         nghttp2_session_set_local_window_size(pair.client.handle, 0, 0, 10_000_000)
         pair.client.reads = false
-        let slow = pair.client.ask("GET", "/slow")
+        let slow = pair.client.submit("GET", "/slow")
         pair.exchange()
         let long = [UInt8](repeating: 7, count: 300_000)
         pair.reply(0, [Array("HTTP/1.1 200 OK\r\nContent-Length: 300000\r\n\r\n".utf8), long])
         #expect(pair.client.replies[slow]?.body.count == 65_535)
         #expect(pair.lines[0].inFlight != nil)
-        let quick = pair.client.ask("GET", "/quick")
+        let quick = pair.client.submit("GET", "/quick")
         pair.exchange()
         pair.reply(1, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
         #expect(pair.client.replies[quick]?.text == "ok")
@@ -193,21 +194,21 @@ import Testing
     @Test func `a request that is not taken waits with its client, and others go on`() {
         let pair = Pair()
         let long = [UInt8](repeating: 7, count: 700_000)
-        pair.answer = { if $0.stream.connection == 0 { $0.stream.pauseReceiving() } }
-        pair.client.ask("PUT", "/a", [("content-length", "700000")], body: long)
-        pair.client.ask("PUT", "/b", [("content-length", "700000")], body: long)
+        pair.reply = { if $0.stream.connection == 0 { $0.stream.pauseReceiving() } }
+        pair.client.submit("PUT", "/a", [("content-length", "700000")], body: long)
+        pair.client.submit("PUT", "/b", [("content-length", "700000")], body: long)
         pair.exchange()
-        #expect(pair.lines[0].heard.count < 300_000)
-        #expect(pair.lines[1].heard.count > 700_000)
-        pair.answer = nil
+        #expect(pair.lines[0].received.count < 300_000)
+        #expect(pair.lines[1].received.count > 700_000)
+        pair.reply = nil
         pair.lines[0].stream.resumeReceiving()
         pair.exchange()
-        #expect(pair.lines[0].heard.count > 700_000)
+        #expect(pair.lines[0].received.count > 700_000)
     }
 
     @Test func `both sides can give a stream up`() {
         let pair = Pair()
-        let ids = (0..<3).map { _ in pair.client.ask("GET", "/") }
+        let ids = (0..<3).map { _ in pair.client.submit("GET", "/") }
         pair.exchange()
         nghttp2_submit_rst_stream(pair.client.handle, 0, ids[0], NGHTTP2_CANCEL.rawValue)
         pair.exchange()
@@ -230,7 +231,7 @@ import Testing
         let pair = Pair()
         pair.exchange()
         #expect(pair.client.settings[Int32(NGHTTP2_SETTINGS_ENABLE_CONNECT_PROTOCOL.rawValue)] == 1)
-        let id = pair.client.ask(
+        let id = pair.client.submit(
             "CONNECT", "/ws", [(":protocol", "websocket"), ("sec-websocket-version", "13")],
             body: [], ends: false)
         pair.exchange()
@@ -247,10 +248,10 @@ import Testing
         #expect(pair.client.replies[id]?.status == "200")
         #expect(pair.client.replies[id]?.fields == [:])
         #expect(pair.client.replies[id]?.text == "first")
-        pair.client.goOn(id, Array("frames".utf8))
+        pair.client.continueUpload(id, Array("frames".utf8))
         pair.exchange()
         #expect(pair.lines[0].text.hasSuffix("\r\n\r\nframes"))
-        pair.client.goOn(id, [], ends: true)
+        pair.client.continueUpload(id, [], ends: true)
         pair.exchange()
         #expect(pair.lines[0].hasEnded)
         pair.reply(0, "bye", finishes: true)
@@ -260,11 +261,11 @@ import Testing
 
     @Test func `a connection that goes away ends its streams first`() {
         let pair = Pair()
-        let id = pair.client.ask("GET", "/")
+        let id = pair.client.submit("GET", "/")
         pair.exchange()
         pair.session.sendGoAway(isFinal: true)
         pair.exchange()
-        #expect(pair.client.goneAway == 0)
+        #expect(pair.client.goAwayCode == 0)
         #expect(!pair.session.isOver)
         pair.reply(0, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
         #expect(pair.client.replies[id]?.text == "ok")

@@ -45,16 +45,18 @@ import Wire
         for route in Self.routes {
             for (method, operation) in Self.operations(of: route) {
                 let path = Paths.all.first { $0.path == "\(route.row.path)" }
-                guard let told = path?.operations.first(where: { $0.method == "\(method.name)" })
+                guard
+                    let documented = path?.operations.first(where: { $0.method == "\(method.name)" }
+                    )
                 else { continue }
                 let name = "\(method.name) \(route.row.path)"
                 if operation.parameters != .any {
-                    let query = told.parameters.filter { $0.place == .query }.map(\.name)
+                    let query = documented.parameters.filter { $0.location == .query }.map(\.name)
                     #expect(
                         Set(query) == Set(operation.parameters.names.map { "\($0)" }), "\(name)")
                 }
-                #expect((told.body != nil) == (operation.body != .none), "\(name)")
-                #expect(told.access == Self.access(operation.access), "\(name)")
+                #expect((documented.body != nil) == (operation.body != .none), "\(name)")
+                #expect(documented.access == Self.access(operation.access), "\(name)")
             }
         }
     }

@@ -5,7 +5,7 @@ import Wire
 @testable import HTTPAPI
 
 @Suite("Messages of /ws") struct SocketRequestTests {
-    /// A message in words: the operation and what it says, or `! id: sentence`.
+    /// A message as text: the operation and what it says, or `! id: sentence`.
     private func parse(_ message: [UInt8]) -> String {
         withExact(message) { message in
             withScratch(SocketRequest.scratchBytesMin) { scratch in
@@ -14,7 +14,7 @@ import Wire
                     message.bytes, scratch: ByteWriter(scratch, capacity: size))
                 {
                 case .refused(let id, let message): return "! \(text(id)): \(message.text)"
-                case .request(let request): return words(request)
+                case .request(let request): return describe(request)
                 }
             }
         }
@@ -22,35 +22,35 @@ import Wire
 
     private func parse(_ message: String) -> String { parse(bytes(message)) }
 
-    private func words(_ request: SocketRequest) -> String {
-        var words = "\(request.operation) \(text(request.id)) \(text(request.table))"
+    private func describe(_ request: SocketRequest) -> String {
+        var summary = "\(request.operation) \(text(request.id)) \(text(request.table))"
         switch request.operation {
         case .ping: break
-        case .auth: words += " \(text(request.token))"
-        case .get: words += " \(text(request.key))"
+        case .auth: summary += " \(text(request.token))"
+        case .get: summary += " \(text(request.key))"
         case .put, .append, .delete:
-            words += " \(text(request.key)) \(text(request.value)) ttl \(request.ttlMs)"
-            if let condition = request.ifMatch { words += " match \(text(condition))" }
-            if let condition = request.ifNoneMatch { words += " none \(text(condition))" }
-        case .publish: words += " \(text(request.key)) \(text(request.value))"
-        case .hold, .release: words += " \(text(request.key)) linger \(request.lingerMs)"
+            summary += " \(text(request.key)) \(text(request.value)) ttl \(request.ttlMs)"
+            if let condition = request.ifMatch { summary += " match \(text(condition))" }
+            if let condition = request.ifNoneMatch { summary += " none \(text(condition))" }
+        case .publish: summary += " \(text(request.key)) \(text(request.value))"
+        case .hold, .release: summary += " \(text(request.key)) linger \(request.lingerMs)"
         case .keys:
-            words += " [\(text(request.prefix))] \(request.limit) after [\(text(request.after))]"
+            summary += " [\(text(request.prefix))] \(request.limit) after [\(text(request.after))]"
         case .subscribe, .unsubscribe:
             switch request.topics {
-            case .key(let key): words += " key \(text(key))"
-            case .prefix(let prefix): words += " prefix [\(text(prefix))]"
+            case .key(let key): summary += " key \(text(key))"
+            case .prefix(let prefix): summary += " prefix [\(text(prefix))]"
             case .keys(let raw):
                 withScratch(4096) { base in
                     var names = KeyNames(raw)
                     var writer = ByteWriter(base, capacity: 4096)
-                    while let key = names.next(into: &writer) { words += " +\(text(key))" }
+                    while let key = names.next(into: &writer) { summary += " +\(text(key))" }
                 }
             }
-            if !request.initial { words += " silent" }
-            if let id = request.lastEventID { words += " since \(text(id))" }
+            if !request.initial { summary += " silent" }
+            if let id = request.lastEventID { summary += " since \(text(id))" }
         }
-        return words
+        return summary
     }
 
     @Test func `operations are understood with their members in any order`() {
@@ -192,39 +192,39 @@ import Wire
     }
 
     @Test func `answers are JSON of exactly the length they announce`() {
-        func answer(_ id: String, _ status: HTTPStatus, _ body: String, isRecord: Bool = false)
+        func encodeReply(_ id: String, _ status: HTTPStatus, _ body: String, isRecord: Bool = false)
             -> String
         {
             withExact(bytes(id)) { id in
                 withExact(bytes(body)) { body in
-                    let answer = SocketReply(
+                    let reply = SocketReply(
                         id: id.bytes, status: status, body: body.bytes, isRecord: isRecord)
                     let text = written { writer in
-                        answer.writeHead(into: &writer)
-                        writer.write(answer.rest)
+                        reply.writeHead(into: &writer)
+                        writer.write(reply.rest)
                         writer.write(SocketReply.tail)
                     }
-                    #expect(text.utf8.count == answer.byteCount)
+                    #expect(text.utf8.count == reply.byteCount)
                     return text
                 }
             }
         }
-        #expect(answer("1", .ok, "") == "{\"id\":1,\"status\":200}")
+        #expect(encodeReply("1", .ok, "") == "{\"id\":1,\"status\":200}")
         #expect(
-            answer("\"a\"", .created, "{\"value\":1}", isRecord: true)
+            encodeReply("\"a\"", .created, "{\"value\":1}", isRecord: true)
                 == "{\"id\":\"a\",\"status\":201,\"record\":{\"value\":1}}")
         #expect(
-            answer("", .notFound, "{\"error\":\"Key not found\"}")
+            encodeReply("", .notFound, "{\"error\":\"Key not found\"}")
                 == "{\"id\":null,\"error\":\"Key not found\",\"status\":404}")
         #expect(
-            answer("1", .ok, "{\"message\":\"Deleted locally\"}")
+            encodeReply("1", .ok, "{\"message\":\"Deleted locally\"}")
                 == "{\"id\":1,\"message\":\"Deleted locally\",\"status\":200}")
         #expect(
-            answer("1", .preconditionFailed, "{\"value\":1}", isRecord: true)
+            encodeReply("1", .preconditionFailed, "{\"value\":1}", isRecord: true)
                 == "{\"id\":1,\"error\":\"The precondition failed\",\"status\":412,\"record\":{\"value\":1}}"
         )
         #expect(
-            answer("1", .preconditionFailed, "{\"error\":\"There is no such record\"}")
+            encodeReply("1", .preconditionFailed, "{\"error\":\"There is no such record\"}")
                 == "{\"id\":1,\"error\":\"There is no such record\",\"status\":412}")
     }
 }

@@ -9,7 +9,7 @@ import Wire
     private func value(_ body: String) -> String {
         withExact(bytes(body)) { body in
             switch BodyField.value.find(in: body.bytes) {
-            case .found(let place): text(UnsafeRawBufferPointer(rebasing: body[place]))
+            case .found(let range): text(UnsafeRawBufferPointer(rebasing: body[range]))
             case .refused(let fault): BodyField.value.errorText(for: fault, in: body.bytes).text
             }
         }

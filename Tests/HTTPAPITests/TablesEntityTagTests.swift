@@ -80,10 +80,10 @@ private let tag = "\"3-019abcdef0123401\""
         let field = bytes("W/\"x\", \(tag) ,\"3\"")
         for count in 0...field.count {
             let part = Array(field[..<count])
-            let answer = withExact(part) {
+            let reply = withExact(part) {
                 EntityTag.matches($0.bytes, version: 3, stamp: stamp)
             }
-            #expect(answer != true || count >= bytes("W/\"x\", \(tag)").count)
+            #expect(reply != true || count >= bytes("W/\"x\", \(tag)").count)
         }
     }
 

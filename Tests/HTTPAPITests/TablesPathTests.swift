@@ -191,15 +191,15 @@ struct Led: Equatable {
 
     @Test func `one odd byte anywhere in a key is seen`() {
         for count in 1...40 {
-            for place in 0..<count {
+            for index in 0..<count {
                 var key = [UInt8](repeating: 0x6B, count: count)
-                key[place] = 0x2F
+                key[index] = 0x2F
                 #expect(Led(to: bytes("/t/key/") + key) == Led(.key, "t", text(key)))
-                key[place] = 0x80
+                key[index] = 0x80
                 #expect(Led(to: bytes("/t/key/") + key).kind == .key)
-                key[place] = 0x25
+                key[index] = 0x25
                 #expect(Led(to: bytes("/t/key/") + key) == Led(.badEncoding))
-                key[place] = 0x26
+                key[index] = 0x26
                 #expect(Led(to: bytes("/t/key/") + key) == Led(.key, "t", text(key)))
             }
         }

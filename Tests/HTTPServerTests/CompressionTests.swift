@@ -10,51 +10,51 @@ import Testing
         "[" + (0..<(kilobytes * 64)).map { "\"line \(100_000 + $0)\"" }.joined(separator: ",") + "]"
     }
 
-    /// A table that everybody may read, by the admin's word.
+    /// A table that everybody may read, by the admin's rule.
     private static func table(_ node: TableNode, read: String = "public") throws -> String {
         let table = node.table("packed")
-        expect(200, try node.asAdmin().say("PUT", "/\(table)", "{\"read\":\"\(read)\"}"))
+        expect(200, try node.asAdmin().request("PUT", "/\(table)", "{\"read\":\"\(read)\"}"))
         return table
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `lists are compressed, streamed or in pages`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `lists are compressed, streamed or in pages`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (try Self.table(node), try node.asAlice())
         let members = (0..<4000).map { "\"key \($0)\":{\"degrees\":\($0 % 40),\"place\":\"roof\"}" }
         expect(200, try alice.post("/\(table)/store", "{\(members.joined(separator: ","))}"))
         // Longer than a piece, so it is a part of the list by itself.
         expect(201, try alice.put("/\(table)/key/long", Self.value(200)))
-        let stranger = try node.asStranger()
+        let anonymous = try node.asAnonymous()
         for path in [
             "keys", "store", "keys?limit=3000", "store?limit=3000", "store?prefix=l&limit=5",
         ] {
-            let plain = expect(200, try stranger.get("/\(table)/\(path)"))
+            let plain = expect(200, try anonymous.get("/\(table)/\(path)"))
             #expect(plain.header("content-encoding") == nil)
             #expect(plain.header("vary") == "Accept-Encoding")
             for coding in Self.codings {
                 let packed = expect(
-                    200, try stranger.get("/\(table)/\(path)", "Accept-Encoding: \(coding)\r\n"))
+                    200, try anonymous.get("/\(table)/\(path)", "Accept-Encoding: \(coding)\r\n"))
                 #expect(packed.header("content-encoding") == coding, "\(path)")
                 #expect(packed.header("vary") == "Accept-Encoding")
                 #expect(packed.header("link") == plain.header("link"))
                 #expect(try packed.unpacked() == plain.text, "\(path)")
                 #expect(packed.body.count * 2 < plain.body.count, "\(path)")
                 let head = expect(
-                    200, try stranger.head("/\(table)/\(path)", "Accept-Encoding: \(coding)\r\n"))
+                    200, try anonymous.head("/\(table)/\(path)", "Accept-Encoding: \(coding)\r\n"))
                 #expect(head.header("content-encoding") == coding)
             }
         }
         let short = expect(
-            200, try stranger.get("/\(table)/keys?prefix=long", "Accept-Encoding: gzip\r\n"))
+            200, try anonymous.get("/\(table)/keys?prefix=long", "Accept-Encoding: gzip\r\n"))
         #expect(short.header("content-encoding") == nil && short.text == "[\"long\"]")
     }
 
-    @Test(arguments: NodeShape.allCases)
+    @Test(arguments: NodeConfig.allCases)
     func `each form of a long record has a tag of its own, and conditions take them all`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let node = try TableNode.shared(shape)
+        let node = try TableNode.shared(config)
         let (table, alice) = (try Self.table(node), try node.asAlice())
         for key in ["a", "b", "c", "d"] {
             let path = "/\(table)/key/\(key)"
@@ -90,9 +90,9 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.few)
-    func `what only some may read is never compressed`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.few)
+    func `what only some may read is never compressed`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         for rule in ["authenticated", "owner", "admin"] {
             let (table, admin) = (try Self.table(node, read: rule), try node.asAdmin())
             expect(201, try admin.put("/\(table)/key/k", Self.value(50)))
@@ -103,17 +103,18 @@ import Testing
                 #expect(reply.header("vary") == nil)
             }
         }
-        // Of a table without rules strangers don't see what a Redis client has left; the admin does.
+        // Of a table without rules anonymous clients don't see what a Redis client has left; the
+        // admin does.
         let (table, admin) = (node.table("packed"), try node.asAdmin())
         expect(201, try admin.put("/\(table)/key/k", Self.value(50)))
         let accepts = "Accept-Encoding: gzip\r\n"
-        let ofStranger = expect(200, try node.asStranger().get("/\(table)/store", accepts))
-        #expect(ofStranger.header("content-encoding") == "gzip")
+        let ofAnonymous = expect(200, try node.asAnonymous().get("/\(table)/store", accepts))
+        #expect(ofAnonymous.header("content-encoding") == "gzip")
     }
 
-    @Test(arguments: NodeShape.few)
-    func `replies keep their order and connection, compressed or not`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.few)
+    func `replies keep their order and connection, compressed or not`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (try Self.table(node), try node.asAlice())
         for key in 0..<8 {
             expect(201, try alice.put("/\(table)/key/\(key)", Self.value(90 + key)))
@@ -137,9 +138,9 @@ import Testing
         #expect(old.header("content-encoding") == nil && old.text == plain[1])
     }
 
-    @Test(arguments: NodeShape.few)
-    func `clients that go away in the middle leave nothing behind`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.few)
+    func `clients that go away in the middle leave nothing behind`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (try Self.table(node), try node.asAlice())
         expect(201, try alice.put("/\(table)/key/k", Self.value(4000)))
         for path in ["key/k", "store"] {
@@ -164,7 +165,7 @@ import Testing
     }
     let browser = try server.connect()
     for number in 0..<64 {
-        let reply = try browser.ask("GET", "/t/key/\(number % 16)", "Accept-Encoding: gzip\r\n")
+        let reply = try browser.request("GET", "/t/key/\(number % 16)", "Accept-Encoding: gzip\r\n")
         #expect(reply.header("content-encoding") == "gzip")
     }
 }

@@ -6,18 +6,18 @@ import Testing
     private static let small = ["--max-connections", "200", "--shards", "2"]
 
     /// Opens streams until one is told to come back later, and returns the open ones.
-    private func listeners(_ server: Server, _ headers: String = "") throws -> [Feed] {
+    private func subscribers(_ server: Server, _ headers: String = "") throws -> [Feed] {
         var feeds: [Feed] = []
         while feeds.count < 200 {
             let feed = try Feed(try server.connect(), "/t/subscribe/k", headers)
-            if feed.head.saysClose { break }
+            if feed.head.announcesClose { break }
             feeds.append(feed)
         }
         return feeds
     }
 
     private func isServed(_ client: Client) throws -> Bool {
-        try client.ask("GET", "/health").status == 200
+        try client.request("GET", "/health").status == 200
     }
 
     @Test(arguments: IODriver.allCases)
@@ -25,20 +25,20 @@ import Testing
         _ io: IODriver
     ) throws {
         let server = try Server.start(io: io, Self.small)
-        let feeds = try listeners(server)
+        let feeds = try subscribers(server)
         #expect(feeds.count == 186)
         let (writer, subscriber) = (try RESPCaller(server), try RESPCaller(server))
-        #expect(try writer.ask("SET", "k", "v") == "OK")
-        #expect(try !subscriber.ask("SUBSCRIBE", "news").hasPrefix("-"))
+        #expect(try writer.call("SET", "k", "v") == "OK")
+        #expect(try !subscriber.call("SUBSCRIBE", "news").hasPrefix("-"))
         let page = try server.connect()
-        try page.send(Socket.opening("/ws"))
+        try page.send(Socket.handshake("/ws"))
         #expect(try page.reply().status == 503)
         // A browser's socket does not stay behind its refused stream.
         let browser = HTTP2Link(try server.connect())
-        #expect(try browser.ask("GET", "/t/subscribe/k").text.hasPrefix("retry:"))
-        while try browser.client.drop() > 0 {}
+        #expect(try browser.request("GET", "/t/subscribe/k").text.hasPrefix("retry:"))
+        while try browser.client.discardAvailable() > 0 {}
         let other = try Feed(try Client(port: server.port, from: 2), "/t/subscribe/k")
-        #expect(!other.head.saysClose)
+        #expect(!other.head.announcesClose)
         withExtendedLifetime(feeds) {}
     }
 
@@ -54,31 +54,31 @@ import Testing
             let other = try Client(port: server.port, from: 2)
             #expect(try isServed(other))
             let feed = try Feed(try Client(port: server.port, from: 3), "/t/subscribe/k")
-            #expect(!feed.head.saysClose)
-            // All places are given back, so the second round gets as many.
-            let descriptors = server.figures.descriptors
+            #expect(!feed.head.announcesClose)
+            // All slots are released, so the second round gets as many.
+            let descriptors = server.stats.descriptors
             for client in held + [other] { client.close() }
             feed.close()
-            #expect(becomes { server.figures.descriptors <= descriptors - 194 })
+            #expect(becomes { server.stats.descriptors <= descriptors - 194 })
         }
     }
 
     @Test func `refuses a backend's subscription only in the last twentieth`() throws {
         let server = try Server.start(Self.small)
         let subscribers = try (0..<190).map { _ in try RESPCaller(server) }
-        #expect(try subscribers.allSatisfy { try !$0.ask("SUBSCRIBE", "news").hasPrefix("-") })
+        #expect(try subscribers.allSatisfy { try !$0.call("SUBSCRIBE", "news").hasPrefix("-") })
         let last = try RESPCaller(server)
-        #expect(try last.ask("SUBSCRIBE", "news") == "-ERR max number of clients reached")
-        #expect(last.client.ending().isOver)
+        #expect(try last.call("SUBSCRIBE", "news") == "-ERR max number of clients reached")
+        #expect(last.client.waitForEnd().isOver)
         withExtendedLifetime(subscribers) {}
     }
 
     @Test func `counts the listeners behind a trusted proxy by their own networks`() throws {
         let server = try Server.start(Self.small + ["--trusted-proxy", "127.0.0.1"])
-        let first = try listeners(server, "X-Forwarded-For: 2001:db8::1\r\n")
+        let first = try subscribers(server, "X-Forwarded-For: 2001:db8::1\r\n")
         #expect(first.count == 186)
-        #expect(try listeners(server, "X-Forwarded-For: 2001:db8::2\r\n").isEmpty)
-        #expect(try listeners(server, "X-Forwarded-For: 2001:db8:0:1::1\r\n").count >= 4)
+        #expect(try subscribers(server, "X-Forwarded-For: 2001:db8::2\r\n").isEmpty)
+        #expect(try subscribers(server, "X-Forwarded-For: 2001:db8:0:1::1\r\n").count >= 4)
         let pool = try (0..<7).map { _ in try server.connect() }
         #expect(try pool.allSatisfy(isServed))
         withExtendedLifetime(first) {}
@@ -94,14 +94,15 @@ import Testing
         let link = HTTP2Link(try server.connect())
         var ids: [Int32] = []
         while ids.count < 768 {
-            let id = link.http.ask("GET", "/t/subscribe/k")
-            try #require(try link.runs { $0.replies[id]?.text.isEmpty == false })
-            _ = try link.ask("GET", "/health")
+            let id = link.http.submit("GET", "/t/subscribe/k")
+            try #require(try link.run { $0.replies[id]?.text.isEmpty == false })
+            _ = try link.request("GET", "/health")
             if link.http.replies[id]?.code != nil { break }
             ids.append(id)
         }
         #expect((500...576 * 19 / 20).contains(ids.count))
-        #expect(try link.ask("POST", "/auth/a", body: "{\"secret\":\"a secret\"}").status == "200")
-        #expect(try RESPCaller(server).ask("INFO", "clients").contains("connected_clients:2\r\n"))
+        #expect(
+            try link.request("POST", "/auth/a", body: "{\"secret\":\"a secret\"}").status == "200")
+        #expect(try RESPCaller(server).call("INFO", "clients").contains("connected_clients:2\r\n"))
     }
 }

@@ -12,20 +12,20 @@ import Testing
         var seen: Set<String> = []
         while let target = waiting.popLast() {
             guard seen.insert(target).inserted else { continue }
-            let page = try client.ask("GET", target)
+            let page = try client.request("GET", target)
             #expect(page.status == 200, "\(target)")
             #expect(page.header("x-content-type-options") == "nosniff")
             let policy = try #require(page.header("content-security-policy"))
             #expect(policy.contains("default-src 'none'") && !policy.contains("unsafe"))
-            let head = try client.ask("HEAD", target)
+            let head = try client.request("HEAD", target)
             #expect(head.header("content-length") == String(page.text.utf8.count))
             waiting += references(in: page.text, at: target)
         }
         #expect(
             seen.isSuperset(of: ["/assets/style.css", "/assets/landing.js", "/assets/client.js"]))
         #expect(seen.isSuperset(of: ["/signup", "/dashboard", "/assets/console/views/keys.js"]))
-        #expect(try client.ask("POST", "/client").status == 405)
-        #expect(try client.ask("GET", "/assets/none").status == 404)
+        #expect(try client.request("POST", "/client").status == 405)
+        #expect(try client.request("GET", "/assets/none").status == 404)
     }
 
     /// What a page or script loads, or leads to.

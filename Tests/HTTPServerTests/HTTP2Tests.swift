@@ -6,17 +6,19 @@ import Testing
 
 /// HTTP/2 as a browser and a backend meet it.
 @Suite struct `HTTP/2` {
-    /// In the clear by prior knowledge, and over TLS by agreement.
-    static let ways: [Client.TLSWish?] = [nil, Client.TLSWish(applications: ["h2", "http/1.1"])]
+    /// In the clear by prior knowledge, and over TLS by ALPN.
+    static let ways: [Client.TLSOptions?] = [
+        nil, Client.TLSOptions(applications: ["h2", "http/1.1"]),
+    ]
 
-    private func link(_ server: Server, _ way: Client.TLSWish? = nil) throws -> HTTP2Link {
+    private func link(_ server: Server, _ way: Client.TLSOptions? = nil) throws -> HTTP2Link {
         HTTP2Link(try server.connect(tls: way))
     }
 
     /// The same requests get the same replies as over HTTP/1.1.
-    @Test(arguments: NodeShape.allCases)
-    func `every request is answered as over HTTP/1_1`(_ shape: NodeShape) throws {
-        let server = try shape.start(try TestCertificate.options())
+    @Test(arguments: NodeConfig.allCases)
+    func `every request is answered as over HTTP/1_1`(_ config: NodeConfig) throws {
+        let server = try config.start(try TestCertificate.options())
         let token = try server.token("alice", "alice's secret")
         let cases: [(String, String, [(String, String)], String?)] = [
             ("PUT", "/t/key/a", [], "{\"value\":{\"n\":1}}"),
@@ -40,7 +42,7 @@ import Testing
                 if let body { text += "Content-Length: \(body.utf8.count)\r\n" }
                 try plain.send(text + "\r\n" + (body ?? ""))
                 let expected = try plain.reply(toHead: method == "HEAD")
-                let reply = try link.ask(
+                let reply = try link.request(
                     method, "/new-\(way == nil ? 1 : 2)-\(old)",
                     [("authorization", "Bearer \(token)")] + fields,
                     body: body)
@@ -55,51 +57,54 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `hundreds of live pages share one connection, and all are told`(_ shape: NodeShape) throws
+    @Test(arguments: NodeConfig.allCases)
+    func `hundreds of live pages share one connection, and all are told`(_ config: NodeConfig)
+        throws
     {
-        let server = try shape.start(try TestCertificate.options())
+        let server = try config.start(try TestCertificate.options())
         for way in Self.ways {
             let link = try link(server, way)
-            let ids = (0..<300).map { link.http.ask("GET", "/subscribe?topic=default/k\($0 % 10)") }
-            #expect(try link.runs { http in ids.allSatisfy { http.replies[$0]?.status == "200" } })
+            let ids = (0..<300).map {
+                link.http.submit("GET", "/subscribe?topic=default/k\($0 % 10)")
+            }
+            #expect(try link.run { http in ids.allSatisfy { http.replies[$0]?.status == "200" } })
             let writer = try server.connect(tls: nil)
             for key in 0..<10 { try writer.send("SET k\(key) news-\(key)\r\n") }
             #expect(
-                try link.runs { http in
-                    ids.enumerated().allSatisfy { place, id in
-                        http.replies[id]?.text.contains("news-\(place % 10)") == true
+                try link.run { http in
+                    ids.enumerated().allSatisfy { index, id in
+                        http.replies[id]?.text.contains("news-\(index % 10)") == true
                     }
                 })
             #expect(link.http.replies.values.allSatisfy { $0.code == nil })
             // One that leaves takes no other with it.
             nghttp2_submit_rst_stream(link.http.handle, 0, ids[3], NGHTTP2_CANCEL.rawValue)
             try writer.send("SET k4 more\r\n")
-            #expect(try link.runs { $0.replies[ids[4]]?.text.contains("more") == true })
+            #expect(try link.run { $0.replies[ids[4]]?.text.contains("more") == true })
         }
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `a stream that is not read delays no other, and gets everything later`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let server = try shape.start()
+        let server = try config.start()
         let writer = try server.connect(tls: nil)
         let value = [UInt8](repeating: 0x61, count: 1_000_000)
         try writer.send(
             Array("PING\r\n*3\r\n$3\r\nSET\r\n$4\r\nlong\r\n$\(value.count)\r\n".utf8) + value + [
                 13, 10,
             ])
-        #expect(try writer.take(12) == Array("+PONG\r\n+OK\r\n".utf8))
+        #expect(try writer.readBytes(12) == Array("+PONG\r\n+OK\r\n".utf8))
         let link = try link(server)
         nghttp2_session_set_local_window_size(link.http.handle, 0, 0, 1 << 30)
         link.http.reads = false
-        let slow = link.http.ask("GET", "/key/long")
-        #expect(try link.runs { $0.replies[slow]?.body.count == 65_535 })
-        for _ in 0..<20 { #expect(try link.ask("GET", "/health").status == "200") }
+        let slow = link.http.submit("GET", "/key/long")
+        #expect(try link.run { $0.replies[slow]?.body.count == 65_535 })
+        for _ in 0..<20 { #expect(try link.request("GET", "/health").status == "200") }
         link.http.reads = true
         nghttp2_session_consume(link.http.handle, slow, 65_535)
-        #expect(try link.runs { $0.replies[slow]?.isWhole == true })
+        #expect(try link.run { $0.replies[slow]?.isWhole == true })
         #expect(link.http.replies[slow]!.body.count > 1_000_000)
     }
 
@@ -107,17 +112,17 @@ import Testing
     func `WebSocket runs on a stream beside others`(_ io: IODriver) throws {
         let server = try Server.start(io: io)
         let link = try link(server)
-        #expect(try link.ask("GET", "/health").status == "200")
-        let id = link.http.ask(
+        #expect(try link.request("GET", "/health").status == "200")
+        let id = link.http.submit(
             "CONNECT", "/ws", [(":protocol", "websocket"), ("sec-websocket-version", "13")],
             body: [],
             ends: false)
-        #expect(try link.runs { $0.replies[id]?.status == "200" })
+        #expect(try link.run { $0.replies[id]?.status == "200" })
         let question = Array("{\"id\":1,\"op\":\"ping\"}".utf8)
         // A text frame with a mask of zeros.
-        link.http.goOn(id, [0x81, 0x80 | UInt8(question.count), 0, 0, 0, 0] + question)
-        #expect(try link.runs { $0.replies[id]?.text.contains("\"id\":1") == true })
-        #expect(try link.ask("GET", "/health").status == "200")
+        link.http.continueUpload(id, [0x81, 0x80 | UInt8(question.count), 0, 0, 0, 0] + question)
+        #expect(try link.run { $0.replies[id]?.text.contains("\"id\":1") == true })
+        #expect(try link.request("GET", "/health").status == "200")
     }
 
     @Test(arguments: ["/ws", "/health", "/default/key/k"])
@@ -128,45 +133,45 @@ import Testing
             "PUT /t/key/k HTTP/1.1\r\nHost: t\r\nAuthorization: Bearer \(token)\r\n"
             + "Content-Length: 11\r\n\r\n{\"value\":1}"
         let link = try link(server)
-        let id = link.http.ask(
+        let id = link.http.submit(
             "CONNECT", path, [(":protocol", "websocket")], body: Array(hidden.utf8), ends: false)
-        #expect(try link.runs { $0.replies[id]?.code != nil })
-        #expect(try link.ask("GET", "/t/key/k").status == "404")
+        #expect(try link.run { $0.replies[id]?.code != nil })
+        #expect(try link.request("GET", "/t/key/k").status == "404")
     }
 
     @Test(arguments: IODriver.allCases)
     func `floods end their connection, and others are served`(_ io: IODriver) throws {
         let server = try Server.start(io: io)
         let good = try link(server)
-        #expect(try good.ask("GET", "/health").status == "200")
-        let before = server.figures.residentKiB
+        #expect(try good.request("GET", "/health").status == "200")
+        let before = server.stats.residentKiB
         for _ in 0..<5 {
             let link = try link(server)
             // Cancelled only after they have left: else the client would not send them at all.
-            var asked: [Int32] = []
-            _ = try? link.runs { http in
-                for id in asked {
+            var requested: [Int32] = []
+            _ = try? link.run { http in
+                for id in requested {
                     nghttp2_submit_rst_stream(http.handle, 0, id, NGHTTP2_CANCEL.rawValue)
                 }
-                asked = (0..<500).map { _ in http.ask("GET", "/health") }
-                return http.goneAway != nil
+                requested = (0..<500).map { _ in http.submit("GET", "/health") }
+                return http.goAwayCode != nil
             }
-            #expect(link.http.goneAway == NGHTTP2_ENHANCE_YOUR_CALM.rawValue)
+            #expect(link.http.goAwayCode == NGHTTP2_ENHANCE_YOUR_CALM.rawValue)
         }
-        #expect(try good.ask("GET", "/health").status == "200")
-        #expect(server.figures.isSanitized || server.figures.residentKiB < before + 20_000)
+        #expect(try good.request("GET", "/health").status == "200")
+        #expect(server.stats.isSanitized || server.stats.residentKiB < before + 20_000)
     }
 
     /// Opens a thousand streams whose replies can never be sent.
     private func hold(
-        _ server: Server, _ ask: (HTTP2Client) -> Int32
+        _ server: Server, _ submit: (HTTP2Client) -> Int32
     ) throws -> HTTP2Link {
         let link = try link(server)
-        #expect(try link.ask("GET", "/health").status == "200")
+        #expect(try link.request("GET", "/health").status == "200")
         var window = nghttp2_settings_entry(
             settings_id: Int32(NGHTTP2_SETTINGS_INITIAL_WINDOW_SIZE.rawValue), value: 0)
         nghttp2_submit_settings(link.http.handle, 0, &window, 1)
-        for _ in 0..<1000 { _ = ask(link.http) }
+        for _ in 0..<1000 { _ = submit(link.http) }
         try link.client.send(link.http.output())
         return link
     }
@@ -174,10 +179,10 @@ import Testing
     @Test func `thousands of lists that nobody reads neither end the node nor keep others out`()
         throws
     {
-        let server = try NodeShape(io: .epoll, shards: 2).start(["--client-memory", "64MiB"])
-        #expect(try RESPCaller(server).ask("SET", "k", "v") == "OK")
-        let links = try (0..<12).map { _ in try hold(server) { $0.ask("GET", "/default/keys") } }
-        for _ in 0..<4 { #expect(try server.connect().ask("GET", "/health").status == 200) }
+        let server = try NodeConfig(io: .epoll, shards: 2).start(["--client-memory", "64MiB"])
+        #expect(try RESPCaller(server).call("SET", "k", "v") == "OK")
+        let links = try (0..<12).map { _ in try hold(server) { $0.submit("GET", "/default/keys") } }
+        for _ in 0..<4 { #expect(try server.connect().request("GET", "/health").status == 200) }
         withExtendedLifetime(links) {}
     }
 
@@ -185,14 +190,14 @@ import Testing
     func `streams that nobody reads leave blocks for the clients of other protocols`() throws {
         // The node closes such connections after a second.
         try inOneOfSeveralTries {
-            let server = try NodeShape(io: .epoll, shards: 1).start([
+            let server = try NodeConfig(io: .epoll, shards: 1).start([
                 "--client-memory", "16MiB", "--max-value", "1MiB",
             ])
-            #expect(try RESPCaller(server).ask("SET", "k", "v") == "OK")
+            #expect(try RESPCaller(server).call("SET", "k", "v") == "OK")
             let observer = try server.connect()
-            let link = try hold(server) { $0.ask("GET", "/key/k") }
+            let link = try hold(server) { $0.submit("GET", "/key/k") }
             func usedShare() throws -> Double {
-                let reply = try observer.ask("GET", "/metrics", "Accept: application/json\r\n")
+                let reply = try observer.request("GET", "/metrics", "Accept: application/json\r\n")
                 let pool = try #require(reply.json?["block_pool"])
                 return Double(pool["used_bytes"]?.int ?? 0) / Double(pool["limit_bytes"]?.int ?? 1)
             }
@@ -208,8 +213,8 @@ import Testing
     @Test func `long heads of requests that never end count as bodies do`() throws {
         let server = try Server.start(["--body-budget", "8MiB", "--body-timeout", "10m"])
         let fields = Array(repeating: ("x", String(repeating: "a", count: 2900)), count: 4)
-        let link = try hold(server) { $0.ask("PUT", "/t/key/k", fields, body: [], ends: false) }
-        #expect(try link.runs { $0.replies.values.contains { $0.status == "503" } })
+        let link = try hold(server) { $0.submit("PUT", "/t/key/k", fields, body: [], ends: false) }
+        #expect(try link.run { $0.replies.values.contains { $0.status == "503" } })
     }
 
     @Test func `a client that is always in the middle of another head keeps its connection`() throws
@@ -219,17 +224,17 @@ import Testing
             "--idle-timeout", "1h",
         ])
         let link = try link(server)
-        #expect(try link.ask("GET", "/health").status == "200")
+        #expect(try link.request("GET", "/health").status == "200")
         var rest: [UInt8] = []
         for _ in 0..<25 {
-            link.http.ask("PUT", "/t/key/k", body: [], ends: false)
+            link.http.submit("PUT", "/t/key/k", body: [], ends: false)
             let bytes = rest + link.http.output()
             try link.client.send(Array(bytes.dropLast()))
             try server.advanceClock(ms: 10_000)
             rest = bytes.suffix(1)
         }
         try link.client.send(rest)
-        #expect(try link.ask("GET", "/health").status == "200")
+        #expect(try link.request("GET", "/health").status == "200")
     }
 
     /// Its last request must not be read again from a buffer that others use by then.
@@ -240,7 +245,7 @@ import Testing
         let own = "{\"value\":\"\(String(repeating: "o", count: 200))\"}"
         let secret = "{\"value\":\"\(String(repeating: "s", count: 4000))\"}"
         let http = HTTP2Client()
-        http.ask(
+        http.submit(
             "PUT", "/key/own",
             [("authorization", "Bearer \(token)"), ("content-length", "\(own.utf8.count)")],
             body: Array(own.utf8))
@@ -257,8 +262,8 @@ import Testing
             #expect(try other.reply().status < 300)
         }
         refused.close()
-        for _ in 0..<20 { #expect(try other.ask("GET", "/health").status == 200) }
-        let stored = try other.ask("GET", "/key/own", "Authorization: Bearer \(token)\r\n")
+        for _ in 0..<20 { #expect(try other.request("GET", "/health").status == 200) }
+        let stored = try other.request("GET", "/key/own", "Authorization: Bearer \(token)\r\n")
         #expect(!stored.text.contains("ssss"))
     }
 
@@ -266,10 +271,10 @@ import Testing
     func `a drain ends streams in order and then the connection`(_ io: IODriver) throws {
         let server = try Server.start(io: io)
         let link = try link(server)
-        let id = link.http.ask("GET", "/subscribe?topic=t/k")
-        #expect(try link.runs { $0.replies[id]?.status == "200" })
+        let id = link.http.submit("GET", "/subscribe?topic=t/k")
+        #expect(try link.run { $0.replies[id]?.status == "200" })
         server.signal(SIGTERM)
-        #expect(try link.runs { $0.replies[id]?.code != nil })
+        #expect(try link.run { $0.replies[id]?.code != nil })
         #expect(link.http.replies[id]?.text.contains("event: bye") == true)
         #expect(link.http.replies[id]?.isWhole == true)
         #expect(server.waitForExit() == .code(0))

@@ -11,7 +11,7 @@ struct Hostile: Sendable {
         case either
     }
 
-    struct Answer: Sendable {
+    struct ExpectedReply: Sendable {
         /// More than one where the RFC allows more than one.
         var statuses: [Int]
         var toHead = false
@@ -19,7 +19,7 @@ struct Hostile: Sendable {
 
     var name: String
     var bytes: [UInt8]
-    var answers: [Answer]
+    var replies: [ExpectedReply]
     var after: After
     /// Whether we half-close behind the bytes. Then the connection has to end, and the answers
     /// may be missing: nobody is owed one for half a request.
@@ -33,7 +33,8 @@ struct Hostile: Sendable {
 
     static func refuses(_ statuses: [Int], _ name: String, _ text: String) -> Hostile {
         Hostile(
-            name: name, bytes: bytes(text), answers: [Answer(statuses: statuses)], after: .closes)
+            name: name, bytes: bytes(text), replies: [ExpectedReply(statuses: statuses)],
+            after: .closes)
     }
 
     static func serves(_ status: Int, _ name: String, _ text: String) -> Hostile {
@@ -42,7 +43,8 @@ struct Hostile: Sendable {
 
     static func either(_ statuses: [Int], _ name: String, _ text: String) -> Hostile {
         Hostile(
-            name: name, bytes: bytes(text), answers: [Answer(statuses: statuses)], after: .either)
+            name: name, bytes: bytes(text), replies: [ExpectedReply(statuses: statuses)],
+            after: .either)
     }
 
     /// One answer each, in order.
@@ -50,7 +52,7 @@ struct Hostile: Sendable {
         _ statuses: [Int], _ after: After, _ name: String, _ text: String
     ) -> Hostile {
         Hostile(
-            name: name, bytes: bytes(text), answers: statuses.map { Answer(statuses: [$0]) },
+            name: name, bytes: bytes(text), replies: statuses.map { ExpectedReply(statuses: [$0]) },
             after: after)
     }
 
@@ -58,33 +60,35 @@ struct Hostile: Sendable {
         _ statuses: [Int], _ name: String, _ text: String, _ after: After = .serves
     ) -> Hostile {
         Hostile(
-            name: name, bytes: bytes(text), answers: [Answer(statuses: statuses, toHead: true)],
+            name: name, bytes: bytes(text),
+            replies: [ExpectedReply(statuses: statuses, toHead: true)],
             after: after)
     }
 
     /// The bytes, then the end of them.
     static func ends(_ statuses: [Int], _ name: String, _ text: String) -> Hostile {
         Hostile(
-            name: name, bytes: bytes(text), answers: [Answer(statuses: statuses)], after: .closes,
+            name: name, bytes: bytes(text), replies: [ExpectedReply(statuses: statuses)],
+            after: .closes,
             ends: true)
     }
 
-    /// Closed, with or without a word.
+    /// Closed, with or without a reply.
     static func dropped(_ name: String, _ text: String) -> Hostile {
         Hostile(
-            name: name, bytes: bytes(text), answers: [Answer(statuses: [400, 501, 505])],
+            name: name, bytes: bytes(text), replies: [ExpectedReply(statuses: [400, 501, 505])],
             after: .closes, ends: false, mayStaySilent: true)
     }
 
     var mayStaySilent = false
 
     init(
-        name: String, bytes: [UInt8], answers: [Answer], after: After, ends: Bool = false,
+        name: String, bytes: [UInt8], replies: [ExpectedReply], after: After, ends: Bool = false,
         mayStaySilent: Bool = false
     ) {
         self.name = name
         self.bytes = bytes
-        self.answers = answers
+        self.replies = replies
         self.after = after
         self.ends = ends
         self.mayStaySilent = mayStaySilent || ends

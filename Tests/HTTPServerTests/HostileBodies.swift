@@ -359,12 +359,16 @@ extension Hostile {
             get() + line("GET /health HTTP/2.0")),
         Hostile(
             name: "HEAD before GET", bytes: bytes(line("HEAD /health HTTP/1.1") + get()),
-            answers: [Answer(statuses: [200], toHead: true), Answer(statuses: [200])],
+            replies: [
+                ExpectedReply(statuses: [200], toHead: true), ExpectedReply(statuses: [200]),
+            ],
             after: .serves),
         Hostile(
             name: "HEAD of a stream before GET",
             bytes: bytes(line("HEAD /_test/stream?n=1000 HTTP/1.1") + get()),
-            answers: [Answer(statuses: [200], toHead: true), Answer(statuses: [200])],
+            replies: [
+                ExpectedReply(statuses: [200], toHead: true), ExpectedReply(statuses: [200]),
+            ],
             after: .serves),
         .toHead([404], "HEAD of nothing", line("HEAD /nothing HTTP/1.1")),
         .toHead([405], "HEAD where it is not allowed", line("HEAD /auth/alice HTTP/1.1")),
@@ -424,10 +428,11 @@ extension Hostile {
             post("Expect: 100-continue", "Content-Length: 5", body: "")),
         Hostile(
             name: "a request, then the end", bytes: bytes(get()),
-            answers: [Answer(statuses: [200])], after: .closes, ends: true),
+            replies: [ExpectedReply(statuses: [200])], after: .closes, ends: true),
         Hostile(
             name: "a request and half of one", bytes: bytes(get() + "GET /hea"),
-            answers: [Answer(statuses: [200]), Answer(statuses: [400, 408])], after: .closes,
+            replies: [ExpectedReply(statuses: [200]), ExpectedReply(statuses: [400, 408])],
+            after: .closes,
             ends: true),
     ]
 }

@@ -26,22 +26,22 @@ enum Delivery: CaseIterable, Sendable {
                 "--test-routes", "--max-value", "65536", "--header-timeout", "10m",
                 "--idle-timeout", "10m",
             ])
-        #expect(server.answers)
-        let descriptors = server.figures.descriptors
+        #expect(server.isHealthy)
+        let descriptors = server.stats.descriptors
         for row in Hostile.all {
             for complaint in complaints(about: row, delivery, server) {
                 Issue.record("\(row.name) [\(io), \(delivery)]: \(complaint)")
             }
-            guard server.exitNow() == .stillRunning else {
+            guard server.pollExit() == .stillRunning else {
                 Issue.record(
-                    "the server ended (\(server.exitNow())) at: \(row.name)\n\(server.log)")
+                    "the server ended (\(server.pollExit())) at: \(row.name)\n\(server.log)")
                 return
             }
         }
-        #expect(server.answers)
+        #expect(server.isHealthy)
         #expect(
-            becomes { server.figures.descriptors <= descriptors },
-            "descriptors went from \(descriptors) to \(server.figures.descriptors)")
+            becomes { server.stats.descriptors <= descriptors },
+            "descriptors went from \(descriptors) to \(server.stats.descriptors)")
     }
 
     @Test(arguments: IODriver.allCases)
@@ -56,10 +56,10 @@ enum Delivery: CaseIterable, Sendable {
             } catch .reset {}
             let reply = try client.reply()
             #expect(reply.status == 413)
-            #expect(reply.errorSentence != nil)
+            #expect(reply.errorMessage != nil)
             client.finishSending()
             // A reset could overtake the answer on a real network (RFC 9112 9.6).
-            #expect(client.ending() == .closed)
+            #expect(client.waitForEnd() == .closed)
         }
     }
 
@@ -77,12 +77,12 @@ enum Delivery: CaseIterable, Sendable {
                 }
             } catch .reset {}
             if row.ends { client.finishSending() }
-            for (index, answer) in row.answers.enumerated() {
+            for (index, expected) in row.replies.enumerated() {
                 do throws(ClientError) {
-                    let reply = try client.reply(toHead: answer.toHead)
-                    let isLast = index == row.answers.count - 1
+                    let reply = try client.reply(toHead: expected.toHead)
+                    let isLast = index == row.replies.count - 1
                     found += complaints(
-                        about: reply, answer, closes: isLast && row.after == .closes && !row.ends)
+                        about: reply, expected, closes: isLast && row.after == .closes && !row.ends)
                 } catch .ended(unfinished: "", _) where row.mayStaySilent {
                     return found
                 } catch .reset where row.mayStaySilent {
@@ -91,10 +91,10 @@ enum Delivery: CaseIterable, Sendable {
             }
             switch row.after {
             case .closes:
-                let ending = client.ending()
+                let ending = client.waitForEnd()
                 if !ending.isOver { found.append("had to close, but: \(ending)") }
             case .serves:
-                let reply = try client.ask("GET", "/health")
+                let reply = try client.request("GET", "/health")
                 if reply.status != 200 || !reply.text.contains("healthy") {
                     found.append("the request behind it got \(reply.status) \(reply.text)")
                 }
@@ -107,20 +107,20 @@ enum Delivery: CaseIterable, Sendable {
     }
 
     private func complaints(
-        about reply: Reply, _ answer: Hostile.Answer, closes: Bool
+        about reply: Reply, _ expected: Hostile.ExpectedReply, closes: Bool
     ) -> [String] {
         var found: [String] = []
-        if !answer.statuses.contains(reply.status) {
-            found.append("expected \(answer.statuses), got \(reply.status) \(reply.text)")
+        if !expected.statuses.contains(reply.status) {
+            found.append("expected \(expected.statuses), got \(reply.status) \(reply.text)")
         }
-        if reply.status >= 400 && !answer.toHead && reply.errorSentence == nil {
+        if reply.status >= 400 && !expected.toHead && reply.errorMessage == nil {
             found.append(
                 "a \(reply.status) without {\"error\":…}: \(reply.headers) \(reply.text)")
         }
         if reply.status == 405 && reply.header("allow") == nil {
             found.append("a 405 without Allow")
         }
-        if closes && !reply.saysClose {
+        if closes && !reply.announcesClose {
             found.append("closes without saying so: \(reply.status) \(reply.headers)")
         }
         return found

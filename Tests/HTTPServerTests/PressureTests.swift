@@ -11,8 +11,8 @@ import Testing
     @Test(arguments: IODriver.allCases)
     func `who asks for much and never reads costs little`(_ io: IODriver) throws {
         let server = try Server.start(io: io, ["--test-routes"])
-        #expect(server.answers)
-        let before = server.figures.resetPeakKiB()
+        #expect(server.isHealthy)
+        let before = server.stats.resetPeakKiB()
         let requests = [UInt8](
             String(
                 repeating: "GET /_test/bytes?n=100000 HTTP/1.1\r\nHost: t\r\n\r\n", count: 500
@@ -20,13 +20,13 @@ import Testing
         var deaf: [Client] = []
         for _ in 0..<4 {
             let client = try server.connect(receiveBuffer: 4096)
-            try pushUntilStuck(client, requests, most: 8 << 20)
+            try pushUntilStuck(client, requests, limit: 8 << 20)
             deaf.append(client)
         }
         try expectOthersServed(server)
-        let grown = server.figures.residentPeakKiB - before
+        let grown = server.stats.residentPeakKiB - before
         print("never reading, \(io): \(grown) KiB more at the peak, for \(deaf.count) clients")
-        #expect(server.figures.isSanitized || grown < Self.growthKiBMax)
+        #expect(server.stats.isSanitized || grown < Self.growthKiBMax)
         // The first of them comes to its senses, and nothing of its answers is lost.
         for _ in 0..<20 {
             let (status, count) = try deaf[0].replySize(of: UInt8(ascii: "x"))
@@ -41,7 +41,7 @@ import Testing
         let server = try Server.start(
             io: io, ["--test-routes", "--shards", "1", "--client-memory", "16MiB"])
         let waiting = try RESPCaller(server)
-        try waiting.say("BLPOP", "list", "0")
+        try waiting.send("BLPOP", "list", "0")
         let requests = [UInt8](
             String(
                 repeating: "GET /_test/bytes?n=8000 HTTP/1.1\r\nHost: t\r\n\r\n", count: 2000
@@ -56,11 +56,11 @@ import Testing
         // Their replies fill the memory for output, so the node begins to close them.
         #expect(
             becomes(everyMs: 100) {
-                let open = try? server.ask("GET", "/metrics").json?["connections"]?["open"]?.int
+                let open = try? server.request("GET", "/metrics").json?["connections"]?["open"]?.int
                 return (open ?? .max) < deaf.count
             }, "nobody was closed")
-        _ = try RESPCaller(server).ask("RPUSH", "list", "element")
-        #expect(RESPCaller.text(try waiting.hear()) == "[list element]")
+        _ = try RESPCaller(server).call("RPUSH", "list", "element")
+        #expect(RESPCaller.text(try waiting.receive()) == "[list element]")
     }
 
     @Test func `a long page is refused while client memory is full, and its connection stays`()
@@ -68,40 +68,40 @@ import Testing
     {
         let server = try Server.start(["--test-routes", "--client-memory", "16MiB"])
         let client = try server.connect()
-        #expect(try client.ask("GET", "/openapi.json").status == 200)
-        #expect(try client.ask("GET", "/_test/unbalance?n=\(16 << 20)").status == 200)
-        let refusal = try client.ask("GET", "/openapi.json")
+        #expect(try client.request("GET", "/openapi.json").status == 200)
+        #expect(try client.request("GET", "/_test/unbalance?n=\(16 << 20)").status == 200)
+        let refusal = try client.request("GET", "/openapi.json")
         #expect(refusal.status == 503 && refusal.header("retry-after") == "1")
-        #expect(try client.ask("GET", "/metrics").status == 200)
+        #expect(try client.request("GET", "/metrics").status == 200)
     }
 
     @Test(arguments: IODriver.allCases)
     func `a stream waits for its reader`(_ io: IODriver) throws {
         let size = isSoak ? 1 << 30 : 64 << 20
         let server = try Server.start(io: io, ["--test-routes"])
-        #expect(server.answers)
-        let before = server.figures.resetPeakKiB()
+        #expect(server.isHealthy)
+        let before = server.stats.resetPeakKiB()
         let client = try server.connect(receiveBuffer: 1 << 20)
         try client.send("GET /_test/stream?n=\(size) HTTP/1.1\r\nHost: t\r\n\r\n")
         // Nothing is read until the server has filled what lies between, and stopped.
         expectStandstill(server)
         try expectOthersServed(server)
-        let stalled = server.figures.residentPeakKiB - before
+        let stalled = server.stats.residentPeakKiB - before
         let (status, count) = try client.replySize(of: UInt8(ascii: "x"), withinMs: 60_000)
         #expect(status == 200)
         #expect(count == size)
-        let grown = server.figures.residentPeakKiB - before
+        let grown = server.stats.residentPeakKiB - before
         print("stream of \(size), \(io): \(stalled) KiB more while stalled, \(grown) at the peak")
-        #expect(server.figures.isSanitized || grown < Self.growthKiBMax)
-        #expect(try client.ask("GET", "/health").status == 200)
+        #expect(server.stats.isSanitized || grown < Self.growthKiBMax)
+        #expect(try client.request("GET", "/health").status == 200)
     }
 
     @Test(arguments: IODriver.allCases)
     func `bodies in flight share one budget, and give it back`(_ io: IODriver) throws {
         let server = try Server.start(
             io: io, ["--test-routes", "--body-budget", "4194304", "--max-value", "1048576"])
-        #expect(server.answers)
-        let before = server.figures.resetPeakKiB()
+        #expect(server.isHealthy)
+        let before = server.stats.resetPeakKiB()
         let head = "POST /_test/echo HTTP/1.1\r\nHost: t\r\nContent-Length: 1048576\r\n\r\n"
         let almost = [UInt8](repeating: UInt8(ascii: "x"), count: 1_048_575)
         var halfway: [Client] = []
@@ -116,14 +116,14 @@ import Testing
             halfway.append(client)
         }
         try expectOthersServed(server)
-        let grown = server.figures.residentPeakKiB - before
+        let grown = server.stats.residentPeakKiB - before
         print("50 bodies of 1 MiB on a budget of 4 MiB, \(io): \(grown) KiB more at the peak")
-        #expect(server.figures.isSanitized || grown < Self.growthKiBMax)
+        #expect(server.stats.isSanitized || grown < Self.growthKiBMax)
         for client in halfway { client.reset() }
         // The budget is free again, once the server has seen them go: each of these needs a quarter.
         func isTaken() throws -> Bool {
             let client = try server.connect()
-            try client.sendWhileHearing(Array(head.utf8) + almost + [UInt8(ascii: "x")])
+            try client.sendConcurrently(Array(head.utf8) + almost + [UInt8(ascii: "x")])
             let (status, count) = try client.replySize(of: UInt8(ascii: "x"))
             return status == 200 && count == 1 << 20
         }
@@ -143,13 +143,13 @@ import Testing
             Array("POST /_test/echo HTTP/1.1\r\nHost: t\r\nContent-Length: 1048576\r\n\r\n".utf8)
             + [UInt8](repeating: UInt8(ascii: "x"), count: 1 << 20)
         let clients = try (0..<12).map { _ in try server.connect() }
-        for client in clients { try client.sendWhileHearing(request) }
+        for client in clients { try client.sendConcurrently(request) }
         var statuses: [Int: Int] = [:]
         for client in clients { statuses[try client.reply().status, default: 0] += 1 }
         print("12 bodies on a budget of 2, \(io): \(statuses)")
         #expect(statuses[200, default: 0] >= 2)
         #expect(Set(statuses.keys).isSubset(of: [200, 503]))
-        #expect(server.answers)
+        #expect(server.isHealthy)
     }
 
     @Test(.alsoMeasures, arguments: IODriver.allCases)
@@ -162,28 +162,28 @@ import Testing
         let flood = Flood(try server.connect())
         flood.begin()
         defer { flood.end() }
-        #expect(becomes { flood.bytesHeard > 100_000 }, "the greedy one gets answers too")
+        #expect(becomes { flood.bytesReceived > 100_000 }, "the greedy one gets answers too")
         let crowded = try measure(polite, rounds: rounds)
         print(
             """
             63 polite clients, \(io): p50 \(quiet.p50) µs, p99 \(quiet.p99) µs; \
             beside a greedy one p50 \(crowded.p50) µs, p99 \(crowded.p99) µs, \
-            while it got \(flood.bytesHeard >> 10) KiB
+            while it got \(flood.bytesReceived >> 10) KiB
             """)
-        #expect(quiet.answers == 63 * rounds)
-        #expect(crowded.answers == 63 * rounds)
+        #expect(quiet.replies == 63 * rounds)
+        #expect(crowded.replies == 63 * rounds)
     }
 
     // MARK: Private parts
 
     /// Sends until the server has stopped reading for a while.
     private func pushUntilStuck(
-        _ client: Client, _ bytes: [UInt8], most: Int
+        _ client: Client, _ bytes: [UInt8], limit: Int
     ) throws(ClientError) {
         var total = 0
         var at = 0
         var quietSince = monotonicMs()
-        while total < most && monotonicMs() - quietSince < 300 {
+        while total < limit && monotonicMs() - quietSince < 300 {
             let sent = try client.sendWhatFits(Array(bytes[at...]))
             at = (at + sent) % bytes.count
             total += sent
@@ -196,24 +196,24 @@ import Testing
         var ticks = -1
         #expect(
             becomes(everyMs: 150) {
-                defer { ticks = server.figures.ticks }
-                return server.figures.ticks == ticks
+                defer { ticks = server.stats.ticks }
+                return server.stats.ticks == ticks
             }, "it goes on working for who does not read")
     }
 
     private func expectOthersServed(_ server: Server) throws {
         let client = try server.connect()
-        for _ in 0..<100 { #expect(try client.ask("GET", "/health").status == 200) }
+        for _ in 0..<100 { #expect(try client.request("GET", "/health").status == 200) }
     }
 
     private func measure(
         _ clients: [Client], rounds: Int
-    ) throws(ClientError) -> (answers: Int, p50: Int, p99: Int) {
+    ) throws(ClientError) -> (replies: Int, p50: Int, p99: Int) {
         var took: [Int] = []
         for _ in 0..<rounds {
             for client in clients {
                 let begun = monotonicNs()
-                if try client.ask("GET", "/health").status == 200 {
+                if try client.request("GET", "/health").status == 200 {
                     took.append(Int(monotonicNs() - begun) / 1000)
                 }
             }
@@ -229,11 +229,11 @@ final class Flood: Sendable {
     private let client: Client
     private let stopping = Atomic(false)
     private let running = Atomic(0)
-    private let heard = Atomic(0)
+    private let received = Atomic(0)
 
     init(_ client: Client) { self.client = client }
 
-    var bytesHeard: Int { heard.load(ordering: .relaxed) }
+    var bytesReceived: Int { received.load(ordering: .relaxed) }
 
     func begin() {
         running.store(2, ordering: .relaxed)
@@ -250,8 +250,8 @@ final class Flood: Sendable {
         }
         background {
             Self.yieldToOthers()
-            while let count = try? self.client.drop(), count > 0 {
-                self.heard.add(count, ordering: .relaxed)
+            while let count = try? self.client.discardAvailable(), count > 0 {
+                self.received.add(count, ordering: .relaxed)
             }
             self.running.subtract(1, ordering: .releasing)
         }

@@ -6,33 +6,35 @@ import Testing
 
 /// TLS on the port of everything else.
 @Suite struct `Secure connections` {
-    static let plain: Client.TLSWish? = nil
+    static let plain: Client.TLSOptions? = nil
 
-    @Test(arguments: NodeShape.allCases)
+    @Test(arguments: NodeConfig.allCases)
     func `HTTP, RESP and live updates are spoken over TLS and in the clear, on one port`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let server = try shape.start(try TestCertificate.options())
+        let server = try config.start(try TestCertificate.options())
         for wish in [
-            nil, Client.TLSWish(version: TLS1_2_VERSION), Client.TLSWish(version: TLS1_3_VERSION),
+            nil, Client.TLSOptions(version: TLS1_2_VERSION),
+            Client.TLSOptions(version: TLS1_3_VERSION),
         ] {
             let client = try server.connect(tls: wish)
             #expect(
                 client.tlsVersion
                     == wish.map { $0.version == TLS1_2_VERSION ? "TLSv1.2" : "TLSv1.3" })
-            #expect(try client.ask("GET", "/health").status == 200)
+            #expect(try client.request("GET", "/health").status == 200)
             let redis = try server.connect(tls: wish)
             try redis.send("SET k value\r\nGET k\r\n")
-            #expect(try redis.take(16) == Array("+OK\r\n$5\r\nvalue\r\n".utf8))
-            let listener = try server.connect(tls: wish)
-            try listener.send("GET /subscribe?topic=default/k HTTP/1.1\r\nHost: localhost\r\n\r\n")
-            #expect(try listener.replyHead().status == 200)
+            #expect(try redis.readBytes(16) == Array("+OK\r\n$5\r\nvalue\r\n".utf8))
+            let subscriber = try server.connect(tls: wish)
+            try subscriber.send(
+                "GET /subscribe?topic=default/k HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            #expect(try subscriber.replyHead().status == 200)
             try redis.send("SET k again\r\n")
-            var heard: [UInt8] = []
-            for _ in 0..<20 where !String(decoding: heard, as: UTF8.self).contains("again") {
-                heard += try listener.heard(withinMs: patienceMs)
+            var received: [UInt8] = []
+            for _ in 0..<20 where !String(decoding: received, as: UTF8.self).contains("again") {
+                received += try subscriber.readAvailable(withinMs: waitMsMax)
             }
-            #expect(String(decoding: heard, as: UTF8.self).contains("again"))
+            #expect(String(decoding: received, as: UTF8.self).contains("again"))
         }
     }
 
@@ -43,42 +45,42 @@ import Testing
             Array("SET".utf8), [107], [UInt8](repeating: 120, count: 400_000),
         ])
         let replies = try atOnce(32) { _ in
-            let client = try Client(port: port, tls: Client.TLSWish())
+            let client = try Client(port: port, tls: Client.TLSOptions())
             try client.send(command)
-            return try client.take(5)
+            return try client.readBytes(5)
         }
         #expect(replies.allSatisfy { $0 == Array("+OK\r\n".utf8) })
     }
 
-    @Test(arguments: NodeShape.few)
-    func `long values and pipelines pass in both directions`(_ shape: NodeShape) throws {
-        let server = try shape.start(try TestCertificate.options())
+    @Test(arguments: NodeConfig.few)
+    func `long values and pipelines pass in both directions`(_ config: NodeConfig) throws {
+        let server = try config.start(try TestCertificate.options())
         let client = try server.connect(tls: .init())
         let value = [UInt8](repeating: 0x61, count: 3_000_000)
         try client.send(
             Array("PING\r\n*3\r\n$3\r\nSET\r\n$4\r\nlong\r\n$\(value.count)\r\n".utf8) + value + [
                 13, 10,
             ])
-        #expect(try client.take(12) == Array("+PONG\r\n+OK\r\n".utf8))
+        #expect(try client.readBytes(12) == Array("+PONG\r\n+OK\r\n".utf8))
         try client.send("GET long\r\n")
-        #expect(try client.take(10) == Array("$3000000\r\n".utf8))
-        #expect(try client.take(value.count + 2) == value + [13, 10])
+        #expect(try client.readBytes(10) == Array("$3000000\r\n".utf8))
+        #expect(try client.readBytes(value.count + 2) == value + [13, 10])
         try client.send(String(repeating: "PING\r\n", count: 20_000))
-        #expect(try client.take(7 * 20_000).count == 140_000)
+        #expect(try client.readBytes(7 * 20_000).count == 140_000)
     }
 
     @Test(arguments: IODriver.allCases)
     func `the end of a connection is said, so that nothing seems cut off`(_ io: IODriver) throws {
         let server = try Server.start(io: io, try TestCertificate.options())
         let client = try server.connect(tls: .init())
-        #expect(try client.ask("GET", "/health", "Connection: close\r\n").status == 200)
+        #expect(try client.request("GET", "/health", "Connection: close\r\n").status == 200)
         // A missing goodbye would be a reset to this client.
-        #expect(client.ending() == .closed)
+        #expect(client.waitForEnd() == .closed)
         let other = try server.connect(tls: .init())
         try other.send("GET /health HTTP/1.1\r\nHost: t\r\n\r\n")
         other.finishSending()
         #expect(try other.reply().status == 200)
-        #expect(other.ending() == .closed)
+        #expect(other.waitForEnd() == .closed)
     }
 
     @Test(arguments: IODriver.allCases)
@@ -100,13 +102,13 @@ import Testing
             let client = try server.connect(tls: Self.plain)
             try? client.send(garbage)
             // The node has read the garbage before the clock moves. A part of a hello then times out.
-            #expect(server.answers)
+            #expect(server.isHealthy)
             try server.advanceClock(ms: 60_000)
             // An alert may come first.
-            while (try? client.drop()) ?? 0 > 0 {}
-            #expect(client.ending().isOver)
+            while (try? client.discardAvailable()) ?? 0 > 0 {}
+            #expect(client.waitForEnd().isOver)
         }
-        #expect(try good.ask("GET", "/health").status == 200)
+        #expect(try good.request("GET", "/health").status == 200)
     }
 
     @Test(arguments: IODriver.allCases)
@@ -124,39 +126,39 @@ import Testing
         try renew()
         server.signal(SIGHUP)
         #expect(becomes { loads() == 1 })
-        #expect(try server.connect(tls: .init()).ask("GET", "/health").status == 200)
+        #expect(try server.connect(tls: .init()).request("GET", "/health").status == 200)
         try "nonsense".write(toFile: folder + "/cert.pem", atomically: true, encoding: .utf8)
         server.signal(SIGHUP)
         #expect(becomes { server.log.contains("certificate not loaded") })
-        #expect(try server.connect(tls: .init()).ask("GET", "/health").status == 200)
-        #expect(try client.ask("GET", "/health").status == 200)
+        #expect(try server.connect(tls: .init()).request("GET", "/health").status == 200)
+        #expect(try client.request("GET", "/health").status == 200)
     }
 
     @Test func `--tls-only sends readers to https and refuses what carries a secret`() throws {
         let server = try Server.start(try TestCertificate.options() + ["--tls-only"])
         #expect(server.logLines.contains { $0.contains(" open=https://") })
         let client = try server.connect(tls: Self.plain)
-        let moved = try client.ask("GET", "/t/keys?limit=5")
+        let moved = try client.request("GET", "/t/keys?limit=5")
         #expect(moved.status == 308)
         #expect(moved.header("location") == "https://localhost/t/keys?limit=5")
-        #expect(try client.ask("HEAD", "/health").status == 308)
-        #expect(try client.ask("GET", "/t/keys?access_token=x").status == 403)
-        #expect(try client.ask("GET", "/health", "X-API-Key: k\r\n").status == 403)
-        #expect(try client.ask("DELETE", "/t/key/a").status == 403)
+        #expect(try client.request("HEAD", "/health").status == 308)
+        #expect(try client.request("GET", "/t/keys?access_token=x").status == 403)
+        #expect(try client.request("GET", "/health", "X-API-Key: k\r\n").status == 403)
+        #expect(try client.request("DELETE", "/t/key/a").status == 403)
         let redis = try server.connect(tls: Self.plain)
         try redis.send("PING\r\n")
         #expect(
-            try String(decoding: redis.heard(withinMs: patienceMs), as: UTF8.self)
+            try String(decoding: redis.readAvailable(withinMs: waitMsMax), as: UTF8.self)
                 == "-ERR this node answers over TLS only\r\n")
-        #expect(redis.ending().isOver)
-        #expect(try server.connect(tls: .init()).ask("GET", "/health").status == 200)
+        #expect(redis.waitForEnd().isOver)
+        #expect(try server.connect(tls: .init()).request("GET", "/health").status == 200)
     }
 
     @Test func `--tls-client-ca keeps out a client that speaks plain text`() throws {
         let authority = try TestCertificate.folder() + "/ca.pem"
         let server = try Server.start(
             try TestCertificate.options() + ["--tls-client-ca", authority])
-        #expect(try server.connect(tls: Self.plain).ask("POST", "/auth/mallory").status == 403)
+        #expect(try server.connect(tls: Self.plain).request("POST", "/auth/mallory").status == 403)
     }
 
     @Test(arguments: [
@@ -176,6 +178,6 @@ import Testing
     @Test func `PKCS#12 serves as well as two files`() throws {
         let file = try TestCertificate.folder() + "/cert.p12"
         let server = try Server.start(["--tls-p12", file])
-        #expect(try server.connect(tls: .init()).ask("GET", "/health").status == 200)
+        #expect(try server.connect(tls: .init()).request("GET", "/health").status == 200)
     }
 }

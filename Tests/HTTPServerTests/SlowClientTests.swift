@@ -5,7 +5,7 @@ import Testing
 /// one, and a test that must stay ahead of a timeout has a long one and moves the clock.
 @Suite(.serialized) struct `Slow clients` {
     static let limitMs = 500
-    static let soonEnoughMs = isMeasuring ? 6000 : patienceMs
+    static let soonEnoughMs = isMeasuring ? 6000 : waitMsMax
     static let minuteMs = 60_000
 
     @Test(.alsoMeasures, arguments: IODriver.allCases)
@@ -15,22 +15,22 @@ import Testing
         let client = try server.connect()
         let reply = try trickle(client, "GET /health HTTP/1.1\r\nHost: t\r\nX-Slow: ", "a")
         #expect(reply.status == 408)
-        #expect(reply.errorSentence != nil)
-        #expect(reply.saysClose)
+        #expect(reply.errorMessage != nil)
+        #expect(reply.announcesClose)
         #expect(monotonicMs() - begun >= Self.limitMs - 50)
         #expect(monotonicMs() - begun < Self.soonEnoughMs)
-        #expect(client.ending().isOver)
-        #expect(server.answers)
+        #expect(client.waitForEnd().isOver)
+        #expect(server.isHealthy)
     }
 
     @Test(.alsoMeasures, arguments: IODriver.allCases)
     func `the second head of a connection is timed as the first`(_ io: IODriver) throws {
         let server = try Server.start(io: io, ["--header-timeout", "0.5"])
         let client = try server.connect()
-        #expect(try client.ask("GET", "/health").status == 200)
+        #expect(try client.request("GET", "/health").status == 200)
         let reply = try trickle(client, "GET /health HTTP/1.1\r\nHost: t\r\nX-Slow: ", "a")
         #expect(reply.status == 408)
-        #expect(client.ending().isOver)
+        #expect(client.waitForEnd().isOver)
     }
 
     @Test(.alsoMeasures, arguments: IODriver.allCases, [true, false])
@@ -43,11 +43,11 @@ import Testing
             client, "POST /_test/echo HTTP/1.1\r\nHost: t\r\n\(framing)\r\n\r\n",
             chunked ? "1\r\na\r\n" : "a")
         #expect(reply.status == 408)
-        #expect(reply.errorSentence != nil)
+        #expect(reply.errorMessage != nil)
         #expect(monotonicMs() - begun >= Self.limitMs - 50)
         #expect(monotonicMs() - begun < Self.soonEnoughMs)
-        #expect(client.ending().isOver)
-        #expect(server.answers)
+        #expect(client.waitForEnd().isOver)
+        #expect(server.isHealthy)
     }
 
     /// What came fast at the start buys no hours to sit on the memory of all bodies.
@@ -59,7 +59,7 @@ import Testing
         try client.send([UInt8](repeating: 1, count: 1_000_000))
         let reply = try client.reply(withinMs: Self.soonEnoughMs)
         #expect(reply.status == 408)
-        #expect(server.answers)
+        #expect(server.isHealthy)
     }
 
     @Test(arguments: IODriver.allCases)
@@ -112,7 +112,7 @@ import Testing
         try client.send("POST /nothing HTTP/1.1\r\nHost: t\r\nContent-Length: 1000\r\n\r\nabc")
         let reply = try client.reply()
         #expect([404, 408].contains(reply.status))
-        #expect(client.ending(withinMs: Self.soonEnoughMs).isOver)
+        #expect(client.waitForEnd(withinMs: Self.soonEnoughMs).isOver)
     }
 
     @Test(.alsoMeasures, arguments: IODriver.allCases)
@@ -134,13 +134,13 @@ import Testing
     func `a connection that goes quiet is closed without a word`(_ io: IODriver) throws {
         let server = try Server.start(io: io, ["--test-routes", "--idle-timeout", "10m"])
         let client = try server.connect()
-        #expect(try client.ask("GET", "/health").status == 200)
+        #expect(try client.request("GET", "/health").status == 200)
         try server.advanceClock(ms: 9 * Self.minuteMs)
-        #expect(server.answers)
-        #expect(client.ending(withinMs: 0) == .stillOpen)
+        #expect(server.isHealthy)
+        #expect(client.waitForEnd(withinMs: 0) == .stillOpen)
         try server.advanceClock(ms: Self.minuteMs)
-        #expect(client.ending(withinMs: Self.soonEnoughMs) == .closed)
-        #expect(server.answers)
+        #expect(client.waitForEnd(withinMs: Self.soonEnoughMs) == .closed)
+        #expect(server.isHealthy)
     }
 
     @Test(arguments: IODriver.allCases)
@@ -153,7 +153,7 @@ import Testing
             ])
         let client = try server.connect()
         for _ in 0..<35 {
-            #expect(try client.ask("GET", "/health").status == 200)
+            #expect(try client.request("GET", "/health").status == 200)
             try client.send(
                 "POST /_test/echo HTTP/1.1\r\nHost: t\r\nContent-Length: 2\r\n\r\nok")
             #expect(try client.reply().text == "ok")
@@ -181,15 +181,15 @@ import Testing
             let reply = try client.reply()
             #expect(reply.status == 200)
             #expect(size < 0 || reply.body.count == size)
-            #expect(client.ending() == .closed)
+            #expect(client.waitForEnd() == .closed)
         }
     }
 
     @Test(.alsoMeasures, arguments: IODriver.allCases)
     func `who vanishes in the middle leaves nothing behind`(_ io: IODriver) throws {
         let server = try Server.start(io: io, ["--test-routes"])
-        #expect(server.answers)
-        let descriptors = server.figures.descriptors
+        #expect(server.isHealthy)
+        let descriptors = server.stats.descriptors
         var residentKiB: [Int] = []
         var heapBytes: [Int] = []
         for _ in 0..<3 {
@@ -197,15 +197,15 @@ import Testing
                 try vanish(from: server, at: index)
             }
             #expect(
-                becomes { server.figures.descriptors <= descriptors },
-                "descriptors went from \(descriptors) to \(server.figures.descriptors)")
-            #expect(server.answers)
-            residentKiB.append(server.figures.anonymousKiB)
+                becomes { server.stats.descriptors <= descriptors },
+                "descriptors went from \(descriptors) to \(server.stats.descriptors)")
+            #expect(server.isHealthy)
+            residentKiB.append(server.stats.anonymousKiB)
             heapBytes.append(try server.testCount("heap_bytes"))
         }
         if isMeasuring {
             #expect(
-                server.figures.isSanitized || residentKiB[2] <= residentKiB[1] + 1024,
+                server.stats.isSanitized || residentKiB[2] <= residentKiB[1] + 1024,
                 "resident KiB after each round: \(residentKiB)")
         }
         let heapBytesMax = heapBytes[1] + (1 << 20)

@@ -42,11 +42,11 @@ import Testing
         var added: [Int] = []
         for _ in 0..<5 {
             let quiet = try latencies(alice, forMs: 1000)
-            let before = server.figures.resetPeakKiB()
+            let before = server.stats.resetPeakKiB()
             let reader = Listing(try server.connect())
             reader.begin()
             let crowded = try latencies(alice, forMs: 60_000) { !reader.isOver }
-            let grown = server.figures.residentPeakKiB - before
+            let grown = server.stats.residentPeakKiB - before
             print(
                 "\(reader.count >> 20) MiB listed, \(io): \(grown) KiB more at the peak; "
                     + "quiet \(quiet), meanwhile \(crowded)")
@@ -66,14 +66,14 @@ import Testing
         let guesser = Guesser(try server.connect(), perSecond: 1000)
         guesser.begin()
         _ = try latencies(alice, forMs: 2000)
-        let before = server.figures.residentKiB
+        let before = server.stats.residentKiB
         let crowded = try latencies(alice, forMs: 10_000)
-        let grown = server.figures.residentKiB - before
+        let grown = server.stats.residentKiB - before
         guesser.end()
         print(
-            "\(guesser.asked) wrong logins in 12 s, \(guesser.statuses), \(io): \(grown) KiB more; "
+            "\(guesser.requested) wrong logins in 12 s, \(guesser.statuses), \(io): \(grown) KiB more; "
                 + "quiet \(quiet), meanwhile \(crowded)")
-        #expect(guesser.asked > 10_000)
+        #expect(guesser.requested > 10_000)
         #expect(Set(guesser.statuses.keys).isSubset(of: [401, 429, 503]))
         #expect(grown < 1024)
         #expect(crowded.p99 <= 2 * quiet.p99)
@@ -90,9 +90,10 @@ import Testing
             var bytes: [UInt8] = []
             for number in start..<start + depth {
                 let (target, body) = request(number)
-                bytes += Client.request("PUT", target, caller.credentials, body: Array(body.utf8))
+                bytes += Client.requestBytes(
+                    "PUT", target, caller.credentials, body: Array(body.utf8))
             }
-            try caller.client.sendWhileHearing(bytes)
+            try caller.client.sendConcurrently(bytes)
             for _ in 0..<depth {
                 guard try caller.client.reply().status == 201 else {
                     throw StartError(description: "a record was not stored")
@@ -102,7 +103,7 @@ import Testing
     }
 
     private func keys(_ server: Server) throws -> Int {
-        let reply = try server.connect().ask("GET", "/stats")
+        let reply = try server.connect().request("GET", "/stats")
         return reply.json?["total_keys"]?.int ?? -1
     }
 
@@ -114,7 +115,7 @@ import Testing
         let end = monotonicMs() + Int64(forMs)
         while monotonicMs() < end, goesOn() {
             let begun = monotonicNs()
-            let reply = try caller.client.ask("GET", "/t/key/stays")
+            let reply = try caller.client.request("GET", "/t/key/stays")
             took.append(Int(monotonicNs() - begun) / 1000)
             guard reply.status == 200 || reply.status == 404 else {
                 throw ClientError.malformed("\(reply.status) \(reply.text)")
@@ -144,12 +145,12 @@ private struct Latencies: CustomStringConvertible {
 private final class Listing: Sendable {
     private let client: Client
     private let over = Atomic(false)
-    private let heard = Atomic(0)
+    private let received = Atomic(0)
 
     init(_ client: Client) { self.client = client }
 
     var isOver: Bool { over.load(ordering: .acquiring) }
-    var count: Int { heard.load(ordering: .relaxed) }
+    var count: Int { received.load(ordering: .relaxed) }
 
     func begin() {
         background {
@@ -158,8 +159,8 @@ private final class Listing: Sendable {
                 (try? self.client.send(
                     "GET /t/store HTTP/1.1\r\nHost: t\r\nConnection: close\r\n\r\n")) != nil
             else { return }
-            while let count = try? self.client.drop(), count > 0 {
-                self.heard.add(count, ordering: .relaxed)
+            while let count = try? self.client.discardAvailable(), count > 0 {
+                self.received.add(count, ordering: .relaxed)
             }
         }
     }
@@ -171,7 +172,7 @@ private final class Guesser: @unchecked Sendable {
     private let perSecond: Int
     private let stopping = Atomic(false)
     private let ended = Barrier(2)
-    private(set) var asked = 0
+    private(set) var requested = 0
     private(set) var statuses: [Int: Int] = [:]
 
     init(_ client: Client, perSecond: Int) {
@@ -184,21 +185,21 @@ private final class Guesser: @unchecked Sendable {
             let begun = monotonicMs()
             while !self.stopping.load(ordering: .relaxed) {
                 // Those that are due by now, in one pipeline.
-                let due = Int(monotonicMs() - begun) * self.perSecond / 1000 - self.asked
+                let due = Int(monotonicMs() - begun) * self.perSecond / 1000 - self.requested
                 guard due > 0 else {
                     nap(ms: 1)
                     continue
                 }
                 let guesses = (0..<min(due, 100)).flatMap { number in
-                    Client.request(
+                    Client.requestBytes(
                         "POST", "/auth/alice",
-                        body: Array("{\"secret\":\"wrong \(self.asked + number)\"}".utf8))
+                        body: Array("{\"secret\":\"wrong \(self.requested + number)\"}".utf8))
                 }
                 guard (try? self.client.send(guesses)) != nil else { break }
                 for _ in 0..<min(due, 100) {
                     guard let reply = try? self.client.reply() else { break }
                     self.statuses[reply.status, default: 0] += 1
-                    self.asked += 1
+                    self.requested += 1
                 }
             }
             self.ended.wait()

@@ -2,9 +2,9 @@ import TestClient
 import Testing
 
 @Suite(.serialized) struct `Many records at once` {
-    @Test(arguments: NodeShape.allCases)
-    func `an object of values is stored key by key`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `an object of values is stored key by key`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         let stored = expect(
             200,
@@ -25,11 +25,11 @@ import Testing
         #expect(try alice.post("/\(table)/store", "{}").text == "{\"stored\":0}")
     }
 
-    @Test(arguments: NodeShape.allCases)
+    @Test(arguments: NodeConfig.allCases)
     func `a key that an object has twice is written once, with the last value`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let node = try TableNode.shared(shape)
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         var members = (0..<300).map { "\"k\($0)\":\"first\"" }
         members += (0..<300).map { "\"\\u006b\($0)\":\"second\"" }
@@ -49,9 +49,9 @@ import Testing
         #expect(read.json?.names == ["k1", "once"])
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `POST to the root stores into table default`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `POST to the root stores into table default`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let alice = try node.asAlice()
         let (one, other) = (node.table("root"), node.table("root"))
         let stored = expect(200, try alice.post("/", "{\"\(one)\":1,\"\(other)\":2}"))
@@ -59,12 +59,12 @@ import Testing
         expectRecord(try alice.get("/key/\(one)"), "1", version: 1, owner: "alice")
         expectRecord(try alice.get("/default/key/\(other)"), "2", version: 1)
         expect(401, try node.asBob().post("/", "{\"\(one)\":3}"))
-        expect(401, try node.asStranger().post("/", "{\"\(one)\":3}"))
+        expect(401, try node.asAnonymous().post("/", "{\"\(one)\":3}"))
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `where one key is another's, none is stored`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `where one key is another's, none is stored`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let table = node.table()
         let (alice, bob) = (try node.asAlice(), try node.asBob())
         for key in ["p", "q", "r", "s"] {
@@ -73,16 +73,16 @@ import Testing
             for order in [members, members.reversed()] {
                 let body = "{\(order.joined(separator: ","))}"
                 expect(401, try alice.post("/\(table)/store", body))
-                expect(401, try node.asStranger().post("/\(table)/store", body))
+                expect(401, try node.asAnonymous().post("/\(table)/store", body))
             }
         }
         #expect(try alice.get("/\(table)/keys").json?.strings == ["p", "q", "r", "s"])
         expectRecord(try alice.get("/\(table)/key/p"), "\"bob's\"", version: 1, owner: "bob")
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `what is no object of good keys is refused whole`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `what is no object of good keys is refused whole`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         let deep = String(repeating: "[", count: 129) + String(repeating: "]", count: 129)
         for body in [
@@ -97,18 +97,18 @@ import Testing
         expect(404, try alice.get("/\(table)/keys"))
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `records are asked for by a list of keys`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `records are asked for by a list of keys`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
-        let stranger = try node.asStranger()
+        let anonymous = try node.asAnonymous()
         let keys = (0..<50).map { "k/\($0)" }
         let members = keys.map { "\"\($0)\":\"v\($0)\"" }
         expect(200, try alice.post("/\(table)/store", "{\(members.joined(separator: ","))}"))
-        let asked = ["\"none\""] + keys.map { "\"\($0)\"" } + ["\"k\\u002f\"", "\"zz\""]
-        let list = "[\(asked.joined(separator: ","))]"
+        let requested = ["\"none\""] + keys.map { "\"\($0)\"" } + ["\"k\\u002f\"", "\"zz\""]
+        let list = "[\(requested.joined(separator: ","))]"
         for body in [list, "{\"keys\":\(list)}", " { \"keys\" : \(list) } "] {
-            let reply = expect(200, try stranger.post("/\(table)/keys", body))
+            let reply = expect(200, try anonymous.post("/\(table)/keys", body))
             let records = try #require(reply.json, "\(reply.text.prefix(200))")
             #expect(Set(records.names ?? []) == Set(keys))
             #expect(records.names?.count == keys.count)
@@ -118,20 +118,20 @@ import Testing
             }
         }
         for body in ["[]", "{\"keys\":[]}", "[\"none\"]"] {
-            #expect(expect(200, try stranger.post("/\(table)/keys", body)).text == "{}")
+            #expect(expect(200, try anonymous.post("/\(table)/keys", body)).text == "{}")
         }
         for body in [
             "", "1", "{}", "[1]", "[\"a\",]", "[null]", "{\"keys\":1}", "[\"a\"]x", "\"a\"",
         ] {
-            expect(400, try stranger.post("/\(table)/keys", body), body)
+            expect(400, try anonymous.post("/\(table)/keys", body), body)
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
+    @Test(arguments: NodeConfig.allCases)
     func `a thousand records are stored and fetched in one request each`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let node = try TableNode.shared(shape)
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         let keys = (0..<1000).map { "key-\($0)" }
         let members = keys.enumerated().map { "\"\($1)\":{\"n\":\($0)}" }
@@ -149,11 +149,11 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `a body that takes many turns is still checked before any key is stored`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let node = try TableNode.shared(shape)
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         let long = "[" + String(repeating: "0,", count: 200_000) + "0]"
         let many = (0..<5000).map { "\"k\($0)\":1" }.joined(separator: ",")

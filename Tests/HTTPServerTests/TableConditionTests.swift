@@ -2,9 +2,9 @@ import TestClient
 import Testing
 
 @Suite(.serialized) struct `Preconditions` {
-    @Test(arguments: NodeShape.allCases)
-    func `a reader who has it already is told so`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `a reader who has it already is told so`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         for key in ["a", "b", "c", "d"] {
             let path = "/\(table)/key/\(key)"
@@ -29,9 +29,9 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `a write asks for the version it knows`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `a write asks for the version it knows`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         for key in ["a", "b", "c", "d"] {
             let path = "/\(table)/key/\(key)"
@@ -63,22 +63,22 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `a condition doesn't help who may not write`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `a condition doesn't help who may not write`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let table = node.table()
         let (alice, bob) = (try node.asAlice(), try node.asBob())
         let path = "/\(table)/key/k"
         expect(201, try alice.put(path, "1"))
         expect(401, try bob.put(path, "2", "If-Match: \"1\"\r\n"))
-        expect(401, try node.asStranger().put(path, "2", "If-Match: \"1\"\r\n"))
+        expect(401, try node.asAnonymous().put(path, "2", "If-Match: \"1\"\r\n"))
         expect(401, try bob.delete(path, "If-Match: \"1\"\r\n"))
         expectRecord(try bob.get(path), "1", version: 1)
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `of many who increment with If-Match, each counts once`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `of many who increment with If-Match, each counts once`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let path = "/\(node.table())/key/counter"
         expect(201, try node.asAlice().put(path, "0"))
         let each = 25
@@ -104,10 +104,10 @@ import Testing
 
     /// 412 shows the record as it is, so that who lost can try again at once.
     private func expectRefused(
-        _ reply: Reply, version: Int, at place: SourceLocation = #_sourceLocation
+        _ reply: Reply, version: Int, at location: SourceLocation = #_sourceLocation
     ) {
-        #expect(reply.status == 412, "\(reply.text)", sourceLocation: place)
-        #expect(reply.json?["version"]?.int == version, "\(reply.text)", sourceLocation: place)
-        #expect(reply.json?["value"] != nil, "\(reply.text)", sourceLocation: place)
+        #expect(reply.status == 412, "\(reply.text)", sourceLocation: location)
+        #expect(reply.json?["version"]?.int == version, "\(reply.text)", sourceLocation: location)
+        #expect(reply.json?["value"] != nil, "\(reply.text)", sourceLocation: location)
     }
 }

@@ -2,9 +2,9 @@ import TestClient
 import Testing
 
 @Suite(.serialized) struct `Figures` {
-    @Test(arguments: NodeShape.allCases)
-    func `stats count what was done`(_ shape: NodeShape) throws {
-        let server = try shape.start()
+    @Test(arguments: NodeConfig.allCases)
+    func `stats count what was done`(_ config: NodeConfig) throws {
+        let server = try config.start()
         let alice = Caller(try server.connect(), try server.token("alice", "secret"))
         let before = try #require(expect(200, try alice.get("/stats")).json)
         #expect(before["total_keys"]?.int == 0)
@@ -21,9 +21,9 @@ import Testing
         #expect(latency >= 0 && latency < 1000)
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `metrics are JSON unless Prometheus asks`(_ shape: NodeShape) throws {
-        let server = try shape.start(["--node-id", "node-a"])
+    @Test(arguments: NodeConfig.allCases)
+    func `metrics are JSON unless Prometheus asks`(_ config: NodeConfig) throws {
+        let server = try config.start(["--node-id", "node-a"])
         let alice = Caller(try server.connect(), try server.token("alice", "secret"))
         for key in 0..<20 { expect(201, try alice.put("/t/key/\(key)", "1")) }
         for accept in ["", "Accept: */*\r\n", "Accept: application/json\r\n"] {
@@ -51,14 +51,14 @@ import Testing
             #expect(samples.keys.contains { $0.hasPrefix("needletail_") })
             #expect(samples.values.contains(20), "somewhere it says how many keys there are")
             #expect(
-                samples.contains { $0.key.contains(shape.io.rawValue) },
+                samples.contains { $0.key.contains(config.io.rawValue) },
                 "which way to the kernel is in use")
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `a histogram's buckets add up`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `a histogram's buckets add up`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let alice = try node.asAlice()
         let table = node.table()
         for key in 0..<50 { expect(201, try alice.put("/\(table)/key/\(key)", "1")) }
@@ -93,13 +93,13 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `alone, a node is the one member`(_ shape: NodeShape) throws {
-        let server = try shape.start()
-        let members = expect(200, try server.ask("GET", "/membership"))
+    @Test(arguments: NodeConfig.allCases)
+    func `alone, a node is the one member`(_ config: NodeConfig) throws {
+        let server = try config.start()
+        let members = expect(200, try server.request("GET", "/membership"))
         #expect(members.text == "[\"127.0.0.1:\(server.port)\"]")
         #expect(members.json != nil)
-        let detail = try #require(try server.ask("GET", "/membership?detail=1").json)
+        let detail = try #require(try server.request("GET", "/membership?detail=1").json)
         #expect(detail.names == ["127.0.0.1:\(server.port)"], "\(detail.text)")
         let node = try #require(detail["127.0.0.1:\(server.port)"])
         #expect(node["status"]?.string != nil)
@@ -110,7 +110,7 @@ import Testing
     @Test(arguments: IODriver.allCases)
     func `the address that others are told is the one in the list`(_ io: IODriver) throws {
         let server = try Server.start(io: io, ["--advertise", "needletail.example:6660"])
-        #expect(try server.ask("GET", "/membership").text == "[\"needletail.example:6660\"]")
+        #expect(try server.request("GET", "/membership").text == "[\"needletail.example:6660\"]")
     }
 
     /// Reads the text format strictly: names, labels and numbers, and a TYPE before its samples.
@@ -120,11 +120,12 @@ import Testing
         #expect(text.hasSuffix("\n"))
         for line in text.split(separator: "\n") {
             if line.hasPrefix("# TYPE ") {
-                let words = line.split(separator: " ")
-                try #require(words.count == 4, "\(line)")
+                let fields = line.split(separator: " ")
+                try #require(fields.count == 4, "\(line)")
                 #expect(
-                    ["counter", "gauge", "histogram", "info"].contains(String(words[3])), "\(line)")
-                #expect(types.insert(String(words[2])).inserted, "\(line) twice")
+                    ["counter", "gauge", "histogram", "info"].contains(String(fields[3])), "\(line)"
+                )
+                #expect(types.insert(String(fields[2])).inserted, "\(line) twice")
                 continue
             }
             if line.hasPrefix("# HELP ") || line == "# EOF" || line.hasPrefix("# UNIT ") {

@@ -2,11 +2,11 @@ import TestClient
 import Testing
 
 @Suite(.serialized) struct `Listings` {
-    @Test(arguments: NodeShape.allCases)
+    @Test(arguments: NodeConfig.allCases)
     func `keys come in the order of their bytes, whatever shard they are on`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let node = try TableNode.shared(shape)
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         let keys = [
             "b", "a", "aa", "a/b", "B", "0", "10", "9", "~", "a b", "é", "é!", "漢字", "😀", "a\"q",
@@ -14,10 +14,10 @@ import Testing
         ]
         for key in keys { expect(201, try alice.put("/\(table)/key/\(escaped(key))", "1"), key) }
         let sorted = inOrder(keys)
-        let listed = expect(200, try node.asStranger().get("/\(table)/keys"))
+        let listed = expect(200, try node.asAnonymous().get("/\(table)/keys"))
         #expect(listed.json?.strings == sorted, "\(listed.text)")
         #expect(listed.header("link") == nil, "there is no next page")
-        let store = expect(200, try node.asStranger().get("/\(table)/store"))
+        let store = expect(200, try node.asAnonymous().get("/\(table)/store"))
         #expect(store.json?.names == sorted)
         for key in keys {
             #expect(
@@ -31,9 +31,9 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `pages follow each other without a gap or a repetition`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `pages follow each other without a gap or a repetition`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         var keys: [String] = []
         var bodies: [String] = []
@@ -59,11 +59,11 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
+    @Test(arguments: NodeConfig.allCases)
     func `a page goes on where the last one ended, though keys come and go`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let node = try TableNode.shared(shape)
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         for number in 10..<40 { expect(201, try alice.put("/\(table)/key/\(number)", "1")) }
         let first = expect(200, try alice.get("/\(table)/keys?limit=10"))
@@ -80,9 +80,9 @@ import Testing
                 == ["21", "215", "22", "23", "24", "25", "26", "27", "28", "29"])
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `a table that nobody wrote to isn't there`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `a table that nobody wrote to isn't there`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         for target in ["keys", "store", "keys?prefix=a", "store?limit=5"] {
             expect(404, try alice.get("/\(table)/\(target)"))
@@ -95,9 +95,9 @@ import Testing
         expect(200, try alice.get("/\(table)"))
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `a limit is a number, and a cursor is one that we gave`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `a limit is a number, and a cursor is one that we gave`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         expect(201, try alice.put("/\(table)/key/a", "1"))
         for kind in ["keys", "store"] {
@@ -111,9 +111,9 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `HEAD of a listing says what GET would`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `HEAD of a listing says what GET would`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         for number in 0..<20 { expect(201, try alice.put("/\(table)/key/\(number)", "1")) }
         for kind in ["keys", "store", "keys?limit=3"] {
@@ -121,15 +121,15 @@ import Testing
             let head = expectHead(200, try alice.head("/\(table)/\(kind)"))
             #expect(head.body.isEmpty)
             #expect(head.header("content-type") == get.header("content-type"))
-            #expect(try alice.client.ask("GET", "/health").status == 200)
+            #expect(try alice.client.request("GET", "/health").status == 200)
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
+    @Test(arguments: NodeConfig.allCases)
     func `a listing of megabytes arrives whole, also for HTTP 1.0 and slow readers`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let node = try TableNode.shared(shape)
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         let text = String(repeating: "v", count: 4000)
         let count = 800

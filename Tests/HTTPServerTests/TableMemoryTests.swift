@@ -1,15 +1,15 @@
 import TestClient
 import Testing
 
-/// What happens where there is no room for another record.
+/// What happens where there is no memory for another record.
 @Suite(.serialized) struct `Tables at the memory limit` {
     /// Enough to reach it in a second.
     private static let limit = ["--max-memory", "16MiB"]
     private static let value = "\"" + String(repeating: "v", count: 100_000) + "\""
 
-    @Test(arguments: NodeShape.few)
-    func `writes are refused, and reads, deletes and what fits go on`(_ shape: NodeShape) throws {
-        let server = try shape.start(Self.limit)
+    @Test(arguments: NodeConfig.few)
+    func `writes are refused, and reads, deletes and what fits go on`(_ config: NodeConfig) throws {
+        let server = try config.start(Self.limit)
         let alice = Caller(try server.connect(), try server.token("alice", "hers"))
         var stored: [Int] = []
         var refused: [Int] = []
@@ -22,8 +22,8 @@ import Testing
         #expect(refused.count == 20)
         let ready = expect(200, try alice.get("/ready"))
         #expect(ready.json?["memory"]?.string?.contains("--max-memory") == true, "\(ready.text)")
-        let said = server.logLines.filter { $0.contains("memory limit") }
-        #expect(said.count == 1 && said[0].contains("eviction lru"), "\(said)")
+        let logged = server.logLines.filter { $0.contains("memory limit") }
+        #expect(logged.count == 1 && logged[0].contains("eviction lru"), "\(logged)")
         // A turn's figures are published at its end.
         let isCounted = try becomes {
             let memory = try alice.get("/metrics").json?["memory"]
@@ -40,9 +40,9 @@ import Testing
         #expect(try alice.get("/ready").json?["memory"] == nil)
     }
 
-    @Test(arguments: NodeShape.few)
-    func `with lru what is used stays, and what is not makes room`(_ shape: NodeShape) throws {
-        let server = try shape.start(Self.limit + ["--eviction", "lru"])
+    @Test(arguments: NodeConfig.few)
+    func `with lru what is used stays, and what is not makes room`(_ config: NodeConfig) throws {
+        let server = try config.start(Self.limit + ["--eviction", "lru"])
         let alice = Caller(try server.connect(), try server.token("alice", "hers"))
         for key in 0..<4 { expect(201, try alice.put("/t/key/used-\(key)", "1")) }
         for key in 0..<600 {
@@ -52,7 +52,7 @@ import Testing
         let left = try (0..<600).filter { try alice.get("/t/key/\($0)").status == 200 }
         #expect(left.count > 20 && left.count < 160, "\(left.count) of 100 kB in 16 MiB")
         #expect(left.contains(599))
-        expect(200, try server.ask("GET", "/ready"))
+        expect(200, try server.request("GET", "/ready"))
     }
 
     @Test func `without the option there is a limit, of which the log tells`() throws {

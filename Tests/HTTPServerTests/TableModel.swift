@@ -79,7 +79,7 @@ struct TableModel {
     private var tags: [String: String] = [:]
     /// Pages to go on with: the target, and what was asked for.
     private var next: [(target: String, after: String, query: Query)] = []
-    private var asked: [Query] = []
+    private var queries: [Query] = []
     private var writes = 0
 
     private struct Query {
@@ -138,7 +138,7 @@ struct TableModel {
         writes += 1
         return Exchange(
             what: what,
-            bytes: Client.request(
+            bytes: Client.requestBytes(
                 "PUT", path(key), authorization(writer) + headers,
                 body: Array("{\"value\":\(value.text)}".utf8)),
             status: 201,
@@ -149,7 +149,7 @@ struct TableModel {
     private func get(_ key: String, head isHead: Bool) -> Exchange {
         let method = isHead ? "HEAD" : "GET"
         var exchange = Exchange(
-            what: "\(method) \(key)", bytes: Client.request(method, path(key)), status: 404,
+            what: "\(method) \(key)", bytes: Client.requestBytes(method, path(key)), status: 404,
             isHead: isHead, body: isHead ? .nothing : .text("{\"error\":\"Key not found\"}"))
         guard let entry = entries[key] else { return exchange }
         exchange.status = 200
@@ -166,7 +166,7 @@ struct TableModel {
         if wasThere { isUnsettled.insert(key) }
         return Exchange(
             what: "DELETE \(key)",
-            bytes: Client.request("DELETE", path(key), authorization(writer)),
+            bytes: Client.requestBytes("DELETE", path(key), authorization(writer)),
             status: wasThere ? 200 : 404,
             body: .text(
                 wasThere
@@ -180,7 +180,7 @@ struct TableModel {
         let writer = creators[key] ?? 0
         var exchange = Exchange(
             what: "PATCH \(key) \(patch)",
-            bytes: Client.request(
+            bytes: Client.requestBytes(
                 "PATCH", path(key), authorization(writer), body: Array(patch.utf8)),
             status: 404, body: .error)
         guard let entry = entries[key] else { return exchange }
@@ -222,7 +222,7 @@ struct TableModel {
         }
         return Exchange(
             what: "PUT \(key) \(condition)",
-            bytes: Client.request(
+            bytes: Client.requestBytes(
                 "PUT", path(key), authorization(entry.writer) + condition + "\r\n",
                 body: Array("{\"value\":0}".utf8)),
             status: 412,
@@ -234,7 +234,7 @@ struct TableModel {
         guard let entry = entries[key], writers.count > 1 else { return get(key, head: false) }
         return Exchange(
             what: "PUT \(key) by another",
-            bytes: Client.request(
+            bytes: Client.requestBytes(
                 "PUT", path(key), authorization((entry.writer + 1) % writers.count),
                 body: Array("{\"value\":0}".utf8)),
             status: 401, body: .error)
@@ -266,9 +266,9 @@ struct TableModel {
                     && after.utf8.lexicographicallyPrecedes($0.utf8)
             })
         let page = Array(all.prefix(query.limit))
-        asked.append(query)
+        queries.append(query)
         return Exchange(
-            what: "GET \(target)", bytes: Client.request("GET", target), status: 200,
+            what: "GET \(target)", bytes: Client.requestBytes("GET", target), status: 200,
             body: query.kind == "keys"
                 ? .keys(page, more: all.count > page.count)
                 : .records(shown(page), isOrdered: true, more: all.count > page.count))
@@ -281,7 +281,7 @@ struct TableModel {
         let list = keys.map(JSON.quoted).joined(separator: ",")
         return Exchange(
             what: "POST /keys \(list)",
-            bytes: Client.request("POST", "/\(table)/keys", body: Array("[\(list)]".utf8)),
+            bytes: Client.requestBytes("POST", "/\(table)/keys", body: Array("[\(list)]".utf8)),
             status: 200,
             body: .records(shown(keys.filter { entries[$0] != nil }), isOrdered: false, more: false)
         )
@@ -299,7 +299,7 @@ struct TableModel {
         let body = values.map { "\(JSON.quoted($0.key)):\($0.value.text)" }.joined(separator: ",")
         var exchange = Exchange(
             what: "POST /store {\(body)}",
-            bytes: Client.request(
+            bytes: Client.requestBytes(
                 "POST", "/\(table)/store", authorization(writer), body: Array("{\(body)}".utf8)),
             status: 401, body: .error)
         guard isAllowed else { return exchange }
@@ -343,50 +343,52 @@ struct TableModel {
 
     /// What is wrong with an answer, or nil. Answers are judged in the order of their requests.
     mutating func judge(_ exchange: Exchange, _ reply: Reply) -> String? {
-        let told = "\(exchange.what): \(reply.status) \(reply.text.prefix(300))"
-        guard reply.status == exchange.status else { return "\(told), not \(exchange.status)" }
+        let summary = "\(exchange.what): \(reply.status) \(reply.text.prefix(300))"
+        guard reply.status == exchange.status else { return "\(summary), not \(exchange.status)" }
         switch exchange.body {
-        case .nothing: return reply.body.isEmpty ? nil : told
-        case .text(let text): return reply.text == text ? nil : "\(told), not \(text)"
-        case .error: return reply.errorSentence != nil ? nil : told
+        case .nothing: return reply.body.isEmpty ? nil : summary
+        case .text(let text): return reply.text == text ? nil : "\(summary), not \(text)"
+        case .error: return reply.errorMessage != nil ? nil : summary
         case .record(let key, let value, let owner, let write):
             let version = reply.json?["version"]?.int
             guard isRecord(reply.json, key, value, owner, write) else {
-                return "\(told), not \(value.text) of \(owner) after \(versions[key] ?? 0)"
+                return "\(summary), not \(value.text) of \(owner) after \(versions[key] ?? 0)"
             }
             versions[key] = version
             if let tag = reply.header("etag") {
-                if write == .none, let known = tags[key], known != tag { return "\(told) \(tag)" }
+                if write == .none, let known = tags[key], known != tag {
+                    return "\(summary) \(tag)"
+                }
                 tags[key] = tag
             }
             return nil
         case .keys(let keys, let more):
-            guard reply.json?.strings == keys else { return "\(told), not \(keys)" }
-            return turnPage(reply, after: keys.last, more, told)
+            guard reply.json?.strings == keys else { return "\(summary), not \(keys)" }
+            return turnPage(reply, after: keys.last, more, summary)
         case .records(let records, let isOrdered, let more):
             guard let shown = reply.json, let names = shown.names,
                 isOrdered
                     ? names == records.map(\.key)
                     : Set(names) == Set(records.map(\.key))
                         && names.count == records.count
-            else { return "\(told), not \(records.map(\.key))" }
+            else { return "\(summary), not \(records.map(\.key))" }
             for (key, value, owner) in records
             where !isRecord(shown[key], key, value, owner, .none) {
-                return "\(told), with \(key) not \(value.text) of \(owner)"
+                return "\(summary), with \(key) not \(value.text) of \(owner)"
             }
-            return isOrdered ? turnPage(reply, after: records.last?.key, more, told) : nil
+            return isOrdered ? turnPage(reply, after: records.last?.key, more, summary) : nil
         case .stored(let keys):
             for (key, wasThere) in keys {
                 // Only a later answer tells the version where a delete came before.
                 versions[key] = wasThere ? versions[key].map { $0 + 1 } : nil
                 tags[key] = nil
             }
-            return reply.text == "{\"stored\":\(keys.count)}" ? nil : told
+            return reply.text == "{\"stored\":\(keys.count)}" ? nil : summary
         }
     }
 
     /// All requests so far have been answered.
-    mutating func settle() { isUnsettled = [] }
+    mutating func markAllComplete() { isUnsettled = [] }
 
     private func isRecord(
         _ record: JSON?, _ key: String, _ value: Value, _ owner: String, _ write: Write
@@ -404,11 +406,11 @@ struct TableModel {
     }
 
     private mutating func turnPage(
-        _ reply: Reply, after last: String?, _ more: Bool, _ told: String
+        _ reply: Reply, after last: String?, _ more: Bool, _ summary: String
     ) -> String? {
-        let query = asked.removeFirst()
-        guard let target = nextPage(reply) else { return more ? "\(told), without a Link" : nil }
-        guard more, let last else { return "\(told), with a Link to \(target)" }
+        let query = queries.removeFirst()
+        guard let target = nextPage(reply) else { return more ? "\(summary), without a Link" : nil }
+        guard more, let last else { return "\(summary), with a Link to \(target)" }
         next.append((target, last, query))
         if next.count > 20 { next.removeFirst() }
         return nil

@@ -4,16 +4,16 @@ import Testing
 @Suite(.serialized) struct `Names of tables and keys` {
     @Test func `a 404 suggests a record's path only for a name that a table can have`() throws {
         let server = try Server.start()
-        #expect(try server.ask("GET", "/notes/today").text.contains("/notes/key/today"))
+        #expect(try server.request("GET", "/notes/today").text.contains("/notes/key/today"))
         for path in ["/admin/nothing", "/.git/config"] {
-            let reply = try server.ask("GET", path)
+            let reply = try server.request("GET", path)
             #expect(reply.status >= 400 && !reply.text.contains("the record is at"))
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `a table is named by 1 to 128 of a small alphabet`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `a table is named by 1 to 128 of a small alphabet`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let alice = try node.asAlice()
         let long = String(repeating: "n", count: 128)
         for table in [
@@ -37,12 +37,12 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `the names of our own paths are no tables`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `the names of our own paths are no tables`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (alice, admin) = (try node.asAlice(), try node.asAdmin())
         // Below `/key/` everything is a key of the table `default`.
-        expect(400, try admin.say("PUT", "/key", "{\"read\":\"public\"}"))
+        expect(400, try admin.request("PUT", "/key", "{\"read\":\"public\"}"))
         let reserved = """
             auth signup login logout token apikeys usage v1 subscribe ws client membership \
             health ready metrics stats admin dashboard cluster store openapi.json assets \
@@ -55,7 +55,7 @@ import Testing
                 for reply in [
                     try alice.put("/\(spelling)/key/k", "1"),
                     try alice.post("/\(spelling)/store", "{\"a\":1}"),
-                    try admin.say("PUT", "/\(spelling)", "{\"read\":\"public\"}"),
+                    try admin.request("PUT", "/\(spelling)", "{\"read\":\"public\"}"),
                 ] {
                     expect(refusals, reply, "PUT into \(spelling)")
                 }
@@ -64,11 +64,11 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
+    @Test(arguments: NodeConfig.allCases)
     func `a key is any 1 to 1024 bytes, percent-encoded where need be`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let node = try TableNode.shared(shape)
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         for (spelling, key) in [
             ("a%2Fb", "a/b"), ("%2F", "/"), ("..", ".."), ("%2E", "."), ("a%20b", "a b"),
@@ -95,9 +95,9 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `a key that is no text is a key like any other`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `a key that is no text is a key like any other`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         let keys = ["%FF", "%FE", "a%C3", "%ED%A0%80", "%00%FF%00", "%80k"]
         for (number, key) in keys.enumerated() {
@@ -117,9 +117,9 @@ import Testing
         expect(404, try alice.get("/\(table)/keys"))
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `no key, and one that is too long, are refused`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `no key, and one that is too long, are refused`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         for spelling in [
             String(repeating: "k", count: 1025), String(repeating: "%6B", count: 1025),

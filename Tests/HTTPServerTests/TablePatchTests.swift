@@ -2,9 +2,9 @@ import TestClient
 import Testing
 
 @Suite(.serialized) struct `Patches` {
-    @Test(arguments: NodeShape.allCases)
-    func `patches merge as RFC 7396 shows`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `patches merge as RFC 7396 shows`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         for (index, example) in Self.examples.enumerated() {
             let path = "/\(table)/key/p\(index)"
@@ -38,9 +38,9 @@ import Testing
         (#"{"a":1}"#, "{}", #"{"a":1}"#),
     ]
 
-    @Test(arguments: NodeShape.allCases)
-    func `a patch needs an object to merge into, and its owner`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `a patch needs an object to merge into, and its owner`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let table = node.table()
         let (alice, bob) = (try node.asAlice(), try node.asBob())
         expect(404, try alice.patch("/\(table)/key/none", "{\"a\":1}"))
@@ -53,16 +53,16 @@ import Testing
         let path = "/\(table)/key/object"
         expect(201, try alice.put(path, "{}"))
         expect(401, try bob.patch(path, "{\"a\":1}"))
-        expect(401, try node.asStranger().patch(path, "{\"a\":1}"))
+        expect(401, try node.asAnonymous().patch(path, "{\"a\":1}"))
         for body in ["", "{", "{\"a\":}", "{\"a\":1}x", "{\"a\":\"\\ud800\"}", "{'a':1}"] {
             expect(400, try alice.patch(path, body), body)
         }
         expectRecord(try alice.get(path), "{}", version: 1)
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `a patch is said to be JSON or a merge patch`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `a patch is said to be JSON or a merge patch`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (path, alice) = ("/\(node.table())/key/k", try node.asAlice())
         expect(201, try alice.put(path, "{}"))
         for type in [
@@ -77,9 +77,9 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `patches of many at once lose nothing`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `patches of many at once lose nothing`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let path = "/\(node.table())/key/k"
         expect(201, try node.asAlice().put(path, "{}"))
         let each = 40
@@ -96,7 +96,7 @@ import Testing
     }
 
     @Test func `a patch that would take too long is refused, and changes nothing`() throws {
-        let node = try TableNode.shared(NodeShape.few[1])
+        let node = try TableNode.shared(NodeConfig.few[1])
         let (path, alice) = ("/\(node.table())/key/k", try node.asAlice())
         func expectRefusal(of patch: String, saying limit: String) throws {
             #expect(expect(413, try alice.patch(path, patch)).text.contains(limit))
@@ -115,10 +115,10 @@ import Testing
     }
 
     @Test func `a patch for a hash has at most 16384 fields`() throws {
-        let node = try TableNode.shared(NodeShape.few[1])
+        let node = try TableNode.shared(NodeConfig.few[1])
         let (key, alice) = (node.table("hash"), try node.asAlice())
         let redis = try node.asAliceOverRESP()
-        _ = try redis.ask("HSET", key, "0", "0")
+        _ = try redis.call("HSET", key, "0", "0")
         #expect(expect(413, try alice.patch("/key/\(key)", fields(16_385))).text.contains("16384"))
         expectRecord(try alice.get("/key/\(key)"), #"{"0":"0"}"#, version: 1)
         expect(200, try alice.patch("/key/\(key)", fields(16_384)))

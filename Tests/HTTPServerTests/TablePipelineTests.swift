@@ -4,13 +4,13 @@ import Testing
 
 /// Many requests on one connection, half of them for the other shard.
 @Suite(.serialized) struct `Pipelines over shards` {
-    @Test(arguments: NodeShape.allCases)
-    func `who says no more still hears every answer`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `who says no more still hears every answer`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         try alice.client.send(
             (0..<300).flatMap {
-                Client.request(
+                Client.requestBytes(
                     "PUT", "/\(table)/key/\($0 % 30)", alice.credentials,
                     body: Array("{\"value\":\($0)}".utf8))
             })
@@ -19,12 +19,12 @@ import Testing
             expectRecord(
                 expect(201, try alice.client.reply()), "\(number)", version: number / 30 + 1)
         }
-        #expect(alice.client.ending() == .closed)
+        #expect(alice.client.waitForEnd() == .closed)
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `a key is answered the same however it is asked for`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `a key is answered the same however it is asked for`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         let path = "/\(table)/key"
         for key in 0..<8 { expect(201, try alice.put("\(path)/a\(key)", "{\"n\":\(key)}")) }
@@ -37,13 +37,13 @@ import Testing
         var plain: [UInt8] = []
         var other: [UInt8] = []
         for key in (0..<64).map({ $0 * 5 % 9 }) {
-            plain += Client.request("GET", "\(path)/a\(key)")
-            other += Client.request(
+            plain += Client.requestBytes("GET", "\(path)/a\(key)")
+            other += Client.requestBytes(
                 "GET", "\(path)/\(key % 2 == 0 ? "%61" : "a")\(key)\(key % 2 == 0 ? "" : "?")",
                 key % 3 == 0 ? "If-None-Match: \"no\"\r\n" : "")
         }
         let client = try node.server.connect()
-        try client.sendWhileHearing(plain + other)
+        try client.sendConcurrently(plain + other)
         let first = try (0..<64).map { _ in try client.reply() }
         let second = try (0..<64).map { _ in try client.reply() }
         for (one, two) in zip(first, second) {
@@ -54,58 +54,58 @@ import Testing
         }
         #expect(Set(first.map(\.status)) == [200, 404])
         // Byte by byte too.
-        for byte in Client.request("GET", "\(path)/a5") { try client.send([byte]) }
+        for byte in Client.requestBytes("GET", "\(path)/a5") { try client.send([byte]) }
         expectRecord(expect(200, try client.reply()), "{\"n\":5}")
     }
 
-    @Test(arguments: NodeShape.few)
-    func `who may not read a table may not in a pipeline either`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.few)
+    func `who may not read a table may not in a pipeline either`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         expect(201, try alice.put("/\(table)/key/k", "1"))
         let admin = try node.asAdmin()
-        let ask = Client.request("GET", "/\(table)/key/k")
-        try admin.client.send(ask + ask)
+        let request = Client.requestBytes("GET", "/\(table)/key/k")
+        try admin.client.send(request + request)
         expect(200, try admin.client.reply())
         expect(200, try admin.client.reply())
         // A new rule holds at once, also for earlier reads that are on their way to another shard.
         try admin.client.send(
-            Client.request(
+            Client.requestBytes(
                 "PUT", "/\(table)", admin.credentials, body: Array("{\"read\":\"owner\"}".utf8)))
         expect(200, try admin.client.reply())
-        try admin.client.send(ask + ask)
+        try admin.client.send(request + request)
         expect(401, try admin.client.reply())
         expect(401, try admin.client.reply())
         expect(200, try alice.get("/\(table)/key/k"))
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `a last request ends the connection behind all answers`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `a last request ends the connection behind all answers`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         for key in 0..<10 { expect(201, try alice.put("/\(table)/key/\(key)", "\(key)")) }
         for last in ["Connection: close", "HTTP/1.0"] {
             let client = try node.server.connect()
-            var bytes = (0..<50).flatMap { Client.request("GET", "/\(table)/key/\($0 % 10)") }
+            var bytes = (0..<50).flatMap { Client.requestBytes("GET", "/\(table)/key/\($0 % 10)") }
             bytes +=
                 last == "HTTP/1.0"
                 ? Array("GET /\(table)/key/7 HTTP/1.0\r\nHost: t\r\n\r\n".utf8)
-                : Client.request("GET", "/\(table)/key/7", last + "\r\n")
+                : Client.requestBytes("GET", "/\(table)/key/7", last + "\r\n")
             // What follows the last request is not looked at.
-            try client.send(bytes + Client.request("GET", "/\(table)/key/8"))
+            try client.send(bytes + Client.requestBytes("GET", "/\(table)/key/8"))
             for number in 0..<50 { expectRecord(try client.reply(), "\(number % 10)") }
             let reply = try client.reply()
             expectRecord(reply, "7")
-            #expect(reply.saysClose, "\(last)")
-            #expect(client.ending().isOver, "\(last)")
+            #expect(reply.announcesClose, "\(last)")
+            #expect(client.waitForEnd().isOver, "\(last)")
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
+    @Test(arguments: NodeConfig.allCases)
     func `a value arrives in chunks, in single bytes, or when it is asked for`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let node = try TableNode.shared(shape)
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         let value = "\"\(String(repeating: "z", count: 700))\""
         let body = Array("{\"value\":\(value)}".utf8)
@@ -116,7 +116,7 @@ import Testing
                 Array((head + "Transfer-Encoding: chunked\r\n\r\n").utf8) + inChunks(body))
             expectRecord(expect(201, try alice.client.reply()), value, version: 1)
             try alice.client.sendByteByByte(
-                Client.request("PUT", path, alice.credentials, body: body))
+                Client.requestBytes("PUT", path, alice.credentials, body: body))
             expectRecord(expect(201, try alice.client.reply()), value, version: 2)
             try alice.client.send(
                 head + "Expect: 100-continue\r\nContent-Length: \(body.count)\r\n\r\n")
@@ -126,9 +126,9 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `large and small bodies follow each other on one connection`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `large and small bodies follow each other on one connection`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         for _ in 1...3 {
             for size in [10, 70_000, 100, 300_000, 1] {
@@ -144,19 +144,19 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `many deep pipelines in all directions are all answered`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `many deep pipelines in all directions are all answered`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let table = node.table()
         let (clients, depth) = (8, isSoak ? 20_000 : 6000)
         let ends = try atOnce(clients) { number in
             let alice = try node.asAlice()
             let bytes = (0..<depth).flatMap {
                 $0 % 4 == 0
-                    ? Client.request(
+                    ? Client.requestBytes(
                         "PUT", "/\(table)/key/\(number)-\($0 % 64)", alice.credentials,
                         body: Array("{\"value\":\($0)}".utf8))
-                    : Client.request("GET", "/\(table)/key/\(number)-\($0 & ~3 & 63)")
+                    : Client.requestBytes("GET", "/\(table)/key/\(number)-\($0 & ~3 & 63)")
             }
             background {
                 try? alice.client.send(bytes, withinMs: 60_000)
@@ -169,29 +169,29 @@ import Testing
                     throw ClientError.malformed("\(request): \(reply.status) \(reply.text)")
                 }
             }
-            return alice.client.ending()
+            return alice.client.waitForEnd()
         }
         #expect(ends.allSatisfy { $0 == .closed }, "\(ends)")
-        #expect(node.server.answers)
+        #expect(node.server.isHealthy)
     }
 
-    @Test(arguments: NodeShape.allCases)
+    @Test(arguments: NodeConfig.allCases)
     func `who asks for much and reads nothing takes no memory to speak of`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let server = try shape.start()
+        let server = try config.start()
         let alice = Caller(try server.connect(), try server.token("alice", "secret"))
         let text = "\"\(String(repeating: "g", count: 500_000))\""
         for key in 0..<4 { expect(201, try alice.put("/t/key/\(key)", text)) }
-        let before = server.figures.residentKiB
+        let before = server.stats.residentKiB
         let greedy = try (0..<4).map { _ in try server.connect(receiveBuffer: 65536) }
         for client in greedy {
             _ = try client.sendWhatFits(
-                (0..<100).flatMap { Client.request("GET", "/t/key/\($0 % 4)") })
+                (0..<100).flatMap { Client.requestBytes("GET", "/t/key/\($0 % 4)") })
         }
         // Others are served meanwhile.
         for _ in 0..<50 { expect(404, try alice.get("/t/key/none")) }
-        let figures = server.figures
+        let figures = server.stats
         let taken = figures.residentKiB - before
         // 400 answers are 200 MB. A sanitizer keeps what was freed.
         #expect(taken < 32_000 || figures.isSanitized, "\(taken) KiB")
@@ -203,49 +203,49 @@ import Testing
             }
         }
         for client in greedy { client.reset() }
-        #expect(server.answers)
+        #expect(server.isHealthy)
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `who vanishes with answers due is forgotten`(_ shape: NodeShape) throws {
+    @Test(arguments: NodeConfig.allCases)
+    func `who vanishes with answers due is forgotten`(_ config: NodeConfig) throws {
         // On a shared node, other tests open sockets, and their writes open journal files.
-        let node = try TableNode(shape)
+        let node = try TableNode(config)
         let (table, alice) = (node.table(), try node.asAlice())
         expect(200, try alice.post("/\(table)/store", "{\"0\":0,\"1\":1,\"2\":2,\"3\":3}"))
-        let before = node.server.figures.openFiles.count
+        let before = node.server.stats.openFiles.count
         for round in 0..<30 {
             let client = try node.server.connect()
-            var bytes = (0..<100).flatMap { Client.request("GET", "/\(table)/key/\($0 % 4)") }
-            bytes += Client.request("GET", "/\(table)/store")
-            bytes += Client.request(
+            var bytes = (0..<100).flatMap { Client.requestBytes("GET", "/\(table)/key/\($0 % 4)") }
+            bytes += Client.requestBytes("GET", "/\(table)/store")
+            bytes += Client.requestBytes(
                 "POST", "/\(table)/keys", body: Array("[\"0\",\"1\",\"2\"]".utf8))
-            bytes += Client.request(
+            bytes += Client.requestBytes(
                 "POST", "/\(table)/store", alice.credentials, body: Array("{\"0\":0,\"1\":1}".utf8))
             try client.send(bytes)
             if round % 3 == 0 { _ = try? client.reply() }
             if round % 2 == 0 { client.reset() } else { client.close() }
         }
-        #expect(becomes { node.server.figures.openFiles.count <= before })
+        #expect(becomes { node.server.stats.openFiles.count <= before })
         for key in 0..<4 { expectRecord(try alice.get("/\(table)/key/\(key)"), "\(key)") }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `a node that drains answers what it was asked`(_ shape: NodeShape) throws {
-        let server = try shape.start()
+    @Test(arguments: NodeConfig.allCases)
+    func `a node that drains answers what it was asked`(_ config: NodeConfig) throws {
+        let server = try config.start()
         let alice = Caller(try server.connect(), try server.token("alice", "secret"))
         for key in 0..<10 { expect(201, try alice.put("/t/key/\(key)", "\(key)")) }
         let client = try server.connect()
-        try client.send((0..<200).flatMap { Client.request("GET", "/t/key/\($0 % 10)") })
+        try client.send((0..<200).flatMap { Client.requestBytes("GET", "/t/key/\($0 % 10)") })
         expectRecord(try client.reply(), "0")
         server.signal(SIGTERM)
         // It may close behind any answer, having said so, but not inside one.
         var last: Reply?
-        for number in 1..<200 where last?.saysClose != true {
+        for number in 1..<200 where last?.announcesClose != true {
             let reply = try client.reply()
             expectRecord(reply, "\(number % 10)")
             last = reply
         }
-        #expect(client.ending().isOver)
+        #expect(client.waitForEnd().isOver)
         #expect(server.waitForExit() == .code(0), "\(server.log)")
     }
 }

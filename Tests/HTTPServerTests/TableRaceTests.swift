@@ -2,27 +2,27 @@ import TestClient
 import Testing
 
 @Suite(.serialized) struct `Races for a key` {
-    @Test(arguments: NodeShape.allCases)
-    func `of two who create a key, one does`(_ shape: NodeShape) throws {
-        try race(shape, headers: "If-None-Match: *\r\n", lost: 412, sameUser: true)
+    @Test(arguments: NodeConfig.allCases)
+    func `of two who create a key, one does`(_ config: NodeConfig) throws {
+        try race(config, headers: "If-None-Match: *\r\n", lost: 412, sameUser: true)
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `of two users who create a key, one does and owns it`(_ shape: NodeShape) throws {
-        try race(shape, headers: "If-None-Match: *\r\n", lost: 412, orLost: 401, sameUser: false)
+    @Test(arguments: NodeConfig.allCases)
+    func `of two users who create a key, one does and owns it`(_ config: NodeConfig) throws {
+        try race(config, headers: "If-None-Match: *\r\n", lost: 412, orLost: 401, sameUser: false)
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `of two users who write a key, one owns it`(_ shape: NodeShape) throws {
-        try race(shape, headers: "", lost: 401, sameUser: false)
+    @Test(arguments: NodeConfig.allCases)
+    func `of two users who write a key, one owns it`(_ config: NodeConfig) throws {
+        try race(config, headers: "", lost: 401, sameUser: false)
     }
 
     /// Two connections write the same keys in the same order at the same time, some at once so
     /// that they meet.
     private func race(
-        _ shape: NodeShape, headers: String, lost: Int, orLost: Int? = nil, sameUser: Bool
+        _ config: NodeConfig, headers: String, lost: Int, orLost: Int? = nil, sameUser: Bool
     ) throws {
-        let node = try TableNode.shared(shape)
+        let node = try TableNode.shared(config)
         let table = node.table("race")
         let (rounds, together) = (isSoak ? 500 : 50, 20)
         let barrier = Barrier(2)
@@ -36,7 +36,7 @@ import Testing
                 do {
                     try caller.client.send(
                         (0..<together).flatMap {
-                            Client.request(
+                            Client.requestBytes(
                                 "PUT", "/\(table)/key/\(round)-\($0)",
                                 caller.credentials + headers,
                                 body: Array("{\"value\":\(number)}".utf8))
@@ -49,7 +49,7 @@ import Testing
             if let failure { throw failure }
             return statuses
         }
-        let reader = try node.asStranger()
+        let reader = try node.asAnonymous()
         var wins = [0, 0]
         for index in 0..<rounds * together {
             let pair = [statuses[0][index], statuses[1][index]]

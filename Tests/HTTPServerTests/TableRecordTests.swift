@@ -2,9 +2,9 @@ import TestClient
 import Testing
 
 @Suite(.serialized) struct `Records` {
-    @Test(arguments: NodeShape.allCases)
-    func `a record has its value, version, time and owner`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `a record has its value, version, time and owner`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         for key in keys {
             let before = wallClockMs()
@@ -16,14 +16,14 @@ import Testing
             #expect(record["owner"]?.string == "alice")
             let timestamp = try #require(record["timestamp"]?.int)
             #expect(timestamp >= before - 2000 && timestamp <= wallClockMs() + 2000)
-            let got = expect(200, try node.asStranger().get("/\(table)/key/\(key)"))
+            let got = expect(200, try node.asAnonymous().get("/\(table)/key/\(key)"))
             #expect(got.text == put.text, "what was stored is what is read")
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `versions count the writes of a key`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `versions count the writes of a key`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         var lastTime = 0
         for version in 1...5 {
@@ -37,9 +37,9 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `a deleted record is gone, and its versions go on`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `a deleted record is gone, and its versions go on`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         for key in keys {
             let path = "/\(table)/key/\(key)"
@@ -59,22 +59,22 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `what was never written is not found`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `what was never written is not found`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let table = node.table()
-        let (alice, stranger) = (try node.asAlice(), try node.asStranger())
+        let (alice, anonymous) = (try node.asAlice(), try node.asAnonymous())
         for target in ["/\(table)/key/none", "/key/none-\(table)", "/default/key/none-\(table)"] {
-            let reply = expect(404, try stranger.get(target))
+            let reply = expect(404, try anonymous.get(target))
             #expect(reply.text == "{\"error\":\"Key not found\"}")
             expect(404, try alice.delete(target))
             expect(404, try alice.patch(target, "{}"))
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `HEAD answers as GET does, without the body`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `HEAD answers as GET does, without the body`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         for key in keys {
             let path = "/\(table)/key/\(key)"
@@ -88,9 +88,9 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `the short form is table default`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `the short form is table default`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (alice, bob) = (try node.asAlice(), try node.asBob())
         let key = node.table("short")
         let put = expect(201, try alice.put("/key/\(key)", "7"))
@@ -105,9 +105,9 @@ import Testing
         expect(404, try alice.get("/default/key/\(key)"))
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `equal keys of two tables are two records`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `equal keys of two tables are two records`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (one, other) = (node.table(), node.table())
         let (alice, bob) = (try node.asAlice(), try node.asBob())
         for key in keys {
@@ -119,9 +119,9 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `every kind of value comes back as it was sent`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `every kind of value comes back as it was sent`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         for (index, value) in Self.values.enumerated() {
             let path = "/\(table)/key/v\(index)"
@@ -145,27 +145,27 @@ import Testing
         "\"" + String(repeating: "x", count: 70_000) + "\"",
     ]
 
-    @Test(arguments: NodeShape.allCases)
+    @Test(arguments: NodeConfig.allCases)
     func `white space and other members around the value don't matter`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let node = try TableNode.shared(shape)
+        let node = try TableNode.shared(config)
         let (path, alice) = ("/\(node.table())/key/k", try node.asAlice())
         for body in [" { \"value\" : 5 } ", "\r\n{\t\"value\":5\n}\n", #"{"\u0076alue":5}"#] {
-            expectRecord(expect(201, try alice.say("PUT", path, body), body), "5")
+            expectRecord(expect(201, try alice.request("PUT", path, body), body), "5")
         }
     }
 
-    @Test(arguments: NodeShape.few)
-    func `values of a mebibyte and of eight arrive whole`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.few)
+    func `values of a mebibyte and of eight arrive whole`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (table, alice) = (node.table(), try node.asAlice())
         for (size, isStored) in [(1 << 20, true), (8 << 20, true), (8 << 20 + 1, false)] {
             for key in ["a", "b"] {
                 let path = "/\(table)/key/\(key)"
                 let value = [0x22] + [UInt8](repeating: 0x78, count: size - 2) + [0x22]
                 let opening = Array("{\"value\":".utf8)
-                let reply = try alice.client.ask(
+                let reply = try alice.client.request(
                     "PUT", path, alice.credentials, body: opening + value + [0x7D],
                     withinMs: 30_000)
                 guard isStored else {
@@ -185,18 +185,18 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `who has no token or another's can't write`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `who has no token or another's can't write`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let table = node.table()
         let (alice, bob) = (try node.asAlice(), try node.asBob())
-        let stranger = try node.asStranger()
+        let anonymous = try node.asAnonymous()
         for key in keys {
             let path = "/\(table)/key/\(key)"
-            expect(401, try stranger.put(path, "1"))
+            expect(401, try anonymous.put(path, "1"))
             expect(404, try alice.get(path))
             expect(201, try alice.put(path, "{\"a\":1}"))
-            for other in [stranger, bob] {
+            for other in [anonymous, bob] {
                 expect(401, try other.put(path, "2"))
                 expect(401, try other.patch(path, "{\"a\":2}"))
                 expect(401, try other.delete(path))
@@ -204,13 +204,13 @@ import Testing
             }
             expectRecord(try bob.get(path), "{\"a\":1}", version: 1, owner: "alice")
         }
-        let refused = try stranger.put("/\(table)/key/k", "1")
+        let refused = try anonymous.put("/\(table)/key/k", "1")
         #expect(refused.header("www-authenticate")?.hasPrefix("Bearer") == true, "RFC 9110 11.6.1")
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `the admin may set a record right, and it stays its owner's`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `the admin may set a record right, and it stays its owner's`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let table = node.table()
         let (alice, bob, admin) = (try node.asAlice(), try node.asBob(), try node.asAdmin())
         for key in keys {
@@ -223,9 +223,9 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `an hour of life, and what isn't one`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `an hour of life, and what isn't one`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (path, alice) = ("/\(node.table())/key/k", try node.asAlice())
         for (text, seconds) in [
             ("30s", 30), ("45", 45), ("10m", 600), ("1h", 3600), ("1h30m", 5400), ("2d", 172_800),
@@ -249,9 +249,9 @@ import Testing
         expectRecord(try alice.get(path), "2")
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `a record is gone when its time is up`(_ shape: NodeShape) throws {
-        let node = try TableNode(shape, ["--test-routes", "--idle-timeout", "12h"])
+    @Test(arguments: NodeConfig.allCases)
+    func `a record is gone when its time is up`(_ config: NodeConfig) throws {
+        let node = try TableNode(config, ["--test-routes", "--idle-timeout", "12h"])
         let (table, alice) = (node.table(), try node.asAlice())
         for key in keys { expect(201, try alice.put("/\(table)/key/\(key)?ttl=30m", "1")) }
         expect(201, try alice.put("/\(table)/key/stays", "1"))
@@ -281,8 +281,8 @@ import Testing
 /// As `expect`, of an answer that can't have a body.
 @discardableResult
 func expectHead(
-    _ status: Int, _ reply: Reply, at place: SourceLocation = #_sourceLocation
+    _ status: Int, _ reply: Reply, at location: SourceLocation = #_sourceLocation
 ) -> Reply {
-    #expect(reply.status == status, sourceLocation: place)
+    #expect(reply.status == status, sourceLocation: location)
     return reply
 }

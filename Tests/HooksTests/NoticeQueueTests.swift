@@ -19,9 +19,9 @@ import Testing
 
     @Test func `equal notices merge, and a flood leaves room and a turn for the others`() {
         var queue = NoticeQueue()
-        func add(_ byte: UInt8, for payer: Tenant) -> Bool {
+        func add(_ byte: UInt8, for tenant: Tenant) -> Bool {
             let message = [UInt8](repeating: byte, count: NoticeQueue.bytesMax / 5)
-            return queue.add(message, for: payer, merges: true)
+            return queue.add(message, for: tenant, merges: true)
         }
         let added = [1, 1, 2, 3].map { add($0, for: .address(1)) } + [add(4, for: .address(2))]
         #expect(added == [true, false, true, false, true])

@@ -198,8 +198,10 @@ private let inForce = #""exp":1800003600"#
             nil: [#"\#(alice),"sub":"admin""#, #"\#(alice),"iss":"needletail""#],
         ]
         for (claim, payloads) in wrong {
-            let why: TokenRefusal = claim.map { .wrongClaim($0) } ?? .wrongClaims
-            for text in payloads { #expect(verdict(made("{\(text)}")) == .refused(why), "\(text)") }
+            let reason: TokenRefusal = claim.map { .wrongClaim($0) } ?? .wrongClaims
+            for text in payloads {
+                #expect(verdict(made("{\(text)}")) == .refused(reason), "\(text)")
+            }
         }
     }
 
@@ -314,8 +316,8 @@ private let inForce = #""exp":1800003600"#
             _ = try keys(file)
             Issue.record("taken")
         } catch {
-            let said = (error as? PublicKeys.Fault)?.reason ?? ""
-            #expect(said.contains(reason), "\(said)")
+            let message = (error as? PublicKeys.Fault)?.reason ?? ""
+            #expect(message.contains(reason), "\(message)")
         }
     }
 }

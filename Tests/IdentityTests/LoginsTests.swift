@@ -24,7 +24,7 @@ private struct Office: ~Copyable {
             settings, admin: admin.map { SharedSecret(secret($0)) }, random: random.span.bytes)
     }
 
-    mutating func asks(
+    mutating func requestLogin(
         _ user: String, _ text: String, from: String = "192.0.2.1", caller: UInt64,
         onlyKnown: Bool = false, isLocal: Bool = false, newSecret: String? = nil
     ) -> Logins.Verdict? {
@@ -38,7 +38,8 @@ private struct Office: ~Copyable {
         .Verdict?
     {
         caller += 1
-        return asks(user, text, caller: caller, newSecret: newSecret) ?? answers()[caller]
+        return requestLogin(user, text, caller: caller, newSecret: newSecret)
+            ?? collectVerdicts()[caller]
     }
 
     /// Makes the next hash; false where there is none to make.
@@ -77,14 +78,14 @@ private struct Office: ~Copyable {
     }
 
     /// Everything that is pending, to its end.
-    mutating func answers() -> [UInt64: Logins.Verdict] {
+    mutating func collectVerdicts() -> [UInt64: Logins.Verdict] {
         while hashes() || stores() {}
-        var answers: [UInt64: Logins.Verdict] = [:]
-        while let answer = logins.nextResult() {
-            #expect(answers[answer.caller] == nil, "asker \(answer.caller) was answered twice")
-            answers[answer.caller] = answer.verdict
+        var replies: [UInt64: Logins.Verdict] = [:]
+        while let reply = logins.nextResult() {
+            #expect(replies[reply.caller] == nil, "asker \(reply.caller) was answered twice")
+            replies[reply.caller] = reply.verdict
         }
-        return answers
+        return replies
     }
 
     /// One login from start to end.
@@ -92,8 +93,8 @@ private struct Office: ~Copyable {
         _ user: String, _ text: String, from: String = "192.0.2.1", onlyKnown: Bool = false
     ) -> Logins.Verdict? {
         caller += 1
-        return asks(user, text, from: from, caller: caller, onlyKnown: onlyKnown)
-            ?? answers()[caller]
+        return requestLogin(user, text, from: from, caller: caller, onlyKnown: onlyKnown)
+            ?? collectVerdicts()[caller]
     }
 }
 
@@ -122,19 +123,20 @@ extension Logins.Verdict {
         office.nowS += 301
         for caller in 0..<UInt64(1000) {
             #expect(
-                office.asks("alice", "horse", caller: caller, onlyKnown: caller % 2 == 0) == nil)
+                office.requestLogin("alice", "horse", caller: caller, onlyKnown: caller % 2 == 0)
+                    == nil)
         }
-        let answers = office.answers()
-        #expect(answers.count == 1000 && answers.values.allSatisfy(\.isAccepted))
+        let replies = office.collectVerdicts()
+        #expect(replies.count == 1000 && replies.values.allSatisfy(\.isAccepted))
         #expect(office.hashes == 2)
         // And for five minutes they cost none.
         office.nowS += 299
         for _ in 0..<1000 {
-            #expect(office.asks("alice", "horse", caller: 1)?.isAccepted == true)
+            #expect(office.requestLogin("alice", "horse", caller: 1)?.isAccepted == true)
         }
         #expect(office.hashes == 2)
         office.nowS += 2
-        #expect(office.asks("alice", "horse", caller: 1) == nil)
+        #expect(office.requestLogin("alice", "horse", caller: 1) == nil)
     }
 
     @Test func `a wrong secret in a pool's configuration is one failure each time it begins`() {
@@ -142,9 +144,10 @@ extension Logins.Verdict {
         #expect(office.logsIn("alice", "horse")?.isCreated == true)
         for round in 0..<9 {
             for caller in 0..<UInt64(100) {
-                #expect(office.asks("alice", "old", caller: caller) == nil, "round \(round)")
+                #expect(
+                    office.requestLogin("alice", "old", caller: caller) == nil, "round \(round)")
             }
-            #expect(office.answers().values.allSatisfy { $0 == .wrongSecret })
+            #expect(office.collectVerdicts().values.allSatisfy { $0 == .wrongSecret })
         }
         #expect(office.logsIn("alice", "horse")?.isAccepted == true)
     }
@@ -155,14 +158,15 @@ extension Logins.Verdict {
             for caller in 0..<count {
                 let from = "192.0.2.\(caller / 10)"
                 #expect(
-                    office.asks("user\(caller)", "s\(caller)", from: from, caller: caller) == nil)
+                    office.requestLogin("user\(caller)", "s\(caller)", from: from, caller: caller)
+                        == nil)
             }
-            #expect(office.answers().values.count(where: \.isCreated) == Int(count))
+            #expect(office.collectVerdicts().values.count(where: \.isCreated) == Int(count))
             office.nowS += 1000
             for caller in 0..<count {
-                #expect(office.asks("user\(caller)", "s\(caller)", caller: caller) == nil)
+                #expect(office.requestLogin("user\(caller)", "s\(caller)", caller: caller) == nil)
             }
-            #expect(office.answers().values.count(where: \.isAccepted) == Int(count))
+            #expect(office.collectVerdicts().values.count(where: \.isAccepted) == Int(count))
         }
     }
 
@@ -171,11 +175,12 @@ extension Logins.Verdict {
         #expect(office.logsIn("alice", "horse", from: "192.0.2.7")?.isCreated == true)
         for caller in 0..<UInt64(60) {
             #expect(
-                office.asks("alice", "guess \(caller)", from: "10.0.0.1", caller: caller) == nil)
+                office.requestLogin("alice", "guess \(caller)", from: "10.0.0.1", caller: caller)
+                    == nil)
         }
-        let answers = office.answers().values
-        #expect(answers.count { $0 == .wrongSecret } == 10)
-        #expect(answers.count(where: \.isThrottled) == 50)
+        let replies = office.collectVerdicts().values
+        #expect(replies.count { $0 == .wrongSecret } == 10)
+        #expect(replies.count(where: \.isThrottled) == 50)
         #expect(office.hashes == 11)
     }
 
@@ -191,8 +196,8 @@ extension Logins.Verdict {
         #expect(office.logsIn("alice", "horse", from: "192.0.2.7")?.isAccepted == true)
         let hashes = office.hashes
         for (user, right) in [("alice", "horse"), ("admin", "operator")] {
-            let answers = [right, "wrong"].map { office.logsIn(user, $0, from: "10.0.0.1") }
-            #expect(answers == [.throttled(retryAfterS: 60), .throttled(retryAfterS: 60)])
+            let replies = [right, "wrong"].map { office.logsIn(user, $0, from: "10.0.0.1") }
+            #expect(replies == [.throttled(retryAfterS: 60), .throttled(retryAfterS: 60)])
             #expect(office.logsIn(user, right, from: "192.0.2.8")?.isAccepted == true)
         }
         #expect(office.hashes == hashes)
@@ -220,7 +225,7 @@ extension Logins.Verdict {
             Issue.record("alice was not made")
             return
         }
-        #expect(office.asks("alice", "horse", caller: 1)?.isAccepted == true)
+        #expect(office.requestLogin("alice", "horse", caller: 1)?.isAccepted == true)
         let other = PasswordHash(
             unmatchable: [UInt8](repeating: 7, count: 32).span.bytes, cost: .standard)
         office.logins.addStoredAccount(
@@ -235,7 +240,7 @@ extension Logins.Verdict {
             return
         }
         office.nowS += 1000
-        #expect(office.asks("alice", "horse", caller: 1) == nil)
+        #expect(office.requestLogin("alice", "horse", caller: 1) == nil)
         let hashing = office.logins.takeNextHashJob()!
         let other = PasswordHash(
             unmatchable: [UInt8](repeating: 7, count: 32).span.bytes, cost: .standard)
@@ -243,7 +248,7 @@ extension Logins.Verdict {
             Account(id: id, name: name("alice"), password: other, createdAtMs: 1))
         office.logins.didComparePassword(
             attempt: hashing.attempt, matches: true, nowNs: office.nowS * second)
-        #expect(office.answers() == [1: .wrongSecret])
+        #expect(office.collectVerdicts() == [1: .wrongSecret])
     }
 
     @Test func `a user who was shut out is told so by the right secret only`() {
@@ -254,7 +259,7 @@ extension Logins.Verdict {
             return
         }
         office.nowS += 1000
-        #expect(office.asks("bob", "horse", caller: 1) == nil)
+        #expect(office.requestLogin("bob", "horse", caller: 1) == nil)
         let hashing = office.logins.takeNextHashJob()!
         guard case .compare(let password) = hashing.work else {
             Issue.record("nothing to compare")
@@ -295,15 +300,15 @@ extension Logins.Verdict {
     @Test func `a changed secret does not undo what the admin does meanwhile`() {
         var office = Office()
         #expect(office.logsIn("alice", "horse")?.isCreated == true)
-        #expect(office.asks("alice", "horse", caller: 1, newSecret: "zebra") == nil)
+        #expect(office.requestLogin("alice", "horse", caller: 1, newSecret: "zebra") == nil)
         guard let now = office.logins.account(named: name("alice")),
             let disabled = office.logins.beginChange(of: now, to: .inactive)
         else {
             Issue.record("alice can't be disabled")
             return
         }
-        let answers = office.answers()
-        #expect(answers[1] == .busy)
+        let replies = office.collectVerdicts()
+        #expect(replies[1] == .busy)
         office.logins.addStoredAccount(disabled)
         office.logins.endChange(of: disabled.name)
         #expect(office.logsIn("alice", "horse") == .notAllowed)
@@ -339,11 +344,11 @@ extension Logins.Verdict {
 
     @Test func `admin is who has the operator's secret, and default is nobody`() {
         var with = Office(admin: "correct horse")
-        let answers = ["correct horse", "correct hors", "correct horse ", "x"].map {
+        let replies = ["correct horse", "correct hors", "correct horse ", "x"].map {
             with.logsIn("admin", $0)
         }
-        #expect(answers[0] == .accepted(.admin, .admin))
-        #expect(answers[1...].allSatisfy { $0 == .wrongSecret })
+        #expect(replies[0] == .accepted(.admin, .admin))
+        #expect(replies[1...].allSatisfy { $0 == .wrongSecret })
         #expect(with.logsIn("default", "correct horse") == .notAllowed)
         var without = Office()
         #expect(without.logsIn("admin", "correct horse") == .notAllowed)
@@ -354,16 +359,16 @@ extension Logins.Verdict {
         var office = Office()
         var taken: UInt64 = 0
         for caller in 0..<UInt64(200) {
-            let verdict = office.asks(
+            let verdict = office.requestLogin(
                 "q\(caller)", "s", from: "10.0.0.1", caller: caller, onlyKnown: true)
             if verdict == nil { taken += 1 }
         }
         #expect(taken == 64)
-        #expect(office.asks("alice", "horse", from: "192.0.2.7", caller: 1000) == nil)
+        #expect(office.requestLogin("alice", "horse", from: "192.0.2.7", caller: 1000) == nil)
         #expect((office.hashes(), office.hashes(), office.stores()) == (true, true, true))
         while office.stores() {}
         var verdicts: [UInt64: Logins.Verdict] = [:]
-        while let answer = office.logins.nextResult() { verdicts[answer.caller] = answer.verdict }
+        while let reply = office.logins.nextResult() { verdicts[reply.caller] = reply.verdict }
         #expect(verdicts[1000]?.isCreated == true, "\(verdicts.keys)")
     }
 
@@ -376,16 +381,16 @@ extension Logins.Verdict {
             office.nowS += 1000
             for caller in 0..<UInt64(8) {
                 let from = "10.0.0.\(caller)"
-                #expect(office.asks("new\(caller)", "s", from: from, caller: caller) == nil)
+                #expect(office.requestLogin("new\(caller)", "s", from: from, caller: caller) == nil)
             }
-            #expect(office.asks("new", "s", from: "10.0.1.1", caller: 98) == .busy)
-            #expect(office.asks("alice", "horse", from: home, caller: 99) == nil)
+            #expect(office.requestLogin("new", "s", from: "10.0.1.1", caller: 98) == .busy)
+            #expect(office.requestLogin("alice", "horse", from: home, caller: 99) == nil)
             #expect(office.logins.nextResult()?.verdict == .busy, "one stranger gave way")
             // At most the hash that has begun and one more come before hers.
             for _ in 0..<3 { #expect(office.hashes() == true) }
             var verdicts: [UInt64: Logins.Verdict] = [:]
-            while let answer = office.logins.nextResult() {
-                verdicts[answer.caller] = answer.verdict
+            while let reply = office.logins.nextResult() {
+                verdicts[reply.caller] = reply.verdict
             }
             #expect(verdicts[99]?.isAccepted == true, "\(verdicts)")
         }
@@ -395,16 +400,17 @@ extension Logins.Verdict {
         var office = Office { $0.attemptsMax = 8 }
         for caller in 0..<UInt64(8) {
             let from = "10.0.0.\(caller % 2)"
-            #expect(office.asks("new\(caller)", "s", from: from, caller: caller) == nil)
+            #expect(office.requestLogin("new\(caller)", "s", from: from, caller: caller) == nil)
         }
         for caller in 10..<UInt64(12) {
-            #expect(office.asks("u\(caller)", "s", from: "192.0.2.7", caller: caller) == nil)
+            #expect(
+                office.requestLogin("u\(caller)", "s", from: "192.0.2.7", caller: caller) == nil)
         }
         // Each of the two lost its newest; the third now has nearly as many as they.
-        #expect(office.asks("u12", "s", from: "192.0.2.7", caller: 12) == .busy)
-        let answers = office.answers()
-        #expect(Set(answers.filter { $0.value == .busy }.keys) == [6, 7])
-        #expect(answers.values.count(where: \.isCreated) == 8)
+        #expect(office.requestLogin("u12", "s", from: "192.0.2.7", caller: 12) == .busy)
+        let replies = office.collectVerdicts()
+        #expect(Set(replies.filter { $0.value == .busy }.keys) == [6, 7])
+        #expect(replies.values.count(where: \.isCreated) == 8)
     }
 
     @Test func `one address creates twenty accounts at once, then one every five seconds`() {
@@ -421,11 +427,11 @@ extension Logins.Verdict {
         #expect(office.logsIn("u0", "s", from: subscriber(20))?.isAccepted == true)
         #expect(office.logsIn("other", "s", from: "2001:db8:0:1::1")?.isCreated == true)
         for caller in 0..<UInt64(50) {
-            let verdict = office.asks(
+            let verdict = office.requestLogin(
                 "local\(caller)", "s", from: "127.0.0.1", caller: caller, isLocal: true)
             #expect(verdict == nil)
         }
-        #expect(office.answers().values.count(where: \.isCreated) == 50)
+        #expect(office.collectVerdicts().values.count(where: \.isCreated) == 50)
         office.nowS += 5
         #expect(office.logsIn("more", "s", from: subscriber(20))?.isCreated == true)
         #expect(office.logsIn("evenmore", "s", from: subscriber(20))?.isThrottled == true)
@@ -439,21 +445,23 @@ extension Logins.Verdict {
         var busy = 0
         for caller in 0..<UInt64(100) {
             let from = "10.0.0.\(caller % 8)"
-            if office.asks("u\(caller % 8)", "s", from: from, caller: caller) == .busy { busy += 1 }
+            if office.requestLogin("u\(caller % 8)", "s", from: from, caller: caller) == .busy {
+                busy += 1
+            }
         }
         #expect(busy == 90)
         #expect(office.logins.waitingCount == 10)
-        #expect(office.answers().count == 10)
+        #expect(office.collectVerdicts().count == 10)
         #expect(office.logins.waitingCount == 0)
     }
 
     @Test func `accounts under way count against the bound, and those there still log in`() {
         var office = Office { $0.accountsMax = 2 }
         #expect(office.logsIn("a", "s")?.isCreated == true)
-        #expect(office.asks("b", "s", caller: 1) == nil)
-        #expect(office.asks("c", "s", caller: 2) == .full)
+        #expect(office.requestLogin("b", "s", caller: 1) == nil)
+        #expect(office.requestLogin("c", "s", caller: 2) == .full)
         #expect(office.logsIn("a", "s")?.isAccepted == true)
-        #expect(office.answers().isEmpty || office.logins.accountCount == 2)
+        #expect(office.collectVerdicts().isEmpty || office.logins.accountCount == 2)
         #expect(office.logsIn("c", "s") == .full)
     }
 
@@ -468,42 +476,42 @@ extension Logins.Verdict {
 
     @Test func `an account that another node made first wins over ours`() {
         var office = Office()
-        #expect(office.asks("alice", "horse", caller: 1) == nil)
+        #expect(office.requestLogin("alice", "horse", caller: 1) == nil)
         #expect(office.hashes() == true)
         let password = PasswordHash(
             unmatchable: [UInt8](repeating: 7, count: 32).span.bytes, cost: .standard)
         office.logins.addStoredAccount(
             Account(id: identifier(9), name: name("alice"), password: password, createdAtMs: 1))
         office.takes = false
-        #expect(office.answers() == [1: .wrongSecret])
+        #expect(office.collectVerdicts() == [1: .wrongSecret])
     }
 
     @Test func `a hash that could not be made is nobody's failure`() {
         var office = Office()
-        #expect(office.asks("alice", "horse", caller: 1) == nil)
+        #expect(office.requestLogin("alice", "horse", caller: 1) == nil)
         #expect(office.hashes(fails: true) == true)
-        #expect(office.answers() == [1: .busy])
+        #expect(office.collectVerdicts() == [1: .busy])
         #expect(office.logsIn("alice", "horse")?.isCreated == true)
         for _ in 0..<40 {
             office.nowS += 1000
-            #expect(office.asks("alice", "horse", caller: 1) == nil)
+            #expect(office.requestLogin("alice", "horse", caller: 1) == nil)
             #expect(office.hashes(fails: true) == true)
-            #expect(office.answers() == [1: .busy])
+            #expect(office.collectVerdicts() == [1: .busy])
         }
     }
 
     @Test func `who went away is not answered, and nothing is hashed for nobody`() {
         var office = Office()
         for caller in 0..<UInt64(40) {
-            #expect(office.asks("u\(caller / 2)", "s", caller: caller) == nil)
+            #expect(office.requestLogin("u\(caller / 2)", "s", caller: caller) == nil)
         }
         for caller in 0..<UInt64(38) { office.logins.cancel(caller: caller) }
-        #expect(Set(office.answers().keys) == [38, 39])
+        #expect(Set(office.collectVerdicts().keys) == [38, 39])
         // One had begun.
         #expect(office.hashes == 2)
         #expect(office.logins.accountCount == 1)
-        #expect(office.asks("u0", "other", caller: 1) == nil)
-        #expect(office.answers()[1]?.isCreated == true)
+        #expect(office.requestLogin("u0", "other", caller: 1) == nil)
+        #expect(office.collectVerdicts()[1]?.isCreated == true)
     }
 
     /// Names, secrets and addresses at random, people who leave, a store that refuses now and then.
@@ -511,9 +519,9 @@ extension Logins.Verdict {
     func `in any crowd everybody is answered once, and truly`(_ round: UInt64) {
         var random = SplitMix(state: round)
         var office = Office { $0.attemptsMax = 12 }
-        var asked: [UInt64: (user: String, secret: String)] = [:]
+        var requested: [UInt64: (user: String, secret: String)] = [:]
         func check(_ caller: UInt64, _ verdict: Logins.Verdict, _ owners: [String: String]) {
-            guard let (user, secret) = asked.removeValue(forKey: caller) else {
+            guard let (user, secret) = requested.removeValue(forKey: caller) else {
                 Issue.record("\(caller) did not ask: \(verdict)")
                 return
             }
@@ -530,24 +538,24 @@ extension Logins.Verdict {
             let user = "u\(random.next() % 6)"
             let secret = "s\(random.next() % 3)"
             let from = "10.0.0.\(random.next() % 5)"
-            asked[caller] = (user, secret)
-            if let verdict = office.asks(user, secret, from: from, caller: caller) {
+            requested[caller] = (user, secret)
+            if let verdict = office.requestLogin(user, secret, from: from, caller: caller) {
                 check(caller, verdict, office.owners)
             }
             office.takes = random.next() % 8 != 0
             if random.next() % 3 == 0 { _ = office.hashes(fails: random.next() % 16 == 0) }
             if random.next() % 3 == 0 { _ = office.stores() }
-            if random.next() % 8 == 0, let gone = asked.keys.min() {
+            if random.next() % 8 == 0, let gone = requested.keys.min() {
                 office.logins.cancel(caller: gone)
-                asked[gone] = nil
+                requested[gone] = nil
             }
             if random.next() % 4 == 0 { office.nowS += random.next() % 100 }
-            while let answer = office.logins.nextResult() {
-                check(answer.caller, answer.verdict, office.owners)
+            while let reply = office.logins.nextResult() {
+                check(reply.caller, reply.verdict, office.owners)
             }
         }
-        for (caller, verdict) in office.answers() { check(caller, verdict, office.owners) }
-        #expect(asked.isEmpty, "\(asked.count) were never answered")
+        for (caller, verdict) in office.collectVerdicts() { check(caller, verdict, office.owners) }
+        #expect(requested.isEmpty, "\(requested.count) were never answered")
         #expect(office.logins.waitingCount == 0)
     }
 }

@@ -13,7 +13,7 @@ private func cache(capacity: Int = 64) -> TokenCache {
 }
 
 extension TokenCache {
-    fileprivate mutating func asks(_ token: [UInt8], nowS: UInt64 = noonS) -> Principal? {
+    fileprivate mutating func lookUp(_ token: [UInt8], nowS: UInt64 = noonS) -> Principal? {
         principal(for: token.span.bytes, nowS: nowS)
     }
 
@@ -26,10 +26,10 @@ extension TokenCache {
     @Test func `knows a token it was told of and no other`() {
         var cache = cache()
         let token = signed(claims())
-        #expect(cache.asks(token) == nil)
+        #expect(cache.lookUp(token) == nil)
         cache.learns(token, principal(1))
-        #expect(cache.asks(token) == principal(1))
-        #expect(cache.asks(signed(claims(number: 2))) == nil)
+        #expect(cache.lookUp(token) == principal(1))
+        #expect(cache.lookUp(signed(claims(number: 2))) == nil)
         #expect(cache.count == 1)
     }
 
@@ -40,14 +40,14 @@ extension TokenCache {
         for bit in 0..<token.count * 8 {
             var flipped = token
             flipped[bit / 8] ^= 1 << UInt8(bit % 8)
-            #expect(cache.asks(flipped) == nil, "bit \(bit)")
+            #expect(cache.lookUp(flipped) == nil, "bit \(bit)")
         }
         for count in 0..<token.count {
-            #expect(cache.asks(Array(token.prefix(count))) == nil)
-            #expect(cache.asks(Array(token.suffix(count))) == nil)
+            #expect(cache.lookUp(Array(token.prefix(count))) == nil)
+            #expect(cache.lookUp(Array(token.suffix(count))) == nil)
         }
-        #expect(cache.asks(token + [0]) == nil)
-        #expect(cache.asks(token) == principal(1))
+        #expect(cache.lookUp(token + [0]) == nil)
+        #expect(cache.lookUp(token) == principal(1))
     }
 
     @Test(arguments: [32, 33, 47, 63, 64, 65, 388, 431, 432])
@@ -55,11 +55,11 @@ extension TokenCache {
         var cache = cache()
         let token = (0..<count).map { UInt8(truncatingIfNeeded: $0 &* 7) }
         cache.learns(token, principal(1))
-        #expect(cache.asks(token) == principal(1))
+        #expect(cache.lookUp(token) == principal(1))
         for index in 0..<count {
             var changed = token
             changed[index] ^= 0x80
-            #expect(cache.asks(changed) == nil, "byte \(index)")
+            #expect(cache.lookUp(changed) == nil, "byte \(index)")
         }
     }
 
@@ -68,21 +68,21 @@ extension TokenCache {
         for count in [0, 1, 31, TokenCache.ownTokenBytesMax + 1, 2048] {
             let token = [UInt8](repeating: 65, count: count)
             cache.learns(token, principal(1))
-            #expect(cache.asks(token) == nil)
+            #expect(cache.lookUp(token) == nil)
         }
         #expect(cache.count == 0)
         let longest = signed(claims(name: String(repeating: "n", count: 64)))
         #expect(longest.count <= TokenCache.ownTokenBytesMax)
         cache.learns(longest, principal(1))
-        #expect(cache.asks(longest) == principal(1))
+        #expect(cache.lookUp(longest) == principal(1))
     }
 
     @Test func `a token ends on its second, remembered or not`() {
         var cache = cache()
         let token = signed(claims())
         cache.learns(token, principal(1))
-        #expect(cache.asks(token, nowS: noonS + 3599) == principal(1))
-        #expect(cache.asks(token, nowS: noonS + 3600) == nil)
+        #expect(cache.lookUp(token, nowS: noonS + 3599) == principal(1))
+        #expect(cache.lookUp(token, nowS: noonS + 3600) == nil)
         #expect(cache.count == 0)
         cache.learns(token, principal(1, expiresAtS: noonS))
         #expect(cache.count == 0)
@@ -97,10 +97,10 @@ extension TokenCache {
             tokens.append(signed(claims(number: number)))
             cache.learns(tokens[Int(number)], of)
         }
-        let held = tokens.indices.filter { cache.asks(tokens[$0]) != nil }
+        let held = tokens.indices.filter { cache.lookUp(tokens[$0]) != nil }
         cache.revoke { $0.login == identifier(3) }
         for index in held {
-            #expect((cache.asks(tokens[index]) == nil) == (index % 4 == 3), "token \(index)")
+            #expect((cache.lookUp(tokens[index]) == nil) == (index % 4 == 3), "token \(index)")
         }
     }
 
@@ -111,11 +111,11 @@ extension TokenCache {
             cache.learns(token, principal(UInt64(number)))
         }
         cache.revoke { $0.credential == principal(0).credential }
-        #expect(tokens.map { cache.asks($0) != nil } == [false, true, true])
+        #expect(tokens.map { cache.lookUp($0) != nil } == [false, true, true])
         cache.revoke { $0.user == principal(1).user }
-        #expect(tokens.map { cache.asks($0) != nil } == [false, false, true])
+        #expect(tokens.map { cache.lookUp($0) != nil } == [false, false, true])
         cache.revoke { _ in true }
-        #expect(tokens.map { cache.asks($0) != nil } == [false, false, false])
+        #expect(tokens.map { cache.lookUp($0) != nil } == [false, false, false])
         #expect(cache.count == 0)
     }
 
@@ -125,9 +125,9 @@ extension TokenCache {
         let baseline = cache.baseline
         cache.revoke { $0.login == principal(1).login }
         cache.remember(token.span.bytes, as: principal(1), asOf: baseline, nowS: noonS)
-        #expect(cache.asks(token) == nil)
+        #expect(cache.lookUp(token) == nil)
         cache.learns(token, principal(1))
-        #expect(cache.asks(token) != nil)
+        #expect(cache.lookUp(token) != nil)
     }
 
     @Test func `stays within its memory and gives up what nobody asks for`() {
@@ -135,7 +135,7 @@ extension TokenCache {
         let busy = signed(claims(number: 0))
         cache.learns(busy, principal(0))
         for number in 1...UInt64(5000) {
-            #expect(cache.asks(busy) == principal(0), "lost after \(number) others")
+            #expect(cache.lookUp(busy) == principal(0), "lost after \(number) others")
             cache.learns(signed(claims(number: number)), principal(number))
         }
         #expect(cache.count <= 64)
@@ -149,7 +149,7 @@ extension TokenCache {
         var changed = principal(1)
         changed.scopes = .read
         cache.learns(token, changed)
-        #expect(cache.asks(token) == changed)
+        #expect(cache.lookUp(token) == changed)
         #expect(cache.count == 1)
     }
 }

@@ -53,11 +53,11 @@ private func decoded(_ text: some StringProtocol) -> [UInt8] {
             sender.authorization(
                 origin: Array("https://push.example.net".utf8),
                 contact: Array("mailto:a@example.com".utf8), expiresAtS: noonS))
-        let words = String(decoding: field, as: UTF8.self).split { " ,=.".contains($0) }
-        try #require(words.count == 7)
-        #expect(decoded(words[6]) == sender.point)
+        let parts = String(decoding: field, as: UTF8.self).split { " ,=.".contains($0) }
+        try #require(parts.count == 7)
+        #expect(decoded(parts[6]) == sender.point)
         #expect(
-            String(decoding: decoded(words[3]), as: UTF8.self)
+            String(decoding: decoded(parts[3]), as: UTF8.self)
                 == #"{"aud":"https://push.example.net","exp":1800000000,"sub":"mailto:a@example.com"}"#
         )
         let coordinates = [1, 33].map { start in
@@ -68,8 +68,8 @@ private func decoded(_ text: some StringProtocol) -> [UInt8] {
         }
         let set = #"{"kty":"EC","crv":"P-256","x":"\#(coordinates[0])","y":"\#(coordinates[1])"}"#
         let keys = try PublicKeys.parse(Array(set.utf8))
-        let signed = Array("\(words[2]).\(words[3])".utf8)
-        let signature = decoded(words[4])
+        let signed = Array("\(parts[2]).\(parts[3])".utf8)
+        let signature = decoded(parts[4])
         let holds = keys.verify(
             signed.span.bytes, signature: signature.span.bytes, algorithm: .es256, name: nil)
         #expect(holds)

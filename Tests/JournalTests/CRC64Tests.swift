@@ -13,10 +13,10 @@ import Testing
         let bytes = (0..<100).map { UInt8(truncatingIfNeeded: $0 * 37) }
         var whole = CRC64()
         whole.update(bytes)
-        for place in 0...bytes.count {
+        for offset in 0...bytes.count {
             var split = CRC64()
-            split.update(Array(bytes[..<place]))
-            split.update(Array(bytes[place...]))
+            split.update(Array(bytes[..<offset]))
+            split.update(Array(bytes[offset...]))
             #expect(split == whole)
         }
     }

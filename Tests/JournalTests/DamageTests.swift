@@ -78,7 +78,7 @@ import Testing
             let bytes = whole.contents(of: path)
             for count in 0..<Self.used(bytes) - 8 {
                 let cut = whole.copy()
-                cut.place(path, Array(bytes[..<count]))
+                cut.putFile(path, Array(bytes[..<count]))
                 guard let found = try Self.outcome(cut) else { continue }
                 // The last frame of a log says only that all is safe.
                 let isHarmless = closed && path.hasSuffix(".log") && found == Self.all
@@ -104,7 +104,7 @@ import Testing
         for count in stride(from: used, to: used - 4096, by: -1) {
             torn[count] = 0
             let cut = disk.copy()
-            cut.place(path, torn)
+            cut.putFile(path, torn)
             let found = try recovered(cut)[0]
             #expect(found == Array(samples.prefix(found.count)))
             #expect(found.count <= last && found.count >= last - 1)
@@ -127,7 +127,7 @@ import Testing
             let disk = try Self.small()
             var bytes = disk.contents(of: path)
             bytes[8] = 3
-            disk.place(path, bytes)
+            disk.putFile(path, bytes)
             let failure = #expect(throws: JournalFailure.self) { try recovered(disk) }
             #expect(failure?.description.contains("newer version") == true, "\(path)")
         }
@@ -138,7 +138,7 @@ import Testing
             let disk = try Self.small()
             var bytes = disk.contents(of: path)
             bytes[8] = 1
-            disk.place(path, bytes)
+            disk.putFile(path, bytes)
             let failure = #expect(throws: JournalFailure.self) { try recovered(disk) }
             #expect(failure?.description.contains("before 1.0.0") == true, "\(path)")
         }
@@ -168,11 +168,11 @@ import Testing
         let whole = try DamageTests.small()
         var repaired = 0
         for path in whole.paths {
-            for place in 0..<whole.contents(of: path).count {
-                whole.flip(path, bit: place * 8 + place % 8)
+            for offset in 0..<whole.contents(of: path).count {
+                whole.flip(path, bit: offset * 8 + offset % 8)
                 let salvage = try Salvage(whole)
                 let isRefused = try DamageTests.outcome(whole) == nil
-                #expect(salvage.report.isSound == !isRefused, "byte \(place) of \(path)")
+                #expect(salvage.report.isSound == !isRefused, "byte \(offset) of \(path)")
                 let other = SimulatedDisk(seed: 2)
                 try salvage.writeRepairedCopy(from: whole, into: other)
                 let found = try recovered(other)[0]
@@ -180,13 +180,13 @@ import Testing
                     #expect(found == Array(DamageTests.all.prefix(found.count)))
                     #expect(found.count >= 1)
                 } else if path == FileNames.manifest {
-                    #expect(found == DamageTests.all, "byte \(place) of \(path)")
+                    #expect(found == DamageTests.all, "byte \(offset) of \(path)")
                 } else {
                     #expect(
-                        found.suffix(4) == DamageTests.all.suffix(4), "byte \(place) of \(path)")
+                        found.suffix(4) == DamageTests.all.suffix(4), "byte \(offset) of \(path)")
                 }
                 repaired += isRefused ? 1 : 0
-                whole.flip(path, bit: place * 8 + place % 8)
+                whole.flip(path, bit: offset * 8 + offset % 8)
             }
         }
         #expect(repaired > 300)

@@ -18,10 +18,10 @@ import Testing
             .filter { $0.contentType.utf8.count < 4096 })
 
     private static func numbered(_ samples: [Sample]) -> [Sample] {
-        samples.enumerated().map { place, sample in
+        samples.enumerated().map { index, sample in
             var sample = sample
-            sample.key = "key\(place)"
-            sample.stamp = UInt64(place + 1) << 20
+            sample.key = "key\(index)"
+            sample.stamp = UInt64(index + 1) << 20
             return sample
         }
     }
@@ -81,7 +81,7 @@ import Testing
             defer { fclose(file) }
             var bytes = [UInt8](repeating: 0, count: 1 << 20)
             bytes.removeLast(bytes.count - fread(&bytes, 1, bytes.count, file))
-            disk.place(path, bytes)
+            disk.putFile(path, bytes)
         }
         return disk
     }

@@ -71,7 +71,7 @@ import Testing
         spliced.valueKind = .list
         spliced.value = "\u{1}a\u{1}\u{2}bc\u{2}"
         spliced.base = 3 << 20
-        spliced.splicePlace = 17
+        spliced.spliceOffset = 17
         spliced.spliceRemoved = 5
         spliced.spliceCountChange = -3
         var bare = spliced
@@ -162,8 +162,8 @@ import Testing
         try scribe.write([Sample(1)])
         try scribe.sync()
         _ = log.writer.tryRotateSegment()
-        let asked = log.writer.requestSpareSegment()
-        let wish = try #require(asked)
+        let request = log.writer.requestSpareSegment()
+        let wish = try #require(request)
         log.writer.didCreateSpareSegment(try wish.createSegment(on: disk))
         let isRotated = log.writer.tryRotateSegment()
         let (end, segment) = (log.writer.appended, log.writer.openSequence)
@@ -194,8 +194,8 @@ import Testing
             let log = scribe.logs[0]
             try scribe.append(Sample(1))
             _ = log.writer.tryRotateSegment()
-            let asked = log.writer.requestSpareSegment()
-            let wish = try #require(asked)
+            let request = log.writer.requestSpareSegment()
+            let wish = try #require(request)
             log.writer.didCreateSpareSegment(try wish.createSegment(on: disk, zeroed: zeroed))
             _ = log.writer.tryRotateSegment()
             try scribe.flush()
@@ -217,8 +217,8 @@ import Testing
         _ = log.writer.tryRotateSegment()
         try scribe.append(Sample(1))
         _ = log.writer.tryRotateSegment()
-        let asked = log.writer.requestSpareSegment()
-        let wish = try #require(asked)
+        let request = log.writer.requestSpareSegment()
+        let wish = try #require(request)
         #expect(wish.bytes == 8192)
         disk.capacity = disk.bytesUsed + 5000
         let ready = try wish.createSegment(on: disk)
@@ -253,8 +253,8 @@ import Testing
         for number in 0..<4 {
             try scribe.append(Sample(number))
             _ = log.writer.tryRotateSegment()
-            let asked = log.writer.requestSpareSegment()
-            let wish = try #require(asked)
+            let request = log.writer.requestSpareSegment()
+            let wish = try #require(request)
             log.writer.didCreateSpareSegment(try wish.createSegment(on: disk))
             let isRotated = log.writer.tryRotateSegment()
             #expect(isRotated)
@@ -271,15 +271,16 @@ import Testing
         #expect(try recovered(disk) == [(0..<5).map { Sample($0) }])
     }
 
-    /// A write that evicts many records appends more than there was room for. Such a segment was left
-    /// without a word that the log goes on, and a start without the one that followed it succeeded.
+    /// A write that evicts many records appends more than there was space for. Such a segment was
+    /// left without a mark that the log continues, and a start without the one that followed it
+    /// succeeded.
     @Test func `misses the segment after one that was filled beyond its room`() throws {
         let disk = SimulatedDisk(seed: 8)
         let scribe = try Scribe(disk)
         let log = scribe.logs[0]
         Sample(1, bytes: 5000).withRecord { _ = log.writer.append($0) }
-        let asked = log.writer.requestSpareSegment()
-        let wish = try #require(asked)
+        let request = log.writer.requestSpareSegment()
+        let wish = try #require(request)
         log.writer.didCreateSpareSegment(try wish.createSegment(on: disk))
         let isRotated = log.writer.tryRotateSegment()
         let wanted = log.writer.wantsGrowth

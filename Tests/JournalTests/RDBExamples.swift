@@ -26,9 +26,9 @@ struct RDBExample: CustomTestStringConvertible {
         guard version >= 5 else { return file }
         var sum = CRC64()
         sum.update(file)
-        for place in 0..<8 {
+        for index in 0..<8 {
             file.append(
-                isSummed ? UInt8(truncatingIfNeeded: sum.value >> UInt64(8 * place)) : 0)
+                isSummed ? UInt8(truncatingIfNeeded: sum.value >> UInt64(8 * index)) : 0)
         }
         return file
     }

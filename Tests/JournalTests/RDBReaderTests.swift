@@ -29,7 +29,7 @@ import Testing
     func `says the same wherever the file is split`(_ example: RDBExample) {
         let file = example.file()
         let whole = RDBReading(file)
-        for place in 1..<file.count { #expect(RDBReading(file, window: place) == whole) }
+        for offset in 1..<file.count { #expect(RDBReading(file, window: offset) == whole) }
     }
 
     @Test func `reads its own writer's files, in windows of any size`() {
@@ -161,7 +161,7 @@ enum RDBFiles {
     static func broken(_ file: [UInt8], _ dice: inout Dice) -> [UInt8] {
         var file = file
         if dice.below(2) == 0, file.count > 17 {
-            for place in file.count - 8..<file.count { file[place] = 0 }
+            for offset in file.count - 8..<file.count { file[offset] = 0 }
         }
         switch dice.below(4) {
         case 0: file.removeLast(dice.below(file.count))

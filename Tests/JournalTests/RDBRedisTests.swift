@@ -6,29 +6,29 @@ import Testing
 /// The same data on both sides of a file, with the real redis-server as the other side.
 @Suite("RDB files and redis-server", .needsRedis)
 struct RDBRedisTests {
-    private func words(_ words: String...) -> [[UInt8]] { words.map { Array($0.utf8) } }
+    private func arguments(_ arguments: String...) -> [[UInt8]] { arguments.map { Array($0.utf8) } }
 
     /// Writes the entries into the server by its own commands.
     private func fill(_ redis: RedisServer, _ entries: [RDBEntry]) throws {
         var commands: [[[UInt8]]] = []
         for entry in entries {
-            commands.append(words("SELECT", "\(entry.database)"))
+            commands.append(arguments("SELECT", "\(entry.database)"))
             switch entry.value {
-            case .string(let value): commands.append(words("SET") + [entry.key, value])
-            case .list(let elements): commands.append(words("RPUSH") + [entry.key] + elements)
-            case .set(let members): commands.append(words("SADD") + [entry.key] + members)
-            case .hash(let parts, _): commands.append(words("HSET") + [entry.key] + parts)
+            case .string(let value): commands.append(arguments("SET") + [entry.key, value])
+            case .list(let elements): commands.append(arguments("RPUSH") + [entry.key] + elements)
+            case .set(let members): commands.append(arguments("SADD") + [entry.key] + members)
+            case .hash(let parts, _): commands.append(arguments("HSET") + [entry.key] + parts)
             case .stream: Issue.record("the dice make no streams")
             case .sortedSet(let members):
                 commands.append(
-                    words("ZADD") + [entry.key]
+                    arguments("ZADD") + [entry.key]
                         + members.flatMap { [Array("\($0.score)".utf8), $0.member] })
             }
             if let expiry = entry.expiresAtMs {
-                commands.append(words("PEXPIREAT") + [entry.key] + words("\(expiry)"))
+                commands.append(arguments("PEXPIREAT") + [entry.key] + arguments("\(expiry)"))
             }
         }
-        for reply in try redis.ask(all: commands) {
+        for reply in try redis.call(all: commands) {
             if case .error(let text) = reply { Issue.record("\(text)") }
         }
     }
@@ -36,41 +36,41 @@ struct RDBRedisTests {
     /// Compares key by key what the server holds with what it should.
     private func compare(_ redis: RedisServer, _ entries: [RDBEntry]) throws {
         for database in Set(entries.map(\.database)) {
-            try redis.ask("SELECT", "\(database)")
+            try redis.call("SELECT", "\(database)")
             let count = entries.count { $0.database == database }
-            #expect(try redis.ask("DBSIZE").int == Int64(count))
+            #expect(try redis.call("DBSIZE").int == Int64(count))
         }
         var commands: [[[UInt8]]] = []
         var expected: [RedisReply] = []
         for entry in entries {
-            commands.append(words("SELECT", "\(entry.database)"))
+            commands.append(arguments("SELECT", "\(entry.database)"))
             expected.append(.text(Array("OK".utf8)))
             switch entry.value {
             case .string(let value):
-                commands.append(words("GET") + [entry.key])
+                commands.append(arguments("GET") + [entry.key])
                 expected.append(.text(value))
             case .list(let elements):
-                commands.append(words("LRANGE") + [entry.key] + words("0", "-1"))
+                commands.append(arguments("LRANGE") + [entry.key] + arguments("0", "-1"))
                 expected.append(.list(elements.map { .text($0) }))
             case .set(let members):
-                commands.append(words("SMISMEMBER") + [entry.key] + members)
+                commands.append(arguments("SMISMEMBER") + [entry.key] + members)
                 expected.append(.list(members.map { _ in .number(1) }))
             case .hash(let parts, _):
                 let fields = stride(from: 0, to: parts.count, by: 2)
-                commands.append(words("HMGET") + [entry.key] + fields.map { parts[$0] })
+                commands.append(arguments("HMGET") + [entry.key] + fields.map { parts[$0] })
                 expected.append(.list(fields.map { .text(parts[$0 + 1]) }))
             case .stream: Issue.record("the dice make no streams")
             case .sortedSet(let members):
                 let score = members[0].score
                 commands.append(
-                    words("ZRANGEBYSCORE") + [entry.key] + words("\(score)", "\(score)"))
+                    arguments("ZRANGEBYSCORE") + [entry.key] + arguments("\(score)", "\(score)"))
                 let same = members.filter { $0.score == score }.map { RedisReply.text($0.member) }
                 expected.append(.list(same))
             }
-            commands.append(words("PEXPIRETIME") + [entry.key])
+            commands.append(arguments("PEXPIRETIME") + [entry.key])
             expected.append(.number(entry.expiresAtMs ?? -1))
         }
-        let replies = try redis.ask(all: commands)
+        let replies = try redis.call(all: commands)
         for (at, reply) in replies.enumerated() where reply != expected[at] {
             Issue.record("\(String(decoding: commands[at][1], as: UTF8.self)) is not what it was")
         }
@@ -85,7 +85,7 @@ struct RDBRedisTests {
             dump: RDBWriter.file(entries, compresses: compresses))
         try compare(redis, entries)
         // And what it makes of it comes back the same.
-        #expect(try redis.ask("SAVE").string == "OK")
+        #expect(try redis.call("SAVE").string == "OK")
         let reading = RDBReading(try #require(fileBytes(redis.dumpFile)))
         #expect(reading.damage == nil)
         let isSame = reading.entries.inOrder == entries.inOrder
@@ -104,7 +104,7 @@ struct RDBRedisTests {
         let redis = try RedisServer.start(options)
         try fill(redis, entries)
         try compare(redis, entries)
-        #expect(try redis.ask("SAVE").string == "OK")
+        #expect(try redis.call("SAVE").string == "OK")
         let file = try #require(fileBytes(redis.dumpFile))
         let reading = RDBReading(file)
         #expect(reading.damage == nil)
@@ -139,12 +139,12 @@ struct RDBRedisTests {
     @Test func `every type of a dump is read and counted`() throws {
         let redis = try RedisServer.start(["--maxmemory-policy", "allkeys-lfu"])
         let commands = Self.others.map { $0.split(separator: " ").map { Array($0.utf8) } }
-        for reply in try redis.ask(all: commands) {
+        for reply in try redis.call(all: commands) {
             if case .error(let text) = reply { Issue.record("\(text)") }
         }
         let library = "#!lua name=mylib\nredis.register_function('f', function() return 1 end)"
-        #expect(try redis.ask("FUNCTION", "LOAD", library).string == "mylib")
-        #expect(try redis.ask("SAVE").string == "OK")
+        #expect(try redis.call("FUNCTION", "LOAD", library).string == "mylib")
+        #expect(try redis.call("SAVE").string == "OK")
         let file = try #require(fileBytes(redis.dumpFile))
         let reading = RDBReading(file)
         #expect(reading.damage == nil)

@@ -91,8 +91,8 @@ struct Dice {
         case 6: return bytes([62, 63, 64, 65, 253, 254, 255, 256][below(8)])
         case 7: return bytes([4094, 4095, 4096, 8180, 8192, 16383, 16384, 20000][below(8)])
         case 8:
-            let word = "{\"gate\":\(below(40)),\"state\":\"boarding\"},"
-            return Array(String(repeating: word, count: 1 + below(60)).utf8)
+            let fragment = "{\"gate\":\(below(40)),\"state\":\"boarding\"},"
+            return Array(String(repeating: fragment, count: 1 + below(60)).utf8)
         default: return bytes(below(60))
         }
     }

@@ -31,7 +31,7 @@ import Testing
             }
         }
 
-        func passOver(_ sample: Sample) {
+        func keepUncommitted(_ sample: Sample) {
             sample.withRecord { record in
                 let key = unsafe Key(0, record.key, hasher: keyspace.hasher)
                 replay.stashUncommitted(record, key: key, owner: .anonymous, at: 0)
@@ -68,11 +68,11 @@ import Testing
                 else { return nil }
                 let form = ListEncoding(record.value)
                 var elements: [String] = []
-                var place = 0
-                while place < form.used {
-                    let (bytes, next) = form.element(at: place)
+                var offset = 0
+                while offset < form.used {
+                    let (bytes, next) = form.element(at: offset)
                     elements.append(String(decoding: bytes, as: UTF8.self))
-                    place = next
+                    offset = next
                 }
                 return elements
             }
@@ -148,13 +148,13 @@ import Testing
     @Test func `a write on top of a transaction that never ended brings its list along`() throws {
         let loader = try Loader()
         loader.take(Self.whole("a", at: 1))
-        loader.passOver(Self.push("x", onto: 1, at: 2))
-        loader.passOver(Self.push("y", onto: 2, at: 3))
+        loader.keepUncommitted(Self.push("x", onto: 1, at: 2))
+        loader.keepUncommitted(Self.push("y", onto: 2, at: 3))
         #expect(loader.list == ["a"])
         #expect(loader.take(Self.push("z", onto: 3, at: 4)) == .applied)
         #expect(loader.list == ["z", "y", "x", "a"])
         let other = try Loader()
-        other.passOver(Self.whole("b", at: 2))
+        other.keepUncommitted(Self.whole("b", at: 2))
         #expect(other.take(Self.push("z", onto: 2, at: 4)) == .applied)
         #expect(other.list == ["z", "b"])
     }
@@ -165,8 +165,8 @@ import Testing
     {
         let loader = try Loader()
         loader.take(Self.whole("a", at: 1))
-        loader.passOver(Self.push("x", onto: 1, at: 2))
-        loader.passOver(Self.push("y", onto: 1, at: 3))
+        loader.keepUncommitted(Self.push("x", onto: 1, at: 2))
+        loader.keepUncommitted(Self.push("y", onto: 1, at: 3))
         #expect(loader.take(Self.push("z", onto: 3, at: 4)) == .applied)
         #expect(loader.list == ["z", "y", "a"])
     }
@@ -190,13 +190,13 @@ import Testing
     @Test func `what does not fit its list is not made`() throws {
         let loader = try Loader()
         loader.take(Self.whole("abc", at: 1))
-        for (place, removed, more, value) in [
+        for (offset, removed, more, value) in [
             (10, 0, 1, Self.elements("x")), (0, 10, -3, ""), (0, 2, -1, ""), (0, 3, 1, ""),
             (0, 0, 2, Self.elements("x")), (0, 9, -3, ""), (0, 0, 1, "\u{9}x\u{9}"),
         ] {
             var sample = Self.push("", onto: 1, at: 2)
             sample.value = value
-            sample.splicePlace = UInt32(place)
+            sample.spliceOffset = UInt32(offset)
             sample.spliceRemoved = UInt32(removed)
             sample.spliceCountChange = Int32(more)
             #expect(loader.take(sample) == .baseMismatch)

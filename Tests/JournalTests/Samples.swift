@@ -26,7 +26,7 @@ struct Sample: Hashable, Sendable, CustomStringConvertible {
     var index: UInt64 = 0
     var transaction: UInt64 = 0
     var base: UInt64 = 0
-    var splicePlace: UInt32 = 0
+    var spliceOffset: UInt32 = 0
     var spliceRemoved: UInt32 = 0
     var spliceCountChange: Int32 = 0
 
@@ -41,7 +41,7 @@ struct Sample: Hashable, Sendable, CustomStringConvertible {
         }
     }
 
-    func withRecord<Answer>(_ body: (borrowing JournalRecord) -> Answer) -> Answer {
+    func withRecord<Reply>(_ body: (borrowing JournalRecord) -> Reply) -> Reply {
         let slot = slot
         return Array(table.utf8).withUnsafeBytes { table in
             Array(contentType.utf8).withUnsafeBytes { contentType in
@@ -61,7 +61,7 @@ struct Sample: Hashable, Sendable, CustomStringConvertible {
                         record.index = index
                         record.transaction = transaction
                         record.base = Stamp(rawValue: base)
-                        record.spliceOffset = splicePlace
+                        record.spliceOffset = spliceOffset
                         record.spliceRemoved = spliceRemoved
                         record.spliceCountChange = spliceCountChange
                         record.table = table
@@ -104,7 +104,7 @@ struct Sample: Hashable, Sendable, CustomStringConvertible {
         index = record.index
         transaction = record.transaction
         base = record.base.rawValue
-        splicePlace = record.spliceOffset
+        spliceOffset = record.spliceOffset
         spliceRemoved = record.spliceRemoved
         spliceCountChange = record.spliceCountChange
         if slot != record.slot { key = "\(key) of slot \(record.slot), not \(slot)" }
@@ -140,7 +140,7 @@ final class Scribe {
         recovery.trimJournals(disk, verdicts: verdicts, manifest: manifest)
     }
 
-    /// A turn of a shard: makes room, appends, writes, and lets the next segment be made.
+    /// A turn of a shard: reserves space, appends, writes, and lets the next segment be made.
     @discardableResult
     func write(_ samples: [Sample], shard: Int = 0) throws -> CommitPosition {
         for sample in samples { try append(sample, shard: shard) }

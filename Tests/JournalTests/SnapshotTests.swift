@@ -35,7 +35,7 @@ import Testing
         _ rowsMax: Int, _ shards: Int
     ) throws {
         var samples = LogTests.kinds.filter { $0.kind != .evicted }
-        for place in samples.indices { samples[place].key += "\(place)" }
+        for index in samples.indices { samples[index].key += "\(index)" }
         samples = samples.filter { $0.key.utf8.count <= Key.bytesMax }
         samples += (0..<300).map { Sample($0) }
         let disk = SimulatedDisk(seed: 1)
@@ -87,9 +87,9 @@ import Testing
         for number in 0..<900 {
             var sample = Sample(number)
             var value = number % 7 == 0 ? "\u{80}\u{7FF} naïve " : ""
-            for place in 0..<number % 60 {
-                value += vocabulary[(number * 31 + place * place) % vocabulary.count]
-                value += place % 3 == 0 ? " " : place % 5 == 0 ? "\u{FFFD}" : ", "
+            for index in 0..<number % 60 {
+                value += vocabulary[(number * 31 + index * index) % vocabulary.count]
+                value += index % 3 == 0 ? " " : index % 5 == 0 ? "\u{FFFD}" : ", "
             }
             sample.value = number % 11 == 0 ? String(repeating: "z", count: number) : value
             samples.append(sample)

@@ -6,9 +6,9 @@ import Testing
 @Suite("Words in few bytes") struct WordCodingTests {
     private func coded(_ text: [UInt8]) -> [UInt8]? {
         var coding = WordCoding()
-        var room = Scratch(16)
-        guard let count = coding.encode(text.bytes, into: &room) else { return nil }
-        return [UInt8](room.bytes(count))
+        var buffer = Scratch(16)
+        guard let count = coding.encode(text.bytes, into: &buffer) else { return nil }
+        return [UInt8](buffer.bytes(count))
     }
 
     private func decoded(_ coded: [UInt8], size: Int) -> [UInt8]? {

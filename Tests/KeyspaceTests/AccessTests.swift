@@ -58,16 +58,16 @@ import Testing
         var cells = 0
         func check(_ table: String, _ reach: (_ column: Int, Caller) -> OwnerSet) throws {
             for line in table.split(separator: "\n").dropFirst() {
-                let words = line.split(separator: " ").map(String.init)
-                let caller = try #require(Self.callers[words[0]])
-                for (column, cell) in words.dropFirst().enumerated() {
+                let tokens = line.split(separator: " ").map(String.init)
+                let caller = try #require(Self.callers[tokens[0]])
+                for (column, cell) in tokens.dropFirst().enumerated() {
                     let reach = reach(column, caller)
                     let found = Self.owners.map { _, owner in
                         reach.allowsAccess(
                             toRecordOf: owner, for: caller, isNamed: caller.grants == 1)
                             ? "y" : "."
                     }
-                    #expect(found.joined() == cell, "\(words[0]), column \(column)")
+                    #expect(found.joined() == cell, "\(tokens[0]), column \(column)")
                     cells += 1
                 }
             }
@@ -152,10 +152,11 @@ import Testing
         return grants
     }
 
-    private func with<Answer>(
+    private func with<CopiedReply>(
         _ topics: [String], _ table: String, _ key: String,
-        _ body: (UnsafeRawBufferPointer, UnsafeRawBufferPointer, UnsafeRawBufferPointer) -> Answer
-    ) -> Answer {
+        _ body: (UnsafeRawBufferPointer, UnsafeRawBufferPointer, UnsafeRawBufferPointer) ->
+            CopiedReply
+    ) -> CopiedReply {
         grants(topics).bytes.withUnsafeBytes { packed in
             Array(table.utf8).withUnsafeBytes { table in
                 Array(key.utf8).withUnsafeBytes { key in body(packed, table, key) }
@@ -182,12 +183,12 @@ import Testing
         _ topics: [String], _ table: String, _ key: String, _ isNamed: Bool
     ) {
         #expect(
-            with(topics, table, key) {
-                Grants.matchesKey($0.bytes, for: .read, table: $1.bytes, key: $2.bytes)
+            with(topics, table, key) { topics, table, key in
+                Grants.matchesKey(topics.bytes, for: .read, table: table.bytes, key: key.bytes)
             } == isNamed)
         #expect(
-            !with(topics, table, key) {
-                Grants.matchesKey($0.bytes, for: .write, table: $1.bytes, key: $2.bytes)
+            !with(topics, table, key) { topics, table, key in
+                Grants.matchesKey(topics.bytes, for: .write, table: table.bytes, key: key.bytes)
             })
     }
 
@@ -204,8 +205,9 @@ import Testing
         _ topics: [String], _ table: String, _ prefix: String, _ isTouched: Bool
     ) {
         #expect(
-            with(topics, table, prefix) {
-                Grants.overlapsPrefix($0.bytes, for: .read, table: $1.bytes, prefix: $2.bytes)
+            with(topics, table, prefix) { topics, table, prefix in
+                Grants.overlapsPrefix(
+                    topics.bytes, for: .read, table: table.bytes, prefix: prefix.bytes)
             }
                 == isTouched)
     }

@@ -45,7 +45,7 @@ import Testing
     }
 
     private func value(_ shard: Shard) -> [UInt8]? {
-        shard.answer(shard.run(.get, Self.key)).value
+        shard.copy(shard.run(.get, Self.key)).value
     }
 
     @Test(arguments: [1, 2, 3])

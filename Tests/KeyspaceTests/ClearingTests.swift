@@ -18,19 +18,19 @@ struct ClearingTests {
 
         // Written since: it is there, and its versions go on.
         #expect(shard.put("k7", "2").version == 3)
-        #expect(shard.happenings.map(\.kind) == [.deleted, .updated])
+        #expect(shard.changes.map(\.kind) == [.deleted, .updated])
         #expect(shard.delete("k8").status == .missing)
         #expect(shard.names(0) == ["k7"])
         shard.now += 20_000
         shard.runUpkeep(1000)
-        #expect(shard.happenings.allSatisfy { $0.kind == .deleted })
+        #expect(shard.changes.allSatisfy { $0.kind == .deleted })
 
-        var told = 0
+        var reported = 0
         while shard.clearingsCount > 0 {
             shard.takeOutCleared(64)
-            told += shard.happenings.count
+            reported += shard.changes.count
         }
-        #expect(told > 300)
+        #expect(reported > 300)
         shard.space.audit()
         #expect(shard.names(0) == ["k7"])
         #expect(shard.get("other", table: 3).status == .found)

@@ -28,7 +28,7 @@ struct ExpiryTests {
             shard.runUpkeep(100)
             wakes += 1
         }
-        #expect(shard.happenings.map(\.kind) == [.expired])
+        #expect(shard.changes.map(\.kind) == [.expired])
         #expect(shard.now >= start + ahead)
         #expect(shard.now <= start + ahead + 32)
         #expect(wakes < 100)
@@ -56,7 +56,7 @@ struct ExpiryTests {
         for _ in 0..<3000 {
             shard.now += Int64(dice.roll(20_000)) - 9_000
             while shard.runUpkeep(50) {}
-            for happening in shard.happenings {
+            for happening in shard.changes {
                 let number = try #require(Int(happening.name.dropFirst()))
                 #expect(start + 1_000_000 + Int64(number) * 977 <= shard.now)
             }
@@ -116,6 +116,6 @@ struct ExpiryTests {
         #expect(shard.put("k", "1", expiry: .at(0)).status == .created)
         #expect(shard.get("k").status == .missing)
         _ = shard.space.runUpkeep(at: shard.now + 16, budget: 10)
-        #expect(shard.happenings.map(\.kind) == [.expired])
+        #expect(shard.changes.map(\.kind) == [.expired])
     }
 }

@@ -2,7 +2,8 @@ import Keyspace
 import Testing
 
 @Suite("Records fetched ahead") struct FetchTests {
-    private static func get(_ key: String, near: PrefetchedRecord?, of shard: Shard) -> Answer? {
+    private static func get(_ key: String, near: PrefetchedRecord?, of shard: Shard) -> CopiedReply?
+    {
         let bytes = Array(key.utf8)
         return bytes.withUnsafeBytes { bytes in
             let key = Key(0, bytes, hasher: shard.space.hasher)
@@ -11,7 +12,7 @@ import Testing
                     shard.space.get(key, at: shard.now)
                 }
             return record.map { record in
-                Answer(status: .found, value: Array(record.value), version: record.version)
+                CopiedReply(status: .found, value: Array(record.value), version: record.version)
             }
         }
     }
@@ -35,9 +36,9 @@ import Testing
         var found = 0
         for key in 0..<21_000 {
             let near = Self.fetched("k\(key)", of: shard)
-            let answer = Self.get("k\(key)", near: near, of: shard)
-            #expect(answer == Self.get("k\(key)", near: nil, of: shard), "k\(key)")
-            if answer != nil { found += 1 }
+            let result = Self.get("k\(key)", near: near, of: shard)
+            #expect(result == Self.get("k\(key)", near: nil, of: shard), "k\(key)")
+            if result != nil { found += 1 }
         }
         #expect(found == (0..<20_000).count { $0 % 5 != 0 && $0 % 7 != 0 })
     }

@@ -8,10 +8,10 @@ import Testing
     private func edit(
         _ shard: Shard, _ key: String, _ ends: [(String, Int64?)], valueBytes: Int = 1
     ) -> Reply.Status {
-        var room = [UInt8](repeating: 0, count: ends.count * (valueBytes + 40))
+        var buffer = [UInt8](repeating: 0, count: ends.count * (valueBytes + 40))
         let value = [UInt8](repeating: 242, count: valueBytes)
-        return room.withUnsafeMutableBytes { room in
-            var edits = MemberEdits(in: room)
+        return buffer.withUnsafeMutableBytes { buffer in
+            var edits = MemberEdits(in: buffer)
             for (name, endMs) in ends {
                 Array(name.utf8).withUnsafeBytes { name in
                     guard let endMs else { return edits.remove(name.bytes) }
@@ -32,14 +32,14 @@ import Testing
     /// Removes what is due as a shard does, and answers the names.
     private func expire(_ shard: Shard) -> Set<String> {
         var names = Set<String>()
-        var room = [UInt8](repeating: 0, count: 4000)
+        var buffer = [UInt8](repeating: 0, count: 4000)
         while let hash = shard.space.nextKeyHashWithExpiredFields(at: shard.now) {
             defer { shard.space.scheduleFieldExpiry(hash, notBeforeMs: 0, at: shard.now) }
             guard let record = shard.space.hashWithExpiringFields(hash, at: shard.now) else {
                 continue
             }
-            room.withUnsafeMutableBytes { room in
-                var removals = MemberEdits(in: room)
+            buffer.withUnsafeMutableBytes { buffer in
+                var removals = MemberEdits(in: buffer)
                 Members(record.value).forEachExpired(at: shard.now) {
                     names.insert(String(decoding: $0.name))
                     removals.remove($0.name)

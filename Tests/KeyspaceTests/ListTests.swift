@@ -17,16 +17,16 @@ private struct Twin {
 
     /// Replaces some elements by others.
     mutating func replace(
-        _ range: Range<Int>, with new: [[UInt8]], _ told: (Reply) -> Void = { _ in }
+        _ range: Range<Int>, with new: [[UInt8]], _ onReply: (Reply) -> Void = { _ in }
     ) -> Reply.Status {
         let start = form?.offset(ofIndex: range.lowerBound) ?? 0
         let end = form?.offset(ofIndex: range.upperBound) ?? 0
         let bytes = new.reduce(0) { $0 + ListEncoding.elementBytes($1.count) }
         var block = [UInt8](repeating: 0, count: bytes)
-        block.withUnsafeMutableBytes { room in
+        block.withUnsafeMutableBytes { buffer in
             var at = 0
             for element in new {
-                at += element.withUnsafeBytes { ListEncoding.write($0, to: room, at: at) }
+                at += element.withUnsafeBytes { ListEncoding.write($0, to: buffer, at: at) }
             }
         }
         elements.replaceSubrange(range, with: new)
@@ -38,7 +38,7 @@ private struct Twin {
                     offset: start, removed: end - start, inserted: inserted,
                     countChange: new.count - range.count)
                 let reply = shard.space.execute(command, at: shard.now)
-                told(reply)
+                onReply(reply)
                 return reply.status
             }
         }
@@ -66,16 +66,16 @@ private struct Twin {
     var kept: (forward: [[UInt8]], backward: [[UInt8]], isValid: Bool) {
         guard let form else { return ([], [], true) }
         var forward: [[UInt8]] = []
-        var place = 0
-        while place < form.used {
-            let (bytes, next) = form.element(at: place)
+        var offset = 0
+        while offset < form.used {
+            let (bytes, next) = form.element(at: offset)
             forward.append(Array(bytes))
-            place = next
+            offset = next
         }
         var backward: [[UInt8]] = []
-        while place > 0 {
-            place = form.offset(before: place)
-            backward.append(Array(form.element(at: place).bytes))
+        while offset > 0 {
+            offset = form.offset(before: offset)
+            backward.append(Array(form.element(at: offset).bytes))
         }
         let isValid = key.withUnsafeBytes { key in
             shard.space.get(Key(0, key, hasher: shard.space.hasher), at: shard.now)
@@ -145,8 +145,8 @@ private struct Twin {
         var rebuilt = 0
         var before = 0
         for number in 0..<20_000 {
-            let place = number % 2 == 0 ? 0 : twin.elements.count
-            _ = twin.replace(place..<place, with: [Array("element \(number)".utf8)])
+            let index = number % 2 == 0 ? 0 : twin.elements.count
+            _ = twin.replace(index..<index, with: [Array("element \(number)".utf8)])
             let size = twin.key.withUnsafeBytes { key in
                 twin.shard.space.get(
                     Key(0, key, hasher: twin.shard.space.hasher), at: twin.shard.now)!

@@ -23,7 +23,7 @@ struct ListingTests {
         case 0: names.sort()
         case 1: names.sort(by: >)
         default:
-            for place in names.indices { names.swapAt(place, dice.roll(names.count)) }
+            for index in names.indices { names.swapAt(index, dice.roll(names.count)) }
         }
         for name in names { shard.put(name, "1") }
         shard.space.audit()
@@ -70,7 +70,7 @@ struct ListingTests {
         var names = (0..<20_000).map { "key:\($0)" }
         for name in names { shard.put(name, "1") }
         let full = shard.memoryBytes
-        for place in names.indices { names.swapAt(place, dice.roll(names.count)) }
+        for index in names.indices { names.swapAt(index, dice.roll(names.count)) }
         for name in names.dropFirst(2000) { shard.delete(name) }
         while shard.runUpkeep(64) {}
         shard.space.audit()

@@ -21,7 +21,7 @@ import Testing
     static func shuffled(_ keys: [[UInt8]], seed: UInt64) -> [[UInt8]] {
         var keys = keys
         var dice = Dice(seed)
-        for place in keys.indices { keys.swapAt(place, dice.roll(keys.count)) }
+        for index in keys.indices { keys.swapAt(index, dice.roll(keys.count)) }
         return keys
     }
 
@@ -63,8 +63,8 @@ import Testing
         let shard = try Shard()
         shard.space.beginLoading(expecting: 3000)
         let keys = (0..<1000).map { Array("key:\($0)".utf8) }
-        for (place, key) in Self.shuffled(keys, seed: 4).enumerated() {
-            for table: TableNumber in [5, 2, 9] where place % Int(table) != 1 {
+        for (index, key) in Self.shuffled(keys, seed: 4).enumerated() {
+            for table: TableNumber in [5, 2, 9] where index % Int(table) != 1 {
                 _ = shard.run(.put, key, table: table)
             }
         }

@@ -30,11 +30,11 @@ private final class Logs {
                 var write = LogWrite(
                     Key(0, key, hasher: shard.space.hasher), by: Principal(rawValue: 2))
                 change(&write)
-                var place = 0
+                var offset = 0
                 let entries = values.map { value in
-                    place += value.count
+                    offset += value.count
                     return UnwrittenLogEntry(
-                        .init(rebasing: all[place - value.count..<place]), id: id)
+                        .init(rebasing: all[offset - value.count..<offset]), id: id)
                 }
                 let reply = entries.withUnsafeBufferPointer {
                     shard.space.planLogWrite(write, entries: $0, into: &plan, at: shard.now) {
@@ -42,9 +42,9 @@ private final class Logs {
                     }
                 }
                 guard reply.status == .done, let head = plan.head else { return reply }
-                place = 0
+                offset = 0
                 for _ in 0..<plan.pageCount {
-                    run(plan.nextPageCommand(at: &place, hasher: shard.space.hasher))
+                    run(plan.nextPageCommand(at: &offset, hasher: shard.space.hasher))
                 }
                 run(head)
                 while let parts = log(name).parts,
@@ -100,10 +100,10 @@ private final class Logs {
     }
 
     func read(
-        _ place: LogSeekTarget = .start, of name: String = "log", count: Int = .max,
+        _ position: LogSeekTarget = .start, of name: String = "log", count: Int = .max,
         backwards: Bool = false
     ) -> (entries: [Kept], state: LogCursor.State) {
-        var cursor = shard.space.seek(log(name), to: place)
+        var cursor = shard.space.seek(log(name), to: position)
         var found: [Kept] = []
         while found.count < count,
             let entry = backwards
@@ -216,9 +216,9 @@ private func values(_ count: Int, _ byte: UInt8, bytes: Int = 1000) -> [[UInt8]]
                 let reply = logs.write(new, id: isExplicit ? .within(ms: ms) : .automatic)
                 #expect(reply.end > model.last?.offset ?? .zero)
                 let wanted = isExplicit ? ms : UInt64(reply.end.stamp.milliseconds)
-                for (place, bytes) in new.enumerated() {
+                for (index, bytes) in new.enumerated() {
                     id = wanted > id.ms ? LogID(wanted, 0) : LogID(id.ms, id.sequence + 1)
-                    let offset = LogOffset(stamp: reply.end.stamp, ordinal: UInt32(place))
+                    let offset = LogOffset(stamp: reply.end.stamp, ordinal: UInt32(index))
                     model.append(Kept(offset: offset, id: id, bytes: bytes))
                 }
             }
@@ -231,12 +231,12 @@ private func values(_ count: Int, _ byte: UInt8, bytes: Int = 1000) -> [[UInt8]]
             }
             try #require(logs.log().count == model.count, "round \(round)")
             if !model.isEmpty {
-                let place = dice.roll(model.count)
-                let (one, rest) = (model[place], Array(model[place...].prefix(3)))
+                let index = dice.roll(model.count)
+                let (one, rest) = (model[index], Array(model[index...].prefix(3)))
                 try #require(logs.read(.from(one.id), count: 3).entries == rest)
                 try #require(logs.read(.after(one.offset), count: 2).entries == Array(rest[1...]))
                 let back = logs.read(.through(one.id), count: 3, backwards: true).entries
-                try #require(back == model[...place].suffix(3).reversed())
+                try #require(back == model[...index].suffix(3).reversed())
                 let last = dice.roll(20)
                 try #require(logs.read(.last(last)).entries == model.suffix(last))
             }

@@ -92,14 +92,14 @@ struct MemberTests {
         let copy = try Shard({ $0.segmentBytes = 64 << 10 }, seed: seed + 1)
         var dice = Dice(seed)
         var model = Truth(kind: kind)
-        var room = [UInt8](repeating: 0, count: 400_000)
+        var buffer = [UInt8](repeating: 0, count: 400_000)
         for step in 0..<steps {
             // Waves: it grows large, and shrinks to nothing.
             let isGrowing = step / (steps / 6 + 1) % 2 == 0
             let base = shard.stamp(of: "k")
             let count = dice.roll((dice.roll(9) == 0) ? 60 : 4) + 1
-            room.withUnsafeMutableBytes { room in
-                var edits = MemberEdits(in: room)
+            buffer.withUnsafeMutableBytes { buffer in
+                var edits = MemberEdits(in: buffer)
                 var isSame = kind == .sortedSet && shard.withMembers("k") { $0?.isPaged == true }
                 for _ in 0..<count {
                     let name = name(dice.roll(names), &dice, long: long)
@@ -165,10 +165,10 @@ struct MemberTests {
 
     @Test func `a sorted set that grows at its end fills its pages`() throws {
         let shard = try Shard()
-        var room = [UInt8](repeating: 0, count: 4000)
+        var buffer = [UInt8](repeating: 0, count: 4000)
         for number in 0..<20_000 {
-            room.withUnsafeMutableBytes { room in
-                var edits = MemberEdits(in: room)
+            buffer.withUnsafeMutableBytes { buffer in
+                var edits = MemberEdits(in: buffer)
                 Array("m\(number)".utf8).withUnsafeBytes {
                     edits.put($0.bytes, score: Double(number))
                 }
@@ -182,9 +182,9 @@ struct MemberTests {
 
     @Test func `another expiry leaves a large collection where it is`() throws {
         let shard = try Shard()
-        var room = [UInt8](repeating: 0, count: 40_000)
-        room.withUnsafeMutableBytes { room in
-            var edits = MemberEdits(in: room)
+        var buffer = [UInt8](repeating: 0, count: 40_000)
+        buffer.withUnsafeMutableBytes { buffer in
+            var edits = MemberEdits(in: buffer)
             for number in 0..<1000 {
                 Array("m\(number)".utf8).withUnsafeBytes { edits.put($0.bytes) }
             }
@@ -206,7 +206,9 @@ struct MemberTests {
 }
 
 extension Shard {
-    fileprivate func withMembers<Answer>(_ key: String, _ body: (Members?) -> Answer) -> Answer {
+    fileprivate func withMembers<CopiedReply>(_ key: String, _ body: (Members?) -> CopiedReply)
+        -> CopiedReply
+    {
         Array(key.utf8).withUnsafeBytes { bytes in
             body(space.get(Key(0, bytes, hasher: space.hasher), at: now).map { Members($0.value) })
         }

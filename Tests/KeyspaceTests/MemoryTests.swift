@@ -84,7 +84,7 @@ struct MemoryTests {
         #expect(shard.put("k", String(repeating: "v", count: 5 << 20)).status == .outOfMemory)
         #expect(shard.get("k").text == "small")
         #expect(shard.get("k").version == 1)
-        #expect(shard.happenings.isEmpty)
+        #expect(shard.changes.isEmpty)
     }
 
     @Test func `with lru what is used stays and what is not goes`() throws {
@@ -98,7 +98,7 @@ struct MemoryTests {
         var evicted = 0
         for number in 0..<30_000 {
             #expect(shard.put("cold\(number)", value).status == .created)
-            evicted += shard.happenings.filter { $0.kind == .evicted }.count
+            evicted += shard.changes.filter { $0.kind == .evicted }.count
             _ = shard.get("hot\(number % 100)")
             if number % 50 == 0 {
                 shard.runUpkeep(32)
@@ -183,7 +183,7 @@ struct MemoryTests {
         let again = try Shard(settings(limit))
         again.space.beginLoading(expecting: sizes.count)
         var order = Array(sizes.indices)
-        for place in order.indices { order.swapAt(place, dice.roll(order.count)) }
+        for index in order.indices { order.swapAt(index, dice.roll(order.count)) }
         for number in order {
             // Each was written twice.
             for size in [dice.roll(60_000), sizes[number]] {
@@ -238,7 +238,7 @@ struct MemoryTests {
 struct ReplayTests {
     /// What a change says, kept as the journal would.
     struct Logged {
-        var happening: Happening
+        var happening: CopiedChange
         var created: Stamp
         var owner: Principal
         var expiresAt: Int64
@@ -277,14 +277,14 @@ struct ReplayTests {
                 let record = shard.space.change(at: number).record
                 log.append(
                     Logged(
-                        happening: shard.happenings[number], created: record.created,
+                        happening: shard.changes[number], created: record.created,
                         owner: record.owner, expiresAt: record.expiresAt))
             }
             shard.now += 1
         }
         let other = try Shard(seed: 99)
         other.now = shard.now
-        for place in log.indices { log.swapAt(place, dice.roll(log.count)) }
+        for index in log.indices { log.swapAt(index, dice.roll(log.count)) }
         for logged in log { _ = ReplayTests.apply(logged, to: other) }
         for logged in log { #expect(ReplayTests.apply(logged, to: other) == .stale) }
         for number in 0..<300 {

@@ -2,7 +2,7 @@ import Glibc
 import Keyspace
 import Testing
 
-/// The keyspace as a stranger would write it down: one dictionary, no memory to care for.
+/// The simplest model of the keyspace: one dictionary, no memory to care for.
 struct Model {
     struct Name: Hashable, Comparable {
         var table: TableNumber
@@ -59,32 +59,36 @@ struct Model {
         return entry
     }
 
-    func answer(_ status: Reply.Status, _ entry: Entry?) -> Answer {
-        var answer = Answer(status: status)
+    func expectedReply(_ status: Reply.Status, _ entry: Entry?) -> CopiedReply {
+        var result = CopiedReply(status: status)
         if let entry {
-            answer.value = entry.value
-            answer.version = entry.version
-            answer.owner = entry.owner
-            answer.expiresAt = entry.expiresAt
-            answer.timestamp = entry.stamp.milliseconds
+            result.value = entry.value
+            result.version = entry.version
+            result.owner = entry.owner
+            result.expiresAt = entry.expiresAt
+            result.timestamp = entry.stamp.milliseconds
         }
-        return answer
+        return result
     }
 
-    func refusal(_ name: Name, by owner: UInt32, _ condition: Condition, at now: Int64) -> Answer? {
+    func refusal(_ name: Name, by owner: UInt32, _ condition: Condition, at now: Int64)
+        -> CopiedReply?
+    {
         let entry = visible(name, at: now)
-        if condition == .absent { return entry == nil ? nil : answer(.conditionFailed, entry) }
+        if condition == .absent {
+            return entry == nil ? nil : expectedReply(.conditionFailed, entry)
+        }
         if let entry, entry.owner != owner, entry.owner != 0, owner != 1 {
-            return answer(.notOwner, entry)
+            return expectedReply(.notOwner, entry)
         }
         switch condition {
         case .none, .absent: return nil
-        case .present: return entry == nil ? answer(.conditionFailed, nil) : nil
+        case .present: return entry == nil ? expectedReply(.conditionFailed, nil) : nil
         case .version(let version):
-            return entry?.version == version ? nil : answer(.conditionFailed, entry)
+            return entry?.version == version ? nil : expectedReply(.conditionFailed, entry)
         case .exactly(let version, let stamp):
             return entry?.version == version && entry?.stamp == stamp
-                ? nil : answer(.conditionFailed, entry)
+                ? nil : expectedReply(.conditionFailed, entry)
         }
     }
 }
@@ -157,9 +161,10 @@ struct Duel {
         switch dice.roll(100) {
         case 0..<40: put(name, owner, now)
         case 40..<60:
-            let answer = shard.answer(shard.run(.get, name.key, table: name.table))
+            let result = shard.copy(shard.run(.get, name.key, table: name.table))
             let entry = model.visible(name, at: now)
-            compare("get", name, answer, model.answer(entry == nil ? .missing : .found, entry))
+            compare(
+                "get", name, result, model.expectedReply(entry == nil ? .missing : .found, entry))
         case 60..<75: delete(name, owner, now)
         case 75..<80: expire(name, owner, now)
         case 80..<84: list(now)
@@ -175,16 +180,18 @@ struct Duel {
         }
     }
 
-    mutating func compare(_ what: String, _ name: Model.Name, _ is: Answer, _ should: Answer) {
+    mutating func compare(
+        _ what: String, _ name: Model.Name, _ is: CopiedReply, _ should: CopiedReply
+    ) {
         guard `is` != should else { return }
         let key = String(decoding: name.key, as: UTF8.self)
         fail("\(what) \(name.table)/\(key): answered \(`is`), expected \(should)")
     }
 
     /// Takes in what the shard says it removed by itself and compares the rest.
-    mutating func settle(_ expected: [(Change.Kind, Model.Name)], at now: Int64) {
+    mutating func checkChanges(_ expected: [(Change.Kind, Model.Name)], at now: Int64) {
         var expected = expected[...]
-        for happening in shard.happenings {
+        for happening in shard.changes {
             let name = Model.Name(table: happening.table, key: happening.key)
             if happening.kind == .expired {
                 if happening.position != 0 { fail("an expiry was logged") }
@@ -237,7 +244,7 @@ struct Duel {
         let reply = shard.run(
             .put, name.key, table: name.table, by: owner, value: value, expiry: expiry,
             if: condition)
-        let answer = shard.answer(reply)
+        let result = shard.copy(reply)
         let stamp = reply.record?.stamp ?? Stamp(rawValue: 0)
         var expected: [(Change.Kind, Model.Name)] = []
         if model.expireIfDue(name, at: now) {
@@ -245,13 +252,13 @@ struct Duel {
             expected.append((.expired, name))
         }
         if let refusal = model.refusal(name, by: owner, condition, at: now) {
-            compare("put", name, answer, refusal)
-            return settle(expected, at: now)
+            compare("put", name, result, refusal)
+            return checkChanges(expected, at: now)
         }
-        if answer.status == .outOfMemory {
+        if result.status == .outOfMemory {
             refusedForMemory += 1
             if run.memoryBytesMax == 0 { fail("refused without a limit") }
-            return settle(expected, at: now)
+            return checkChanges(expected, at: now)
         }
         let old = model.live[name]
         let entry = Model.Entry(
@@ -264,15 +271,15 @@ struct Duel {
                 case .at(let time): time
                 }
             }(), stamp: stamp)
-        compare("put", name, answer, model.answer(old == nil ? .created : .updated, entry))
+        compare("put", name, result, model.expectedReply(old == nil ? .created : .updated, entry))
         if reply.position != lastPosition + UInt64(logged) { fail("a reply's position is wrong") }
         expected.append((.updated, name))
-        settle(expected, at: now)
+        checkChanges(expected, at: now)
         model.buried[name] = nil
         model.live[name] = entry
     }
 
-    var logged: Int { shard.happenings.filter { $0.kind != .expired }.count }
+    var logged: Int { shard.changes.filter { $0.kind != .expired }.count }
 
     mutating func delete(_ name: Model.Name, _ owner: UInt32, _ now: Int64) {
         let reply = shard.run(.delete, name.key, table: name.table, by: owner)
@@ -282,7 +289,7 @@ struct Duel {
             expected.append((.expired, name))
         }
         if let refusal = model.refusal(name, by: owner, .none, at: now) {
-            compare("delete", name, shard.answer(reply), refusal)
+            compare("delete", name, shard.copy(reply), refusal)
         } else if let entry = model.live[name] {
             if reply.status != .deleted { fail("a record was not deleted: \(reply.status)") }
             let stamp = reply.record?.stamp ?? Stamp(rawValue: 0)
@@ -291,13 +298,13 @@ struct Duel {
         } else if reply.status != .missing {
             fail("deleting nothing answered \(reply.status)")
         }
-        settle(expected, at: now)
+        checkChanges(expected, at: now)
     }
 
     mutating func expire(_ name: Model.Name, _ owner: UInt32, _ now: Int64) {
         let until = dice.roll(4) == 0 ? Expiry.never : .at(now + Int64(dice.roll(30_000)))
         let reply = shard.run(.expire, name.key, table: name.table, by: owner, expiry: until)
-        let answer = shard.answer(reply)
+        let result = shard.copy(reply)
         let stamp = reply.record?.stamp ?? Stamp(rawValue: 0)
         var expected: [(Change.Kind, Model.Name)] = []
         if model.expireIfDue(name, at: now) {
@@ -305,20 +312,20 @@ struct Duel {
             expected.append((.expired, name))
         }
         if let refusal = model.refusal(name, by: owner, .none, at: now) {
-            compare("expire", name, answer, refusal)
-        } else if answer.status == .outOfMemory {
+            compare("expire", name, result, refusal)
+        } else if result.status == .outOfMemory {
             if run.memoryBytesMax == 0 { fail("refused without a limit") }
         } else if var entry = model.live[name] {
             entry.version += 1
             entry.stamp = stamp
             entry.expiresAt = if case .at(let time) = until { time } else { 0 }
-            compare("expire", name, answer, model.answer(.updated, entry))
+            compare("expire", name, result, model.expectedReply(.updated, entry))
             expected.append((.updated, name))
             model.live[name] = entry
         } else {
-            compare("expire", name, answer, model.answer(.missing, nil))
+            compare("expire", name, result, model.expectedReply(.missing, nil))
         }
-        settle(expected, at: now)
+        checkChanges(expected, at: now)
     }
 
     mutating func list(_ now: Int64) {
@@ -344,13 +351,13 @@ struct Duel {
         // Which due records were taken out, and whose tombstones were forgotten, is the shard's
         // choice within its budget; that they were due is checked.
         var expected: [(Change.Kind, Model.Name)] = []
-        for happening in shard.happenings where happening.kind == .expired {
+        for happening in shard.changes where happening.kind == .expired {
             let name = Model.Name(table: happening.table, key: happening.key)
             if !model.expireIfDue(name, at: now) { fail("a record expired that was not due") }
             expired += 1
             expected.append((.expired, name))
         }
-        settle(expected, at: now)
+        checkChanges(expected, at: now)
         while model.graves.count > shard.space.tombstoneEntries {
             guard let oldest = model.graves.first, oldest.sinceMs + model.lifeMs <= now else {
                 return fail("a tombstone was forgotten before its time")

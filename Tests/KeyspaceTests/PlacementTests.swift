@@ -37,12 +37,12 @@ struct PlacementTests {
             let key = (0..<count).map { UInt8(truncatingIfNeeded: $0 &* 37 &+ count) | 0x80 }
             let slot = bitByBit(key) & 16383
             #expect(key.withUnsafeBytes { Slot.forKey($0.bytes) } == slot, "\(count)")
-            for place in 0...count {
-                let tagged = key[..<place] + Array("{tag}".utf8) + key[place...]
+            for index in 0...count {
+                let tagged = key[..<index] + Array("{tag}".utf8) + key[index...]
                 #expect(
                     Array(tagged).withUnsafeBytes { Slot.forKey($0.bytes) }
                         == PlacementTests.slot("tag"),
-                    "\(place) of \(count)")
+                    "\(index) of \(count)")
             }
         }
     }

@@ -13,9 +13,9 @@ import Testing
         })
     }
 
-    /// Replaces bytes of a value from `place` on, as SETRANGE does; at its end, as APPEND does.
+    /// Replaces bytes of a value from `offset` on, as SETRANGE does; at its end, as APPEND does.
     private static func overwrite(
-        _ shard: Shard, _ key: String, at place: Int, with new: [UInt8]
+        _ shard: Shard, _ key: String, at offset: Int, with new: [UInt8]
     ) -> Reply.Status {
         let count = shard.get(key).value?.count ?? 0
         return Array(key.utf8).withUnsafeBytes { key in
@@ -24,7 +24,7 @@ import Testing
                     .splice, Key(0, key, hasher: shard.space.hasher), by: Principal(rawValue: 2))
                 command.value.kind = .bytes
                 command.splice = ListSplice(
-                    offset: place, removed: min(count - place, new.count), inserted: new,
+                    offset: offset, removed: min(count - offset, new.count), inserted: new,
                     countChange: 0)
                 return shard.space.execute(command, at: shard.now).status
             }
@@ -74,9 +74,9 @@ import Testing
         let piece = [UInt8](repeating: 0xFF, count: 500)
         for number in 0..<60 {
             #expect(Self.putBytes(shard, "grown\(number)", piece) == .created)
-            for place in 1...24 {
+            for index in 1...24 {
                 let status = Self.overwrite(
-                    shard, "grown\(number)", at: place * piece.count, with: piece)
+                    shard, "grown\(number)", at: index * piece.count, with: piece)
                 #expect(status == .updated)
             }
             shard.space.audit()
@@ -129,7 +129,7 @@ import Testing
         })
         var dice = Dice(seed)
         var model: [String: [UInt8]] = [:]
-        var madeRoom = 0
+        var evictions = 0
         for step in 0..<6000 {
             let key = "k\(dice.roll(dice.roll(3) == 0 ? 20 : 4000))"
             let size = [30, 300, 900, 900, 900, 3000, 3000, 30_000][dice.roll(8)]
@@ -144,9 +144,9 @@ import Testing
                 if status != .outOfMemory { model[key] = new }
             case 40..<85:
                 guard var value = shard.get(key).value else { continue }
-                let place = dice.roll(3) == 0 ? dice.roll(value.count) : value.count
-                guard Self.overwrite(shard, key, at: place, with: new) == .updated else { break }
-                value.replaceSubrange(place..<min(value.count, place + new.count), with: new)
+                let offset = dice.roll(3) == 0 ? dice.roll(value.count) : value.count
+                guard Self.overwrite(shard, key, at: offset, with: new) == .updated else { break }
+                value.replaceSubrange(offset..<min(value.count, offset + new.count), with: new)
                 model[key] = value
             case 85..<90:
                 shard.delete(key)
@@ -160,9 +160,9 @@ import Testing
                 shard.clearAtOnce(0)
                 model = [:]
             }
-            if choice < 85, shard.changeCount > 1 { madeRoom += 1 }
+            if choice < 85, shard.changeCount > 1 { evictions += 1 }
             // What the changes name must still be there to be logged.
-            for happening in shard.happenings where !happening.name.hasPrefix("k") {
+            for happening in shard.changes where !happening.name.hasPrefix("k") {
                 #expect(happening.name == "cleared")
             }
             if let value = shard.get(key).value, value != model[key] {
@@ -171,6 +171,6 @@ import Testing
             }
             if step % 20 == 0 { shard.space.audit() }
         }
-        #expect(madeRoom > 0)
+        #expect(evictions > 0)
     }
 }

@@ -39,15 +39,15 @@ struct RecordTests {
         #expect(shard.expire("mine", .at(shard.now + 1), by: 6).status == .notOwner)
         #expect(shard.put("mine", "2", by: Principal.anonymous.rawValue).status == .notOwner)
         #expect(shard.get("mine").text == "1")
-        #expect(shard.happenings.isEmpty)
+        #expect(shard.changes.isEmpty)
     }
 
     @Test func `the system may overwrite anything and the owner stays`() throws {
         let shard = try Shard()
         shard.put("mine", "1", by: 5)
-        let answer = shard.put("mine", "2", by: Principal.system.rawValue)
-        #expect(answer.status == .updated)
-        #expect(answer.owner == 5)
+        let result = shard.put("mine", "2", by: Principal.system.rawValue)
+        #expect(result.status == .updated)
+        #expect(result.owner == 5)
     }
 
     @Test func `what nobody owns anybody may overwrite, and it stays nobody's`() throws {
@@ -142,7 +142,7 @@ struct RecordTests {
         let large = [UInt8](repeating: 9, count: 3 << 20)
         let key = Array("film".utf8)
         #expect(shard.run(.put, key, value: large).status == .created)
-        #expect(shard.answer(shard.run(.get, key)).value == large)
+        #expect(shard.copy(shard.run(.get, key)).value == large)
         #expect(shard.memoryBytes >= before + large.count)
         #expect(shard.run(.put, key, value: large + [1]).status == .updated)
         #expect(shard.run(.get, key).record?.valueCount == large.count + 1)
@@ -159,8 +159,8 @@ struct RecordTests {
         for number in 0..<500 { shard.put("k\(number)", "1", table: 2) }
         shard.put("other", "1", table: 3)
         #expect(shard.clear(2, 200) == 300)
-        #expect(shard.happenings.count == 200)
-        #expect(shard.happenings.allSatisfy { $0.kind == .deleted })
+        #expect(shard.changes.count == 200)
+        #expect(shard.changes.allSatisfy { $0.kind == .deleted })
         while shard.clear(2, 200) > 0 {}
         #expect(shard.names(2).isEmpty)
         #expect(shard.count == 1)
@@ -173,17 +173,17 @@ struct ChangeTests {
     @Test func `each write is a change with the next position, a refusal is none`() throws {
         let shard = try Shard()
         shard.put("k", "1")
-        #expect(shard.happenings.map(\.position) == [1])
-        #expect(shard.happenings.map(\.kind) == [.updated])
-        #expect(shard.happenings.map(\.value) == [Array("1".utf8)])
+        #expect(shard.changes.map(\.position) == [1])
+        #expect(shard.changes.map(\.kind) == [.updated])
+        #expect(shard.changes.map(\.value) == [Array("1".utf8)])
         shard.put("k", "2", if: .absent)
-        #expect(shard.happenings.isEmpty)
+        #expect(shard.changes.isEmpty)
         shard.delete("k")
-        #expect(shard.happenings.map(\.kind) == [.deleted])
-        #expect(shard.happenings.map(\.position) == [2])
-        #expect(shard.happenings.map(\.name) == ["k"])
+        #expect(shard.changes.map(\.kind) == [.deleted])
+        #expect(shard.changes.map(\.position) == [2])
+        #expect(shard.changes.map(\.name) == ["k"])
         shard.delete("k")
-        #expect(shard.happenings.isEmpty)
+        #expect(shard.changes.isEmpty)
         #expect(shard.position == 2)
     }
 
@@ -205,13 +205,13 @@ struct ChangeTests {
         let shard = try Shard()
         shard.put("k", "1", by: 5, expiry: .at(shard.now + 10))
         shard.now += 10
-        let answer = shard.put("k", "2", by: 6)
-        #expect(answer.status == .created)
-        #expect(answer.owner == 6)
-        #expect(shard.happenings.map(\.kind) == [.expired, .updated])
-        #expect(shard.happenings.map(\.version) == [2, 3])
-        #expect(shard.happenings.map(\.position) == [0, 2])
-        #expect(shard.happenings.map(\.name) == ["k", "k"])
+        let result = shard.put("k", "2", by: 6)
+        #expect(result.status == .created)
+        #expect(result.owner == 6)
+        #expect(shard.changes.map(\.kind) == [.expired, .updated])
+        #expect(shard.changes.map(\.version) == [2, 3])
+        #expect(shard.changes.map(\.position) == [0, 2])
+        #expect(shard.changes.map(\.name) == ["k", "k"])
     }
 }
 

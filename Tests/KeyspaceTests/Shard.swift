@@ -1,7 +1,7 @@
 import Keyspace
 
 /// What a reply says, copied out, so that a test can keep and compare it.
-struct Answer: Equatable, CustomStringConvertible {
+struct CopiedReply: Equatable, CustomStringConvertible {
     var status: Reply.Status
     var value: [UInt8]?
     var version: UInt64 = 0
@@ -18,7 +18,7 @@ struct Answer: Equatable, CustomStringConvertible {
 }
 
 /// What a change says, copied out.
-struct Happening: Equatable {
+struct CopiedChange: Equatable {
     var kind: Change.Kind
     var key: [UInt8]
     var table: TableNumber
@@ -30,7 +30,7 @@ struct Happening: Equatable {
     var name: String { String(decoding: key, as: UTF8.self) }
 }
 
-/// A keyspace spoken to in plain words. Test code may allocate.
+/// A keyspace with a simple interface. Test code may allocate.
 final class Shard {
     var space: Keyspace
     var now: Int64 = 1_700_000_000_000
@@ -49,17 +49,17 @@ final class Shard {
 
     deinit { quota.destroy() }
 
-    func answer(_ reply: Reply) -> Answer {
-        var answer = Answer(status: reply.status)
+    func copy(_ reply: Reply) -> CopiedReply {
+        var result = CopiedReply(status: reply.status)
         if let record = reply.record {
             // Typed, or a debug build copies byte by byte.
-            answer.value = Array(record.value.assumingMemoryBound(to: UInt8.self))
-            answer.version = record.version
-            answer.owner = record.owner.rawValue
-            answer.expiresAt = record.expiresAt
-            answer.timestamp = record.timestamp
+            result.value = Array(record.value.assumingMemoryBound(to: UInt8.self))
+            result.version = record.version
+            result.owner = record.owner.rawValue
+            result.expiresAt = record.expiresAt
+            result.timestamp = record.timestamp
         }
-        return answer
+        return result
     }
 
     func run(
@@ -84,27 +84,27 @@ final class Shard {
     func put(
         _ key: String, _ value: String, table: TableNumber = 0, by owner: UInt32 = 2,
         expiry: Expiry = .never, if condition: Condition = .none, reach: OwnerSet? = nil
-    ) -> Answer {
-        answer(
+    ) -> CopiedReply {
+        copy(
             run(
                 .put, Array(key.utf8), table: table, by: owner, value: Array(value.utf8),
                 expiry: expiry, if: condition, reach: reach))
     }
 
-    func get(_ key: String, table: TableNumber = 0) -> Answer {
-        answer(run(.get, Array(key.utf8), table: table))
+    func get(_ key: String, table: TableNumber = 0) -> CopiedReply {
+        copy(run(.get, Array(key.utf8), table: table))
     }
 
     @discardableResult
     func delete(
         _ key: String, table: TableNumber = 0, by owner: UInt32 = 2, if condition: Condition = .none
-    ) -> Answer {
-        answer(run(.delete, Array(key.utf8), table: table, by: owner, if: condition))
+    ) -> CopiedReply {
+        copy(run(.delete, Array(key.utf8), table: table, by: owner, if: condition))
     }
 
     @discardableResult
-    func expire(_ key: String, _ expiry: Expiry, by owner: UInt32 = 2) -> Answer {
-        answer(run(.expire, Array(key.utf8), by: owner, expiry: expiry))
+    func expire(_ key: String, _ expiry: Expiry, by owner: UInt32 = 2) -> CopiedReply {
+        copy(run(.expire, Array(key.utf8), by: owner, expiry: expiry))
     }
 
     // What the keyspace says of itself, where macros can get at it.
@@ -135,10 +135,10 @@ final class Shard {
 
     var clearingsCount: Int { space.clearingsCount }
 
-    var happenings: [Happening] {
+    var changes: [CopiedChange] {
         (0..<space.changeCount).map {
             let change = space.change(at: $0)
-            return Happening(
+            return CopiedChange(
                 kind: change.kind, key: Array(change.record.key), table: change.table,
                 version: change.version, stamp: change.stamp, position: change.position,
                 value: change.kind == .updated ? Array(change.record.value) : [])

@@ -25,7 +25,7 @@ import Testing
         return found
     }
 
-    private func listeners(
+    private func subscribers(
         _ index: borrowing InterestIndex, _ table: TableNumber, _ key: String
     ) -> Int {
         Array(key.utf8).withUnsafeBytes {
@@ -61,7 +61,7 @@ import Testing
                 index.addSubscription($0, of: 2, after: 0)
             }
         }
-        #expect(listeners(index, 1, "k") == 6)
+        #expect(subscribers(index, 1, "k") == 6)
         for isKey in [true, false] {
             topic(1, "k", isKey: isKey) {
                 index.removeSubscription($0, of: 1, isLast: false, at: 0)
@@ -150,8 +150,8 @@ import Testing
                 let isLast = !model.contains {
                     $0.table == gone.table && $0.isKey == gone.isKey && $0.text == gone.text
                 }
-                let saysLast = index.isOnlySubscription(gone.number)
-                #expect(saysLast == isLast)
+                let reportsLast = index.isOnlySubscription(gone.number)
+                #expect(reportsLast == isLast)
                 index.unsubscribe(gone.number)
             }
             guard round % 7 == 0 else { continue }
@@ -160,14 +160,14 @@ import Testing
                 let expected = model.filter {
                     $0.table == table && ($0.isKey ? $0.text == key : key.hasPrefix($0.text))
                 }.map(\.number)
-                #expect(heard(index, table, key).sorted() == expected.sorted())
+                #expect(recipients(index, table, key).sorted() == expected.sorted())
             }
         }
         for entry in model { index.unsubscribe(entry.number) }
         #expect(index.topicCount == 0 && index.subscriptionCount == 0)
     }
 
-    private func heard(
+    private func recipients(
         _ index: borrowing TopicIndex, _ table: TableNumber, _ key: String
     ) -> [SubscriptionID] {
         let topics = key.withBytes {

@@ -4,29 +4,29 @@ import Testing
 /// Short requests about large stored values.
 @Suite(.serialized) struct `Large records` {
     private func start(shards: Int = 2) throws -> Server {
-        try NodeShape(io: .epoll, shards: shards).start([
+        try NodeConfig(io: .epoll, shards: shards).start([
             "--client-memory", "16MiB", "--max-value", "4MiB", "--test-routes",
         ])
     }
 
     private func hasGrown(_ server: Server, from beforeKiB: Int) -> Bool {
-        !server.figures.isSanitized && server.figures.residentPeakKiB - beforeKiB > 64 << 10
+        !server.stats.isSanitized && server.stats.residentPeakKiB - beforeKiB > 64 << 10
     }
 
-    /// The events of 3 MB can't be copied for their listener, and the zeros are short.
+    /// The events of 3 MB can't be copied for their subscriber, and the zeros are short.
     @Test(arguments: [(500_000, "x", 400), (3_000_000, "x", 60), (3000, "\0", 8000)])
     func `a transaction of small changes to a value with a listener takes little memory`(
         _ size: Int, _ letter: String, _ changes: Int
     ) throws {
         let server = try start()
         let redis = try RESPCaller(server)
-        _ = try redis.ask("SET", "k", String(repeating: letter, count: size))
+        _ = try redis.call("SET", "k", String(repeating: letter, count: size))
         let feed = try Feed(try server.connect(), "/default/subscribe/k")
         #expect(try feed.next()?.isInitial == true)
-        let before = server.figures.residentPeakKiB
-        _ = try redis.ask("MULTI")
-        for _ in 0..<changes { _ = try redis.ask("SETRANGE", "k", "0", "y") }
-        #expect(try redis.ask("EXEC").hasSuffix("\(size)]"))
+        let before = server.stats.residentPeakKiB
+        _ = try redis.call("MULTI")
+        for _ in 0..<changes { _ = try redis.call("SETRANGE", "k", "0", "y") }
+        #expect(try redis.call("EXEC").hasSuffix("\(size)]"))
         var last = try feed.next(1)[0]
         while last.version != changes + 1 { last = try feed.next(1)[0] }
         #expect(last.data.utf8.count > size)
@@ -38,11 +38,12 @@ import Testing
         let alice = Caller(try server.connect(), try server.token("alice", "alice's secret"))
         expect(
             201, try alice.put("/t/key/k", "{\"a\":\"\(String(repeating: "x", count: 3 << 20))\"}"))
-        let before = server.figures.residentPeakKiB
-        let patch = Client.request("PATCH", "/t/key/k", alice.credentials, body: Array("{}".utf8))
+        let before = server.stats.residentPeakKiB
+        let patch = Client.requestBytes(
+            "PATCH", "/t/key/k", alice.credentials, body: Array("{}".utf8))
         let crowd = try (0..<40).map { _ in try server.connect(receiveBuffer: 4096) }
         for client in crowd { try client.send(patch + patch) }
-        for client in crowd { #expect(try client.hears()) }
+        for client in crowd { #expect(try client.waitForData()) }
         #expect(!hasGrown(server, from: before))
     }
 
@@ -52,8 +53,9 @@ import Testing
         let alice = Caller(try server.connect(), try server.token("alice", "alice's secret"))
         expect(
             201, try alice.put("/t/key/k", "{\"a\":\"\(String(repeating: "x", count: 1 << 20))\"}"))
-        let patch = Client.request("PATCH", "/t/key/k", alice.credentials, body: Array("{}".utf8))
-        let put = Client.request(
+        let patch = Client.requestBytes(
+            "PATCH", "/t/key/k", alice.credentials, body: Array("{}".utf8))
+        let put = Client.requestBytes(
             "PUT", "/t/key/k", alice.credentials, body: Array("{\"value\":1}".utf8))
         for _ in 0..<2 {
             let client = try server.connect()
@@ -69,61 +71,61 @@ import Testing
     func `HEAD of a large sorted set gives its length without rendering it each time`() throws {
         let server = try start()
         let redis = try RESPCaller(server)
-        _ = try redis.ask(["ZADD", "z"] + (0..<20_000).flatMap { ["\($0).1", "m\($0)"] })
-        let start = server.figures.ticks
-        let whole = try server.ask("GET", "/key/z")
-        let once = server.figures.ticks - start + 1
+        _ = try redis.call(["ZADD", "z"] + (0..<20_000).flatMap { ["\($0).1", "m\($0)"] })
+        let start = server.stats.ticks
+        let whole = try server.request("GET", "/key/z")
+        let once = server.stats.ticks - start + 1
         let renderedOnce = try server.testCount("rendered_bytes")
         #expect(whole.text.contains("{\"member\":\"m1\",\"score\":1.1}"))
         for client in try (0..<2).map({ _ in try server.connect() }) {
             for _ in 0..<100 {
-                let length = try client.ask("HEAD", "/key/z").header("content-length")
+                let length = try client.request("HEAD", "/key/z").header("content-length")
                 #expect(length == "\(whole.body.count)")
             }
         }
-        if isMeasuring { #expect(server.figures.ticks - start < 20 * once) }
+        if isMeasuring { #expect(server.stats.ticks - start < 20 * once) }
         #expect(try server.testCount("rendered_bytes") < 20 * renderedOnce)
     }
 
     @Test func `a value whose JSON can never fit is refused at once, or shown without it`() throws {
         let server = try start()
         let redis = try RESPCaller(server)
-        _ = try redis.ask("SETRANGE", "k", "3000000", "x")
-        #expect(try server.ask("GET", "/key/k").status == 413)
-        #expect(try server.ask("GET", "/default/store").json?["k"]?["too_long"]?.bool == true)
+        _ = try redis.call("SETRANGE", "k", "3000000", "x")
+        #expect(try server.request("GET", "/key/k").status == 413)
+        #expect(try server.request("GET", "/default/store").json?["k"]?["too_long"]?.bool == true)
         let feed = try Feed(try server.connect(), "/default/subscribe/k")
         _ = try (1...2).map { version in
             let event = try feed.next(1)[0]
             #expect(event.version == version && event.json?["value"]?["too_long"]?.bool == true)
-            return try redis.ask("APPEND", "k", "x")
+            return try redis.call("APPEND", "k", "x")
         }
     }
 
     @Test func `a subscription that waits for memory ends with its client`() throws {
         let server = try start()
         let redis = try RESPCaller(server)
-        _ = try redis.ask("SET", "k", String(repeating: "x", count: 3 << 20))
+        _ = try redis.call("SET", "k", String(repeating: "x", count: 3 << 20))
         // A queue keeps its memory until EXEC.
-        _ = try redis.ask("MULTI")
-        while try !redis.ask("SET", "q", String(repeating: "x", count: 100_000)).hasPrefix("-") {}
+        _ = try redis.call("MULTI")
+        while try !redis.call("SET", "q", String(repeating: "x", count: 100_000)).hasPrefix("-") {}
         let feed = try Feed(try server.connect(), "/default/subscribe/k")
         #expect(try feed.isQuiet(forMs: 100))
         feed.close()
         let sleeps = becomes {
-            let waits = server.figures.waits
+            let waits = server.stats.waits
             nap(ms: 500)
-            return server.figures.waits - waits < 8
+            return server.stats.waits - waits < 8
         }
         #expect(sleeps)
     }
 
     @Test func `a user gets an error for a reply that would take long to copy`() throws {
-        let alice = try TableNode.shared(NodeShape.few[0]).asAliceOverRESP()
-        _ = try alice.ask("HSET", "repeated", "f", String(repeating: "x", count: 1 << 20))
+        let alice = try TableNode.shared(NodeConfig.few[0]).asAliceOverRESP()
+        _ = try alice.call("HSET", "repeated", "f", String(repeating: "x", count: 1 << 20))
         let fields = [String](repeating: "f", count: 80)
-        #expect(try alice.ask(["HMGET", "repeated"] + fields).hasSuffix("ask for it in parts"))
-        #expect(try alice.ask("DEL", "repeated") == "1")
+        #expect(try alice.call(["HMGET", "repeated"] + fields).hasSuffix("ask for it in parts"))
+        #expect(try alice.call("DEL", "repeated") == "1")
         let names = [String](repeating: "client", count: 513)
-        #expect(try alice.ask(["COMMAND", "DOCS"] + names).hasPrefix("-ERR at most 512 commands"))
+        #expect(try alice.call(["COMMAND", "DOCS"] + names).hasPrefix("-ERR at most 512 commands"))
     }
 }

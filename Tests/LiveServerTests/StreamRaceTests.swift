@@ -2,17 +2,17 @@ import Synchronization
 import TestClient
 import Testing
 
-/// Writers write as fast as they can while listeners come, go and come back at random.
+/// Writers write as fast as they can while subscribers come, go and come back at random.
 @Suite(.serialized) struct `Listeners among writers` {
     private static let keys = (0..<12).map { "k\($0)" }
 
-    /// What one listener has been told, and what of it its last id covers.
-    private struct Told {
+    /// What one subscriber has received, and what of it its last id covers.
+    private struct Received {
         var versions: [String: Int] = [:]
         var values: [String: String] = [:]
         var faults: [String] = []
 
-        mutating func hear(_ message: Feed.Message) {
+        mutating func record(_ message: Feed.Message) {
             if message.name == "reset" {
                 versions = [:]
                 values = [:]
@@ -28,9 +28,9 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `each ends at the true state, and hears of a key in order`(_ shape: NodeShape) throws {
-        let server = try shape.start(["--heartbeat", "1s", "--test-routes"])
+    @Test(arguments: NodeConfig.allCases)
+    func `each ends at the true state, and hears of a key in order`(_ config: NodeConfig) throws {
+        let server = try config.start(["--heartbeat", "1s", "--test-routes"])
         let token = try server.token("alice", "alice's secret")
         let port = server.port
         let stops = Atomic(false)
@@ -41,7 +41,7 @@ import Testing
             var dice = Dice(seed: testSeed &+ UInt64(number) &* 7919)
             if number < writers {
                 let caller = Caller(try Client(port: port), token)
-                // Also after an error, or the listeners would go on for ever.
+                // Also after an error, or the subscribers would go on for ever.
                 defer {
                     if finished.add(1, ordering: .sequentiallyConsistent).newValue == writers {
                         // What expires has done so before anybody compares.
@@ -74,14 +74,14 @@ import Testing
                 mine = [2, 5, 7].map { Self.keys[$0] }
                 target = "/subscribe?" + mine.map { "topic=t/\($0)" }.joined(separator: "&")
             }
-            var told = Told()
-            var covered = Told()
+            var received = Received()
+            var covered = Received()
             var lastID: String? = nil
             while true {
                 let isFinal = stops.load(ordering: .sequentiallyConsistent)
                 // Told again may be what no id has covered.
-                told = lastID == nil ? Told(faults: told.faults) : covered
-                covered.faults = told.faults
+                received = lastID == nil ? Received(faults: received.faults) : covered
+                covered.faults = received.faults
                 let feed = try Feed(
                     try Client(port: port), target,
                     lastID.map { "Last-Event-ID: \($0)\r\n" } ?? "")
@@ -91,19 +91,19 @@ import Testing
                     readsLeft -= 1
                     let message = try feed.next(withinMs: isFinal ? 300 : 20)
                     // An id by itself covers all that came before it.
-                    if feed.lastID != known, message?.id == nil { covered = told }
+                    if feed.lastID != known, message?.id == nil { covered = received }
                     known = feed.lastID
                     guard let message else {
                         if isFinal || feed.hasEnded { break }
                         continue
                     }
-                    told.hear(message)
-                    if message.id != nil { covered = told }
+                    received.record(message)
+                    if message.id != nil { covered = received }
                 }
-                covered.faults = told.faults
+                covered.faults = received.faults
                 guard isFinal else {
                     lastID = dice.roll(10) < 7 ? feed.lastID : nil
-                    if lastID == nil { covered = Told(faults: told.faults) }
+                    if lastID == nil { covered = Received(faults: received.faults) }
                     feed.close()
                     continue
                 }
@@ -111,22 +111,22 @@ import Testing
                 for key in mine {
                     var value: String? = nil
                     // The silence may have been a stall of the server.
-                    let isTold = try becomes { () throws -> Bool in
+                    let isReceived = try becomes { () throws -> Bool in
                         let record = try asker.get("/t/key/\(key)")
                         value = record.status == 200 ? record.json?["value"]?.text : nil
-                        if told.values[key] == value { return true }
-                        while let message = try feed.next(withinMs: 20) { told.hear(message) }
+                        if received.values[key] == value { return true }
+                        while let message = try feed.next(withinMs: 20) { received.record(message) }
                         return false
                     }
-                    if !isTold {
-                        told.faults.append(
-                            "\(key) is \(value ?? "gone"), not \(told.values[key] ?? "gone")")
+                    if !isReceived {
+                        received.faults.append(
+                            "\(key) is \(value ?? "gone"), not \(received.values[key] ?? "gone")")
                     }
                 }
-                return told.faults
+                return received.faults
             }
         }
         for fault in faults.joined() { Issue.record("seed \(testSeed): \(fault)") }
-        #expect(server.answers)
+        #expect(server.isHealthy)
     }
 }

@@ -2,11 +2,11 @@ import TestClient
 import Testing
 
 @Suite(.serialized) struct `Slow listeners` {
-    @Test(arguments: NodeShape.allCases)
+    @Test(arguments: NodeConfig.allCases)
     func `one that does not read is told the newest state when it does`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let server = try shape.start(["--stream-buffer", "64KiB"])
+        let server = try config.start(["--stream-buffer", "64KiB"])
         let token = try server.token("alice", "alice's secret")
         let alice = Caller(try server.connect(), token)
         let targets = [
@@ -34,7 +34,7 @@ import Testing
             while true {
                 // Silence is the end only when everything that is due has come.
                 let hasAll = due.allSatisfy { newest[$0.key]?.0 == $0.value }
-                guard let message = try feed.next(withinMs: hasAll ? 500 : patienceMs) else {
+                guard let message = try feed.next(withinMs: hasAll ? 500 : waitMsMax) else {
                     break
                 }
                 if message.name == "lagged" {
@@ -59,17 +59,17 @@ import Testing
             let message = try #require(try feed.next())
             #expect(message.key == "k1" && message.value == "0" && message.id != nil)
         }
-        let metrics = try server.ask("GET", "/metrics")
+        let metrics = try server.request("GET", "/metrics")
         #expect(try #require(metrics.json?["streams"]?["conflated"]?.int) > 0)
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `many that do not read take bounded memory, and all end at the truth`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
         raiseDescriptorLimit()
         let count = isSoak ? 1_000 : 50
-        let server = try shape.start(["--stream-buffer", "32KiB"])
+        let server = try config.start(["--stream-buffer", "32KiB"])
         let token = try server.token("alice", "alice's secret")
         let alice = Caller(try server.connect(), token)
         expect(201, try alice.put("/t/key/k", "0"))
@@ -77,13 +77,13 @@ import Testing
             try Feed(try server.connect(receiveBuffer: 4096), "/t/subscribe/k")
         }
         #expect(try becomes { try alice.get("/t/subscribers/k").text == "{\"count\":\(count)}" })
-        let before = server.figures.residentKiB
+        let before = server.stats.residentKiB
         let pad = String(repeating: "p", count: 4_000)
         let writes = 150
         for n in 1...writes { expect(201, try alice.put("/t/key/k", "\"\(n) \(pad)\"")) }
-        let grown = server.figures.residentKiB - before
+        let grown = server.stats.residentKiB - before
         // 600 KB of events: held as such for each they would be 30 MB.
-        if !server.figures.isSanitized { #expect(grown < 20 << 10, "\(grown) KiB") }
+        if !server.stats.isSanitized { #expect(grown < 20 << 10, "\(grown) KiB") }
         for feed in feeds {
             var last: Feed.Message? = nil
             var lagged = 0
@@ -94,14 +94,14 @@ import Testing
             #expect(lagged > 0)
             feed.close()
         }
-        #expect(server.answers)
+        #expect(server.isHealthy)
     }
 
-    @Test(arguments: NodeShape.few)
-    func `a crowd that is told something keeps nobody else waiting`(_ shape: NodeShape) throws {
+    @Test(arguments: NodeConfig.few)
+    func `a crowd that is told something keeps nobody else waiting`(_ config: NodeConfig) throws {
         raiseDescriptorLimit()
         let count = isSoak ? 5_000 : 500
-        let server = try shape.start()
+        let server = try config.start()
         let token = try server.token("alice", "alice's secret")
         let alice = Caller(try server.connect(), token)
         let feeds = try (0..<count).map { _ in try Feed(try server.connect(), "/t/subscribe/k") }
@@ -121,7 +121,7 @@ import Testing
                 version = next
             }
         }
-        let pushes = try server.ask("GET", "/metrics").json?["streams"]?["events"]?.int
+        let pushes = try server.request("GET", "/metrics").json?["streams"]?["events"]?.int
         #expect(try #require(pushes) >= count)
         _ = skipped
     }
@@ -129,26 +129,26 @@ import Testing
     /// Each turn sent as much as one batch of completions holds, so that requests came to wait
     /// behind ever more of them: for seconds, where more was written than could be told. It is not
     /// time that counts here but what was told between one answer and the next.
-    @Test(.alsoMeasures, arguments: NodeShape.few)
-    func `a request does not wait behind all that a crowd is told`(_ shape: NodeShape) throws {
+    @Test(.alsoMeasures, arguments: NodeConfig.few)
+    func `a request does not wait behind all that a crowd is told`(_ config: NodeConfig) throws {
         raiseDescriptorLimit()
         let count = 2_000
-        let server = try shape.start()
+        let server = try config.start()
         let token = try server.token("alice", "alice's secret")
         let alice = Caller(try server.connect(), token)
         let feeds = try (0..<count).map { _ in try Feed(try server.connect(), "/t/subscribe/k") }
         #expect(try becomes { try alice.get("/t/subscribers/k").text == "{\"count\":\(count)}" })
         let others = try (0..<60).map { _ in try server.connect() }
         let asker = try server.connect()
-        func told() throws -> Int {
-            let metrics = try asker.ask("GET", "/metrics").json
+        func sentEventCount() throws -> Int {
+            let metrics = try asker.request("GET", "/metrics").json
             return try #require(metrics?["streams"]?["events"]?.int)
         }
         var between: [Int] = []
         for round in 1...20 {
             for n in 1...4 { expect(201, try alice.put("/t/key/k", "\(n)")) }
-            for other in others { try other.send(Client.request("GET", "/health")) }
-            let marks = try (0..<4).map { _ in try told() }
+            for other in others { try other.send(Client.requestBytes("GET", "/health")) }
+            let marks = try (0..<4).map { _ in try sentEventCount() }
             for other in others { expect(200, try other.reply()) }
             // While the crowd is being told; what waits has had some rounds to gather.
             guard round > 5, marks[3] > marks[2] else { continue }
@@ -157,6 +157,6 @@ import Testing
         // A client that waits for a processor sees more events between its answers.
         if isMeasuring, let least = between.min() { #expect(least < 600, "\(between)") }
         for feed in feeds { feed.close() }
-        #expect(server.answers)
+        #expect(server.isHealthy)
     }
 }

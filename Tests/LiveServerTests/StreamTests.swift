@@ -3,9 +3,9 @@ import TestClient
 import Testing
 
 @Suite(.serialized) struct `Live updates` {
-    @Test(arguments: NodeShape.allCases)
-    func `a listener is told the present record, then every change`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `a listener is told the present record, then every change`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let table = node.table()
         let alice = try node.asAlice()
         expect(201, try alice.put("/\(table)/key/k", "{\"n\":1}"))
@@ -27,35 +27,35 @@ import Testing
         expect(200, try alice.delete("/\(table)/key/k"))
         expect(201, try alice.put("/\(table)/key/k", "{\"n\":4}"))
         expect(200, try alice.patch("/\(table)/key/k", "{\"m\":5}"))
-        let told = try feed.next(4)
-        #expect(told.map(\.event) == ["Updated", "Deleted", "Updated", "Updated"])
-        #expect(told.map(\.version) == [2, 3, 4, 5])
-        #expect(told[3].value == "{\"n\":4,\"m\":5}")
-        #expect(told.allSatisfy { !$0.isInitial && $0.name == nil && $0.id != nil })
+        let received = try feed.next(4)
+        #expect(received.map(\.event) == ["Updated", "Deleted", "Updated", "Updated"])
+        #expect(received.map(\.version) == [2, 3, 4, 5])
+        #expect(received[3].value == "{\"n\":4,\"m\":5}")
+        #expect(received.allSatisfy { !$0.isInitial && $0.name == nil && $0.id != nil })
         #expect(try feed.isQuiet(forMs: 30))
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `a key and a table that are not there are waited for`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `a key and a table that are not there are waited for`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let table = node.table("unheard")
         let feed = try node.feed("/\(table)/subscribe/k")
         #expect(feed.isOpen)
-        #expect(try node.listeners(1, of: "/\(table)/subscribers/k"))
+        #expect(try node.waitForSubscribers(1, of: "/\(table)/subscribers/k"))
         expect(201, try node.asAlice().put("/\(table)/key/k", "1"))
         #expect(try feed.next()?.value == "1")
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `an expiry and a put of many are told`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `an expiry and a put of many are told`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let table = node.table()
         let alice = try node.asAlice()
         let feed = try node.feed("/\(table)/subscribe?prefix=")
-        #expect(try node.listeners(1, of: "/\(table)/subscribers/a"))
+        #expect(try node.waitForSubscribers(1, of: "/\(table)/subscribers/a"))
         expect(200, try alice.post("/\(table)/store", "{\"a\":1,\"b\":2,\"c\":[3]}"))
-        let told = try feed.next(3)
-        #expect(Set(told.compactMap(\.key)) == ["a", "b", "c"])
+        let received = try feed.next(3)
+        #expect(Set(received.compactMap(\.key)) == ["a", "b", "c"])
         expect(201, try alice.put("/\(table)/key/a?ttl=1s", "9"))
         let expires = try #require(try feed.next()?.json?["value"]?["expires_at"]?.int)
         let gone = try #require(try feed.next())
@@ -63,9 +63,9 @@ import Testing
         #expect(gone.event == "Expired" && gone.key == "a" && gone.version == 3)
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `many topics come over one connection, each change once`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `many topics come over one connection, each change once`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let (one, two) = (node.table("one"), node.table("two"))
         let alice = try node.asAlice()
         for key in ["a", "b", "pa", "pb", "q"] {
@@ -85,25 +85,25 @@ import Testing
             expect(201, try alice.put("/\(one)/key/\(key)", "2"))
             expect(201, try alice.put("/\(two)/key/\(key)", "2"))
         }
-        let told = try feed.next(4)
-        #expect(Set(told.compactMap(\.key)) == ["a", "pa", "pc", "b"])
+        let received = try feed.next(4)
+        #expect(Set(received.compactMap(\.key)) == ["a", "pa", "pc", "b"])
         #expect(try feed.isQuiet(forMs: 30))
 
         let both = try node.feed("/\(one)/subscribe?key=a&key=b&prefix=q&initial=false")
-        #expect(try node.listeners(2, of: "/\(one)/subscribers/a"))
+        #expect(try node.waitForSubscribers(2, of: "/\(one)/subscribers/a"))
         #expect(try both.isQuiet(forMs: 30))
         expect(201, try alice.put("/\(one)/key/b", "3"))
         #expect(try both.next()?.key == "b")
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `who comes back is told what it missed, and nothing else`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `who comes back is told what it missed, and nothing else`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let table = node.table()
         let alice = try node.asAlice()
         for target in ["/\(table)/subscribe/k1", "/\(table)/subscribe?prefix=k"] {
             let feed = try node.feed(target + (target.contains("?") ? "&" : "?") + "initial=false")
-            #expect(try feed.placeToResume() != nil)
+            #expect(try feed.waitForResumeID() != nil)
             expect(201, try alice.put("/\(table)/key/k1", "1"))
             _ = try feed.next(1)
             let last = try #require(feed.lastID)
@@ -116,20 +116,20 @@ import Testing
             #expect(missed.allSatisfy { $0.name == nil && !$0.isInitial })
             expect(201, try alice.put("/\(table)/key/k1", "6"))
             #expect(try again.next()?.value == "6")
-            let place = try #require(try again.placeToResume())
-            let asked = try node.feed(
-                target + (target.contains("?") ? "&" : "?") + "lastEventId=\(place)")
-            #expect(try asked.isQuiet(forMs: 50))
+            let resumeID = try #require(try again.waitForResumeID())
+            let resumed = try node.feed(
+                target + (target.contains("?") ? "&" : "?") + "lastEventId=\(resumeID)")
+            #expect(try resumed.isQuiet(forMs: 50))
             expect(201, try alice.put("/\(table)/key/k1", "7"))
-            #expect(try asked.next()?.value == "7")
+            #expect(try resumed.next()?.value == "7")
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
+    @Test(arguments: NodeConfig.allCases)
     func `what can't be replayed is said, and the present state follows`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let node = try TableNode(shape)
+        let node = try TableNode(config)
         let table = node.table()
         let alice = try node.asAlice()
         expect(201, try alice.put("/\(table)/key/k", "1"))
@@ -143,9 +143,9 @@ import Testing
             for query in ["", "?initial=false"] {
                 let again = try node.feed(
                     "/\(table)/subscribe/k\(query)", "Last-Event-ID: \(id)\r\n")
-                let told = try again.next(2)
-                #expect(told[0].name == "reset" && !told[0].data.isEmpty, "\(id)")
-                #expect(told[1].isInitial && told[1].value == "1", "\(id)")
+                let received = try again.next(2)
+                #expect(received[0].name == "reset" && !received[0].data.isEmpty, "\(id)")
+                #expect(received[1].isInitial && received[1].value == "1", "\(id)")
             }
         }
         // More changes than are remembered. Each is awaited, because conflated ones might fit.
@@ -155,22 +155,22 @@ import Testing
             #expect(try feed.next(1)[0].version == version)
         }
         let again = try node.feed("/\(table)/subscribe/k", "Last-Event-ID: \(last)\r\n")
-        let told = try again.next(2)
-        #expect(told[0].name == "reset")
-        #expect(told[1].version == 13)
+        let received = try again.next(2)
+        #expect(received[0].name == "reset")
+        #expect(received[1].version == 13)
     }
 
-    @Test(arguments: NodeShape.allCases)
+    @Test(arguments: NodeConfig.allCases)
     func `a value larger than all that is remembered is told, and what follows it`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
         // On a shared node, other tests can fill a mailbox. Such a value then causes a `reset`.
-        let server = try shape.start()
+        let server = try config.start()
         let writer = try RESPCaller(server)
         let feed = try Feed(try server.connect(), "/default/subscribe/k")
         let long = String(repeating: "x", count: 2_000_000)
         for version in 1...6 {
-            #expect(try writer.ask("SET", "k", version % 2 == 1 ? long : "1") == "OK")
+            #expect(try writer.call("SET", "k", version % 2 == 1 ? long : "1") == "OK")
             let event = try feed.next(1)[0]
             #expect(event.version == version, "\(event)")
         }
@@ -185,10 +185,10 @@ import Testing
         try inOneOfSeveralTries {
             var taken = Duration.zero
             for _ in 0..<6 {
-                #expect(try writer.ask("SET", "k", long) == "OK")
-                var count = try feed.client.drop()
+                #expect(try writer.call("SET", "k", long) == "OK")
+                var count = try feed.client.discardAvailable()
                 taken += try ContinuousClock().measure {
-                    while count < long.utf8.count { count += try feed.client.drop() }
+                    while count < long.utf8.count { count += try feed.client.discardAvailable() }
                 }
             }
             try requireInTime(taken < .seconds(1))
@@ -204,20 +204,20 @@ import Testing
         for version in 1...5 {
             // The write and the heartbeat are due in the same turn.
             server.signal(SIGSTOP)
-            try writer.say("SET", "k", String(repeating: "x", count: 2000))
+            try writer.send("SET", "k", String(repeating: "x", count: 2000))
             usleep(150_000)
             server.signal(SIGCONT)
-            _ = try writer.hear()
+            _ = try writer.receive()
             let event = try feed.next(1)[0]
             #expect(event.version == version, "\(event)")
         }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `a table of many records is listed once, while it changes`(_ shape: NodeShape) throws {
+    @Test(arguments: NodeConfig.allCases)
+    func `a table of many records is listed once, while it changes`(_ config: NodeConfig) throws {
         // A stream that may hold all of it is never told that it fell behind, however small the
         // sockets' buffers are.
-        let server = try shape.start(["--stream-buffer", "4MiB"])
+        let server = try config.start(["--stream-buffer", "4MiB"])
         let alice = Caller(try server.connect(), try server.token("alice", "alice's secret"))
         let table = "t"
         let pad = String(repeating: "p", count: 400)
@@ -227,7 +227,7 @@ import Testing
         }
         let feed = try Feed(try server.connect(), "/\(table)/subscribe")
         var versions: [String: Int] = [:]
-        func hear(_ message: Feed.Message) throws {
+        func record(_ message: Feed.Message) throws {
             let key = try #require(message.key)
             let version = try #require(message.version)
             if message.isInitial { #expect(versions[key] == nil, "\(key) was listed twice") }
@@ -239,23 +239,23 @@ import Testing
             expect(201, try alice.put("/\(table)/key/k\(1000 + n)", "\(n)"))
         }
         expect(201, try alice.put("/\(table)/key/last", "1"))
-        while versions["last"] == nil || versions.count < 801 { try hear(feed.next(1)[0]) }
+        while versions["last"] == nil || versions.count < 801 { try record(feed.next(1)[0]) }
         // Another shard's changes may come later than the last one.
         for n in stride(from: 0, to: 800, by: 7) {
-            while versions["k\(1000 + n)"] == 1 { try hear(feed.next(1)[0]) }
+            while versions["k\(1000 + n)"] == 1 { try record(feed.next(1)[0]) }
         }
-        while let message = try feed.next(withinMs: 50) { try hear(message) }
+        while let message = try feed.next(withinMs: 50) { try record(message) }
         #expect(versions.count == 801)
         for n in 0..<800 { #expect(versions["k\(1000 + n)"] == (n % 7 == 0 ? 2 : 1)) }
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `no value breaks the framing`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `no value breaks the framing`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let table = node.table()
         let alice = try node.asAlice()
         let feed = try node.feed("/\(table)/subscribe/k")
-        #expect(try node.listeners(1, of: "/\(table)/subscribers/k"))
+        #expect(try node.waitForSubscribers(1, of: "/\(table)/subscribers/k"))
         let values = [
             "{\n\"a\"\r\n:\r[1,\n\n2]\n}", "\"\\n\\r\\u0000data: x\\n\\n\"", "\"\u{2028}\u{85}\"",
             "\"\\u000aid: 7\\u000a\"", "[\n\n\n]",
@@ -263,59 +263,59 @@ import Testing
         ]
         for value in values {
             expect(201, try alice.put("/\(table)/key/k", value))
-            let told = try #require(try feed.next())
+            let received = try #require(try feed.next())
             let flat = String(value.map { $0.isNewline && $0.isASCII ? " " : $0 })
             #expect(
-                told.value?.replacing(" ", with: "") == flat.replacing(" ", with: ""),
+                received.value?.replacing(" ", with: "") == flat.replacing(" ", with: ""),
                 "\(value.prefix(60))")
         }
         let key = "%0Adata:%20x%0D%0A%0A%00%22"
         let other = try node.feed("/\(table)/subscribe/\(key)")
-        #expect(try node.listeners(1, of: "/\(table)/subscribers/\(key)"))
+        #expect(try node.waitForSubscribers(1, of: "/\(table)/subscribers/\(key)"))
         expect(201, try alice.put("/\(table)/key/\(key)", "1"))
         #expect(try other.next()?.key == "\ndata: x\r\n\n\0\"")
     }
 
-    @Test(arguments: NodeShape.allCases)
+    @Test(arguments: NodeConfig.allCases)
     func `an HTTP 1.0 client gets a stream that ends with its connection`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let node = try TableNode.shared(shape)
+        let node = try TableNode.shared(config)
         let table = node.table()
         let feed = try node.feed("/\(table)/subscribe/k", version: "1.0")
         #expect(feed.isOpen && feed.head.header("transfer-encoding") == nil)
-        #expect(try node.listeners(1, of: "/\(table)/subscribers/k"))
+        #expect(try node.waitForSubscribers(1, of: "/\(table)/subscribers/k"))
         expect(201, try node.asAlice().put("/\(table)/key/k", "1"))
         #expect(try feed.next()?.value == "1")
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `listeners are counted, and those who leave are not`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `listeners are counted, and those who leave are not`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let table = node.table()
         let path = "/\(table)/subscribers/k"
-        let asker = try node.asStranger()
+        let asker = try node.asAnonymous()
         #expect(try asker.get(path).text == "{\"count\":0}")
         let feeds = try [
             "/subscribe/k", "/subscribe/k", "/subscribe?prefix=", "/subscribe?prefix=k",
         ]
         .map { try node.feed("/\(table)\($0)") }
-        #expect(try node.listeners(4, of: path))
-        #expect(try node.listeners(1, of: "/\(table)/subscribers/j"))
+        #expect(try node.waitForSubscribers(4, of: path))
+        #expect(try node.waitForSubscribers(1, of: "/\(table)/subscribers/j"))
         let open = try #require(try asker.get("/stats").json?["active_sse_connections"]?.int)
         #expect(open >= 4)
         feeds[0].close()
         feeds[2].client.reset()
-        #expect(try node.listeners(2, of: path))
+        #expect(try node.waitForSubscribers(2, of: path))
         feeds[1].client.finishSending()
         feeds[3].close()
-        #expect(try node.listeners(0, of: path))
-        expect(405, try asker.say("POST", path, "{}"))
+        #expect(try node.waitForSubscribers(0, of: path))
+        expect(405, try asker.request("POST", path, "{}"))
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `comments keep a quiet stream, and a drain says goodbye`(_ shape: NodeShape) throws {
-        let server = try shape.start(["--heartbeat", "200ms"])
+    @Test(arguments: NodeConfig.allCases)
+    func `comments keep a quiet stream, and a drain says goodbye`(_ config: NodeConfig) throws {
+        let server = try config.start(["--heartbeat", "200ms"])
         let feeds = try (0..<5).map { _ in try Feed(try server.connect(), "/t/subscribe/k") }
         for feed in feeds {
             #expect(try becomes { try feed.isQuiet(forMs: 20) && feed.comments >= 3 })

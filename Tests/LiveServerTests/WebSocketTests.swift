@@ -1,19 +1,20 @@
 import TestClient
 import Testing
 
-/// What a client says on `/_test/ws`, and what it hears until the server closes or the table ends.
+/// What a client sends on `/_test/ws`, and what it receives until the server closes or the table
+/// ends.
 struct EchoExample: CustomTestStringConvertible, Sendable {
     var name: String
-    var says: [UInt8]
-    var hears: [Socket.Heard]
+    var sends: [UInt8]
+    var receives: [Socket.Message]
     /// The server ends the connection after it.
     var ends: Bool
 
-    init(_ name: String, _ says: [[UInt8]], _ hears: [Socket.Heard], ends: Bool? = nil) {
+    init(_ name: String, _ sends: [[UInt8]], _ receives: [Socket.Message], ends: Bool? = nil) {
         self.name = name
-        self.says = says.flatMap { $0 }
-        self.hears = hears
-        if case .close = hears.last { self.ends = true } else { self.ends = ends ?? false }
+        self.sends = sends.flatMap { $0 }
+        self.receives = receives
+        if case .close = receives.last { self.ends = true } else { self.ends = ends ?? false }
     }
 
     var testDescription: String { name }
@@ -24,11 +25,11 @@ struct EchoExample: CustomTestStringConvertible, Sendable {
     private static func more(_ text: String, isFinal: Bool = true) -> [UInt8] {
         Socket.frame(0, Array(text.utf8), isFinal: isFinal)
     }
-    private static func refused(_ code: Int, _ sentence: String) -> [Socket.Heard] {
+    private static func refused(_ code: Int, _ sentence: String) -> [Socket.Message] {
         [.close(code, sentence)]
     }
     private static let ping = Socket.frame(9, Array("p".utf8))
-    private static let pong = Socket.Heard.pong(Array("p".utf8))
+    private static let pong = Socket.Message.pong(Array("p".utf8))
 
     static var all: [EchoExample] { talk + wrong + closes }
 
@@ -173,23 +174,23 @@ struct EchoExample: CustomTestStringConvertible, Sendable {
         let server = try Server.start(io: io, ["--test-routes"])
         for example in examples {
             let socket = try server.socket("/_test/ws")
-            try send(socket.client, example.says)
-            var heard: [Socket.Heard] = []
+            try send(socket.client, example.sends)
+            var received: [Socket.Message] = []
             do {
-                for _ in example.hears { heard.append(try socket.hear()) }
+                for _ in example.receives { received.append(try socket.receive()) }
             } catch {
-                Issue.record("\(example.name): \(error) after \(heard)")
+                Issue.record("\(example.name): \(error) after \(received)")
             }
-            #expect(heard == example.hears, "\(example.name)")
+            #expect(received == example.receives, "\(example.name)")
             if example.ends {
-                let ending = socket.client.ending()
+                let ending = socket.client.waitForEnd()
                 #expect(ending.isOver, "\(example.name): \(ending)")
             } else {
                 try socket.client.send(Socket.frame(9, [7]))
-                #expect(try socket.hear() == .pong([7]), "\(example.name)")
+                #expect(try socket.receive() == .pong([7]), "\(example.name)")
             }
         }
-        #expect(server.answers)
+        #expect(server.isHealthy)
     }
 
     @Test(arguments: IODriver.allCases)
@@ -199,7 +200,7 @@ struct EchoExample: CustomTestStringConvertible, Sendable {
 
     @Test(arguments: IODriver.allCases)
     func `the answers are the same when the bytes come one by one`(_ io: IODriver) throws {
-        let short = EchoExample.all.filter { $0.says.count < 1000 }
+        let short = EchoExample.all.filter { $0.sends.count < 1000 }
         try play(io, short) { try $0.sendByteByByte($1) }
     }
 
@@ -208,9 +209,9 @@ struct EchoExample: CustomTestStringConvertible, Sendable {
         let server = try Server.start(io: io, ["--test-routes"])
         let client = try server.connect()
         try client.send(
-            Array(Socket.opening("/_test/ws").utf8) + Socket.frame(1, Array("early".utf8)))
+            Array(Socket.handshake("/_test/ws").utf8) + Socket.frame(1, Array("early".utf8)))
         #expect(try client.reply().status == 101)
-        #expect(try Socket(client).hear() == .text("early"))
+        #expect(try Socket(client).receive() == .text("early"))
     }
 
     @Test(arguments: IODriver.allCases)
@@ -229,10 +230,10 @@ struct EchoExample: CustomTestStringConvertible, Sendable {
             if count == 0 { nap(ms: 2) }
             try #require(sent < 64 << 20, "everything was taken")
         }
-        let resident = server.figures.residentKiB
+        let resident = server.stats.residentKiB
         #expect(resident < 128 * 1024, "\(resident) KiB")
         for _ in 0..<sent / frame.count {
-            #expect(try socket.hear() == .bytes(Array(repeating: 0x78, count: 100_000)))
+            #expect(try socket.receive() == .bytes(Array(repeating: 0x78, count: 100_000)))
         }
     }
 }
@@ -242,7 +243,7 @@ struct EchoExample: CustomTestStringConvertible, Sendable {
     func `an opening is answered as its own example says`(_ io: IODriver) throws {
         let server = try Server.start(io: io)
         let client = try server.connect()
-        try client.send(Socket.opening("/ws"))
+        try client.send(Socket.handshake("/ws"))
         let reply = try client.reply()
         #expect(reply.status == 101)
         #expect(reply.header("upgrade") == "websocket")
@@ -258,25 +259,25 @@ struct EchoExample: CustomTestStringConvertible, Sendable {
     ) throws {
         let server = try Server.start(io: io)
         let client = try server.connect()
-        let plain = try client.ask("GET", "/ws")
+        let plain = try client.request("GET", "/ws")
         #expect(plain.status == 426)
         #expect(plain.header("upgrade") == "websocket")
         #expect(plain.header("sec-websocket-version") == "13")
-        try client.send(Socket.opening("/ws").replacing("Version: 13", with: "Version: 8"))
+        try client.send(Socket.handshake("/ws").replacing("Version: 13", with: "Version: 8"))
         let old = try client.reply()
         #expect(old.status == 426)
         #expect(old.header("sec-websocket-version") == "13")
-        try client.send(Socket.opening("/ws").replacing(Socket.key, with: "short"))
+        try client.send(Socket.handshake("/ws").replacing(Socket.key, with: "short"))
         #expect(try client.reply().status == 400)
-        #expect(try client.ask("POST", "/ws").status == 405)
-        #expect(try client.ask("GET", "/health").status == 200)
+        #expect(try client.request("POST", "/ws").status == 405)
+        #expect(try client.request("GET", "/health").status == 200)
     }
 
     @Test(arguments: IODriver.allCases)
     func `the echo is there for tests only`(_ io: IODriver) throws {
         let server = try Server.start(io: io)
         let client = try server.connect()
-        try client.send(Socket.opening("/_test/ws"))
+        try client.send(Socket.handshake("/_test/ws"))
         let reply = try client.reply()
         #expect(reply.status == 404)
     }
@@ -293,23 +294,23 @@ struct EchoExample: CustomTestStringConvertible, Sendable {
             "https://b.example", "null", "http://localhost.b.example", "https://a.example.b",
         ] {
             let client = try narrow.connect()
-            try client.send(Socket.opening("/ws", "Origin: \(origin)\r\n"))
+            try client.send(Socket.handshake("/ws", "Origin: \(origin)\r\n"))
             #expect(try client.reply().status == 403, "\(origin)")
         }
     }
 
     @Test(arguments: [2])
     func `an opening waits for the answers before it`(_ shards: Int) throws {
-        let server = try NodeShape(io: .uring, shards: shards).start(["--test-routes"])
+        let server = try NodeConfig(io: .uring, shards: shards).start(["--test-routes"])
         let client = try server.connect()
         var requests = ""
         for key in 0..<20 { requests += "GET /t/key/k\(key) HTTP/1.1\r\nHost: t\r\n\r\n" }
         try client.send(
-            Array((requests + Socket.opening("/_test/ws")).utf8)
+            Array((requests + Socket.handshake("/_test/ws")).utf8)
                 + Socket.frame(1, Array("after".utf8)))
         for _ in 0..<20 { #expect(try client.reply().status == 404) }
         #expect(try client.reply().status == 101)
-        #expect(try Socket(client).hear() == .text("after"))
+        #expect(try Socket(client).receive() == .text("after"))
     }
 
     @Test(arguments: IODriver.allCases)
@@ -318,10 +319,10 @@ struct EchoExample: CustomTestStringConvertible, Sendable {
         let polite = try server.socket("/ws")
         let rude = try server.socket("/ws")
         server.signal(15)
-        #expect(try polite.hear() == .close(1001, "The node is draining"))
+        #expect(try polite.receive() == .close(1001, "The node is draining"))
         try polite.client.send(Socket.close(1001))
-        #expect(polite.client.ending().isOver)
-        #expect(try rude.hear() == .close(1001, "The node is draining"))
+        #expect(polite.client.waitForEnd().isOver)
+        #expect(try rude.receive() == .close(1001, "The node is draining"))
         #expect(server.waitForExit() == .code(0))
     }
 
@@ -329,7 +330,7 @@ struct EchoExample: CustomTestStringConvertible, Sendable {
     func `sockets are counted while they are open`(_ io: IODriver) throws {
         let server = try Server.start(io: io)
         func figure(_ name: String) throws -> String? {
-            let reply = try server.connect().ask("GET", "/metrics", "Accept: text/plain\r\n")
+            let reply = try server.connect().request("GET", "/metrics", "Accept: text/plain\r\n")
             let lines = reply.text.split(separator: "\n")
             return lines.first { $0.hasPrefix(name) }?.split(separator: " ").last.map(String.init)
         }

@@ -61,13 +61,13 @@ import Testing
     func `says what happened and dies by the same signal`(
         kind: String, signal: Int32, start: String
     ) throws {
-        for place in [[], ["thread"]] as [[String]] {
-            let death = place.isEmpty ? try probe(kind) : try probe(kind, "thread")
+        for options in [[], ["thread"]] as [[String]] {
+            let death = options.isEmpty ? try probe(kind) : try probe(kind, "thread")
             #expect(death.signal == signal)
             #expect(!death.dumpedCore)
             let first = try #require(death.lines.first)
             #expect(first.hasPrefix(start))
-            #expect(first.hasSuffix("in thread \(place.isEmpty ? "crash-probe" : "shard 3")"))
+            #expect(first.hasSuffix("in thread \(options.isEmpty ? "crash-probe" : "shard 3")"))
             let second = try #require(death.lines.dropFirst().first)
             #expect(
                 second.contains(/^  version 1\.2\.3-test, build id [0-9a-f]{16,}, loaded at 0x/))

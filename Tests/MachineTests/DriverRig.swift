@@ -28,14 +28,14 @@ enum DriverKind: String, CaseIterable, Codable, Sendable {
 
 /// A driver with an owner that keeps the rules of `Driver` and records everything that happens.
 final class DriverRig {
-    static let patienceMs: UInt64 = 25_000
+    static let waitMsMax: UInt64 = 25_000
 
     let driver: Driver
     let waker: Waker
-    /// What happened to each socket, in order; bytes are in `heard`.
+    /// What happened to each socket, in order; bytes are in `received`.
     private(set) var seen: [UInt32: [Completion.Kind]] = [:]
     private(set) var results: [UInt32: [Completion.Kind: Int32]] = [:]
-    private(set) var heard: [UInt32: [UInt8]] = [:]
+    private(set) var received: [UInt32: [UInt8]] = [:]
     private(set) var accepted: [Int32] = []
     private(set) var acceptStops: [Int32] = []
     private(set) var wakeUps = 0
@@ -75,7 +75,7 @@ final class DriverRig {
     /// Turns until something has become so. It blocks in the driver as a shard does, so a driver
     /// that forgets somebody is found out.
     func until(_ condition: () -> Bool) -> Bool {
-        let end = Clock.monotonicMs() + Self.patienceMs
+        let end = Clock.monotonicMs() + Self.waitMsMax
         while !condition() {
             let now = Clock.monotonicMs()
             if now >= end { return false }
@@ -85,7 +85,7 @@ final class DriverRig {
     }
 
     /// Turns for a while, to see that nothing more comes.
-    func settle(ms: UInt64 = 30) {
+    func runIdle(ms: UInt64 = 30) {
         let end = Clock.monotonicMs() + ms
         while Clock.monotonicMs() < end { turn(timeoutMs: 5) }
     }
@@ -95,7 +95,7 @@ final class DriverRig {
         driver.startReceiving(index)
     }
 
-    func giveBuffersBack() {
+    func recycleBuffers() {
         keepsBuffers = false
         for buffer in kept { driver.recycleBuffer(buffer) }
         kept = []
@@ -107,7 +107,7 @@ final class DriverRig {
 
     func forget(_ index: UInt32) {
         seen[index] = nil
-        heard[index] = nil
+        received[index] = nil
         results[index] = nil
     }
 
@@ -124,7 +124,7 @@ final class DriverRig {
         case .received:
             let bytes = UnsafeBufferPointer(
                 start: driver.address(ofBuffer: completion.buffer), count: Int(completion.result))
-            heard[completion.index, default: []] += bytes
+            received[completion.index, default: []] += bytes
             if keepsBuffers {
                 kept.append(completion.buffer)
             } else {
@@ -169,9 +169,9 @@ struct Peer {
     func say(_ text: String) { say(Array(text.utf8)) }
 
     /// What is here now, without waiting.
-    func hear(most: Int = 1 << 20) -> [UInt8] {
-        var bytes = [UInt8](repeating: 0, count: most)
-        let count = recv(fd, &bytes, most, Int32(MSG_DONTWAIT))
+    func readAvailable(limit: Int = 1 << 20) -> [UInt8] {
+        var bytes = [UInt8](repeating: 0, count: limit)
+        let count = recv(fd, &bytes, limit, Int32(MSG_DONTWAIT))
         return Array(bytes.prefix(max(0, count)))
     }
 

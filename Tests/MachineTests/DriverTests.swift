@@ -22,7 +22,7 @@ import Testing
         rig.driver.stopAccepting(listener: 3)
         #expect(rig.until { !rig.acceptStops.isEmpty })
         peers.append(.connect(to: listener.address))
-        rig.settle()
+        rig.runIdle()
         #expect(rig.acceptStops == [-ECANCELED])
         #expect(rig.accepted.count == 20)
 
@@ -62,24 +62,24 @@ import Testing
         let (ours, peer) = Peer.pair()
         rig.listen(5, fd: ours)
         rig.turn()
-        var said: [UInt8] = []
+        var sent: [UInt8] = []
         for size in [1, 2, 4095, 4096, 4097, 30_000] {
-            let piece = (0..<size).map { UInt8(truncatingIfNeeded: $0 &* 31 &+ said.count) }
+            let piece = (0..<size).map { UInt8(truncatingIfNeeded: $0 &* 31 &+ sent.count) }
             peer.say(piece)
-            said += piece
-            #expect(rig.until { rig.heard[5]?.count == said.count })
+            sent += piece
+            #expect(rig.until { rig.received[5]?.count == sent.count })
         }
-        #expect(rig.heard[5] == said)
+        #expect(rig.received[5] == sent)
         peer.say("the last words")
         peer.finishSaying()
         #expect(rig.until { rig.count(.ended, of: 5) == 1 })
         #expect(rig.results[5]?[.ended] == 0)
-        #expect(rig.heard[5] == said + "the last words".utf8)
+        #expect(rig.received[5] == sent + "the last words".utf8)
         // Ours is still open.
-        if !rig.driver.send(5, Self.word.start, count: Self.word.count) {
+        if !rig.driver.send(5, Self.shortFiller.start, count: Self.shortFiller.count) {
             #expect(rig.until { rig.count(.sent, of: 5) == 1 })
         }
-        #expect(peer.hear() == Array(Self.word.bytes))
+        #expect(peer.readAvailable() == Array(Self.shortFiller.bytes))
         #expect(rig.close(5))
         #expect(rig.count(.ended, of: 5) == 1)
         peer.close()
@@ -114,22 +114,22 @@ import Testing
         let (ours, peer) = Peer.pair()
         rig.listen(0, fd: ours)
         peer.say("one")
-        #expect(rig.until { rig.heard[0]?.count == 3 })
+        #expect(rig.until { rig.received[0]?.count == 3 })
         rig.driver.pauseReceiving(0)
         rig.turn()
         rig.turn()
         peer.say("two")
-        rig.settle()
-        #expect(rig.heard[0] == Array("one".utf8))
+        rig.runIdle()
+        #expect(rig.received[0] == Array("one".utf8))
         rig.driver.startReceiving(0)
-        #expect(rig.until { rig.heard[0]?.count == 6 })
+        #expect(rig.until { rig.received[0]?.count == 6 })
         // Between two turns it is nobody's business how often the owner changed its mind.
         for _ in 0..<5 {
             rig.driver.pauseReceiving(0)
             rig.driver.startReceiving(0)
         }
         peer.say("three")
-        #expect(rig.until { rig.heard[0]?.count == 11 })
+        #expect(rig.until { rig.received[0]?.count == 11 })
         rig.driver.startReceiving(0)
         rig.driver.pauseReceiving(0)
         rig.driver.pauseReceiving(0)
@@ -137,7 +137,7 @@ import Testing
         peer.say("four")
         peer.finishSaying()
         #expect(rig.until { rig.count(.ended, of: 0) == 1 })
-        #expect(rig.heard[0] == Array("onetwothreefour".utf8))
+        #expect(rig.received[0] == Array("onetwothreefour".utf8))
         #expect(rig.close(0))
         peer.close()
     }
@@ -150,11 +150,11 @@ import Testing
         peer.say("early")
         peer.finishSaying()
         rig.driver.adoptSocket(0, fd: ours)
-        rig.settle()
+        rig.runIdle()
         #expect(rig.seen[0] == nil)
         rig.driver.startReceiving(0)
         #expect(rig.until { rig.count(.ended, of: 0) == 1 })
-        #expect(rig.heard[0] == Array("early".utf8))
+        #expect(rig.received[0] == Array("early".utf8))
         peer.close()
     }
 
@@ -174,10 +174,10 @@ import Testing
         #expect(
             rig.until {
                 wasBehind = wasBehind || rig.driver.isBehind
-                return (0..<12).allSatisfy { rig.heard[$0]?.count == 1 }
+                return (0..<12).allSatisfy { rig.received[$0]?.count == 1 }
             })
         #expect(wasBehind)
-        rig.settle()
+        rig.runIdle()
         #expect(!rig.driver.isBehind)
         for pair in pairs { pair.peer.close() }
     }
@@ -200,7 +200,7 @@ import Testing
             for pair in pairs { pair.peer.say(piece) }
             #expect(
                 rig.until {
-                    pairs.indices.allSatisfy { rig.heard[UInt32($0)]?.count == round * 1000 }
+                    pairs.indices.allSatisfy { rig.received[UInt32($0)]?.count == round * 1000 }
                 })
             // Of the first crowd all come at once; later the kernel may hand out few at a time.
             if round == 1 {
@@ -216,7 +216,7 @@ import Testing
             #expect((looks > 1 || round > 1) && looks < 100)
             #expect(residentPages(of: rig.driver, count: 256) <= 32)
         }
-        for index in pairs.indices { #expect(rig.heard[UInt32(index)] == piece + piece + piece) }
+        for index in pairs.indices { #expect(rig.received[UInt32(index)] == piece + piece + piece) }
         // Few that come one after the other do not make it grow again.
         for round in 4...300 {
             pairs[round % 200].peer.say(piece)
@@ -244,9 +244,9 @@ import Testing
             rig.listen(UInt32(index), fd: pair.ours)
         }
         rig.turn()
-        let said = [UInt8](repeating: UInt8(ascii: "s"), count: 20_000)
-        for pair in pairs { pair.peer.say(said) }
-        #expect(rig.until { (0..<64).allSatisfy { rig.heard[$0]?.count == said.count } })
+        let sent = [UInt8](repeating: UInt8(ascii: "s"), count: 20_000)
+        for pair in pairs { pair.peer.say(sent) }
+        #expect(rig.until { (0..<64).allSatisfy { rig.received[$0]?.count == sent.count } })
         for pair in pairs { pair.peer.finishSaying() }
         #expect(rig.until { (0..<64).allSatisfy { rig.count(.ended, of: $0) == 1 } })
         for index in 0..<UInt32(64) { #expect(rig.results[index]?[.ended] == 0) }
@@ -267,20 +267,20 @@ import Testing
         rig.keepsBuffers = true
         for pair in pairs { pair.peer.say("a") }
         #expect(rig.until { rig.kept.count == 4 })
-        rig.settle()
+        rig.runIdle()
         // The bytes of the parked ones are taken away behind the driver's back, so that all of
         // them are silent but the last.
         for index in 4..<64 {
             var byte: UInt8 = 0
             _ = recv(pairs[index].ours, &byte, 1, Int32(MSG_DONTWAIT))
         }
-        rig.giveBuffersBack()
+        rig.recycleBuffers()
         rig.turn()
         let started = Clock.monotonicMs()
         for index in 4..<64 { pairs[index].peer.say("b") }
-        #expect(rig.until { (4..<64).allSatisfy { rig.heard[$0]?.last == UInt8(ascii: "b") } })
+        #expect(rig.until { (4..<64).allSatisfy { rig.received[$0]?.last == UInt8(ascii: "b") } })
         // A driver that forgets them finds their bytes only when the wait times out.
-        #expect(Clock.monotonicMs() - started < DriverRig.patienceMs)
+        #expect(Clock.monotonicMs() - started < DriverRig.waitMsMax)
         for pair in pairs { pair.peer.close() }
     }
 
@@ -296,8 +296,8 @@ import Testing
         rig.keepsBuffers = true
         for pair in pairs { pair.peer.say("x") }
         #expect(rig.until { rig.kept.count == 4 })
-        rig.settle()
-        let waiting = (0..<UInt32(8)).filter { rig.heard[$0] == nil }
+        rig.runIdle()
+        let waiting = (0..<UInt32(8)).filter { rig.received[$0] == nil }
         #expect(waiting.count == 4)
         // One that waits for a buffer is closed and its number used for another socket.
         #expect(rig.close(waiting[0]))
@@ -305,12 +305,12 @@ import Testing
         let (ours, peer) = Peer.pair()
         rig.listen(waiting[0], fd: ours)
         peer.say("y")
-        rig.settle()
-        #expect(rig.heard[waiting[0]] == nil)
-        rig.giveBuffersBack()
-        #expect(rig.until { waiting.allSatisfy { rig.heard[$0] != nil } })
-        #expect(rig.heard[waiting[0]] == [UInt8(ascii: "y")])
-        #expect(rig.heard[waiting[1]] == [UInt8(ascii: "x")])
+        rig.runIdle()
+        #expect(rig.received[waiting[0]] == nil)
+        rig.recycleBuffers()
+        #expect(rig.until { waiting.allSatisfy { rig.received[$0] != nil } })
+        #expect(rig.received[waiting[0]] == [UInt8(ascii: "y")])
+        #expect(rig.received[waiting[1]] == [UInt8(ascii: "x")])
         for pair in pairs { pair.peer.close() }
         peer.close()
     }
@@ -327,12 +327,16 @@ import Testing
         let peers = Self.open(21, in: rig)
         defer { for peer in peers { peer.close() } }
         var atOnce = (0..<20).count { rig.driver.send(UInt32($0), long.start, count: long.count) }
-        if rig.driver.send(20, Self.word.start, count: Self.word.count) { atOnce += 1 }
+        if rig.driver.send(20, Self.shortFiller.start, count: Self.shortFiller.count) {
+            atOnce += 1
+        }
         rig.turn()
-        #expect(peers[20].hear() == Array(Self.word.bytes))
-        #expect(peers[..<20].map { $0.hear().count } == (0..<20).map { $0 < 4 ? long.count : 0 })
+        #expect(peers[20].readAvailable() == Array(Self.shortFiller.bytes))
+        #expect(
+            peers[..<20].map { $0.readAvailable().count }
+                == (0..<20).map { $0 < 4 ? long.count : 0 })
         #expect(rig.until { (0...20).map { rig.count(.sent, of: $0) }.reduce(atOnce, +) == 21 })
-        #expect(peers[4..<20].allSatisfy { $0.hear() == Array(long.bytes) })
+        #expect(peers[4..<20].allSatisfy { $0.readAvailable() == Array(long.bytes) })
     }
 
     @Test(arguments: DriverKind.allCases)
@@ -350,8 +354,8 @@ import Testing
         rig.driver.adoptSocket(59, fd: ours)
         #expect(!rig.driver.send(59, long.start + 1, count: long.count - 1))
         #expect(rig.until { rig.count(.sent, of: 59) == 1 })
-        #expect(next.hear() == Array(long.bytes.dropFirst()))
-        #expect(peers[58].hear().isEmpty && peers[59].hear().isEmpty)
+        #expect(next.readAvailable() == Array(long.bytes.dropFirst()))
+        #expect(peers[58].readAvailable().isEmpty && peers[59].readAvailable().isEmpty)
         #expect(rig.count(.sent, of: 58) == 0)
     }
 
@@ -365,24 +369,24 @@ import Testing
         rig.listen(0, fd: ours)
         let big = Filler(count: 5_000_000)
         #expect(!rig.driver.send(0, big.start, count: big.count))
-        rig.settle()
+        rig.runIdle()
         #expect(rig.count(.sent, of: 0) == 0)
-        var heard: [UInt8] = []
-        while heard.count < big.count, heard.count < 5_000_000 {
-            let piece = peer.hear()
-            heard += piece
+        var received: [UInt8] = []
+        while received.count < big.count, received.count < 5_000_000 {
+            let piece = peer.readAvailable()
+            received += piece
             rig.turn(timeoutMs: piece.isEmpty ? 5 : 0)
         }
         #expect(rig.until { rig.count(.sent, of: 0) == 1 })
         #expect(rig.results[0]?[.sent] == 0)
-        #expect(heard == Array(big.bytes))
-        rig.settle()
+        #expect(received == Array(big.bytes))
+        rig.runIdle()
         #expect(rig.count(.sent, of: 0) == 1)
         rig.driver.finishSending(0)
         var byte: UInt8 = 0
         #expect(recv(peer.fd, &byte, 1, 0) == 0, "the peer reads to our end")
         peer.say("still heard")
-        #expect(rig.until { rig.heard[0]?.count == 11 })
+        #expect(rig.until { rig.received[0]?.count == 11 })
         peer.close()
     }
 
@@ -413,17 +417,17 @@ import Testing
         #expect(rig.until { rig.count(.ended, of: 0) == 1 })
         let big = Filler(count: 10_000_000)
         #expect(!rig.driver.send(0, big.start, count: big.count))
-        rig.settle()
+        rig.runIdle()
         #expect(threadsOfThisProcess(named: "iou-wrk") == threads)
         #expect(rig.count(.sent, of: 0) == 0)
         // It waits without being asked again and again.
-        rig.settle()
+        rig.runIdle()
         #expect(rig.turn(timeoutMs: 30) == 0)
         // Half of it is read after all, which lets more leave.
-        var heard = 0
-        while heard < big.count / 2 {
-            let piece = ends.peer.hear().count
-            heard += piece
+        var received = 0
+        while received < big.count / 2 {
+            let piece = ends.peer.readAvailable().count
+            received += piece
             rig.turn(timeoutMs: piece == 0 ? 5 : 0)
         }
         #expect(rig.close(0))
@@ -456,17 +460,17 @@ import Testing
         peer.say("too late")
         #expect(rig.close(0))
         rig.driver.close(0)
-        rig.settle()
+        rig.runIdle()
         #expect(rig.seen[0]?.last == .closed)
         #expect(rig.count(.closed, of: 0) == 1)
         #expect(rig.count(.sent, of: 0) == 0)
-        while !peer.hear().isEmpty {}
+        while !peer.readAvailable().isEmpty {}
         var byte: UInt8 = 0
         #expect(recv(peer.fd, &byte, 1, Int32(MSG_DONTWAIT)) <= 0 && errno != EAGAIN)
         peer.close()
     }
 
-    /// The owner closes in the middle of a batch; what the batch still holds it passes over, and
+    /// The owner closes in the middle of a batch; what the batch still holds it skips, and
     /// the next batch holds nothing but `closed`.
     @Test(arguments: DriverKind.allCases)
     func `after the batch in which it was closed a socket is silent`(_ kind: DriverKind) throws {
@@ -513,8 +517,8 @@ import Testing
             if round % 5 == 0 {
                 rig.driver.pauseReceiving(0)
             } else if round % 7 != 0 {
-                #expect(rig.until { rig.heard[0] != nil })
-                #expect(rig.heard[0] == Array("round \(round)".utf8))
+                #expect(rig.until { rig.received[0] != nil })
+                #expect(rig.received[0] == Array("round \(round)".utf8))
             }
             #expect(rig.close(0))
             #expect(rig.count(.closed, of: 0) == 1)
@@ -585,13 +589,13 @@ import Testing
         for _ in 0..<10 { waker.wake() }
         let before = rig.wakeUps
         #expect(rig.until { rig.wakeUps > before })
-        rig.settle()
+        rig.runIdle()
         #expect(rig.wakeUps == before + 1)
     }
 
     // MARK: Private parts
 
-    private static let word = Filler(count: 11)
+    private static let shortFiller = Filler(count: 11)
 
     private static func open(_ count: UInt32, in rig: DriverRig) -> [Peer] {
         (0..<count).map { index in
@@ -618,7 +622,7 @@ final class Filler: @unchecked Sendable {
 
     init(count: Int) {
         bytes = .allocate(capacity: count)
-        for place in 0..<count { bytes[place] = UInt8(truncatingIfNeeded: place &* 7 &+ 3) }
+        for index in 0..<count { bytes[index] = UInt8(truncatingIfNeeded: index &* 7 &+ 3) }
     }
 
     var start: UnsafePointer<UInt8> { UnsafePointer(bytes.baseAddress!) }

@@ -9,7 +9,7 @@ import Testing
         return seen
     }
 
-    /// Wherever the queue begins in its room, also where it fills all of it.
+    /// Wherever the queue begins in its buffer, also where it fills all of it.
     @Test(arguments: 0..<6, 0...7)
     func `the last few go before the others, in their order`(_ start: Int, _ few: Int) throws {
         for count in 0...6 {

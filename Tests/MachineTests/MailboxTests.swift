@@ -6,8 +6,8 @@ import Testing
 
 @Suite("Mailbox") struct MailboxTests {
     private func send(_ bytes: [UInt8], to writer: Mailbox.Writer) -> Bool {
-        guard let room = writer.reserve(bytes.count) else { return false }
-        UnsafeMutableRawBufferPointer(start: room, count: bytes.count).copyBytes(from: bytes)
+        guard let buffer = writer.reserve(bytes.count) else { return false }
+        UnsafeMutableRawBufferPointer(start: buffer, count: bytes.count).copyBytes(from: bytes)
         return true
     }
 
@@ -177,11 +177,11 @@ import Testing
         private mutating func sendBatch() {
             for _ in 0..<(1 + sent % 7) where sent < messages {
                 let count = byteCount(of: sent)
-                guard let room = out.reserve(count) else {
+                guard let buffer = out.reserve(count) else {
                     timesFull += 1
                     break
                 }
-                memset(room, Int32(pattern(of: sent)), count)
+                memset(buffer, Int32(pattern(of: sent)), count)
                 sent += 1
             }
             if out.hasUnpublished {
@@ -202,7 +202,7 @@ import Testing
             }
             if received > before {
                 into.releaseReadMessages()
-                // The peer may sleep because its ring is full: room is news to it too.
+                // The peer may sleep because its ring is full: free space is news to it too.
                 wakePeer()
             }
         }

@@ -48,8 +48,8 @@ import Testing
         #expect(second?.hint.contains("choose another port") == true)
     }
 
-    /// A node that was killed leaves its listener to the kernel for a moment, and the next one heard that
-    /// its address was in use.
+    /// A node that was killed leaves its listener to the kernel for a moment, and the next one
+    /// found that its address was in use.
     @Test func `an address that is let go of in a moment is waited for`() throws {
         let first = try Listener.listen(on: .resolve(host: "127.0.0.1", port: 0))
         let address = first.address

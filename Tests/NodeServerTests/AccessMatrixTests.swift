@@ -45,11 +45,11 @@ import Testing
         ("admin", [.admin], creates: [.admin]),
     ]
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `a record is shown to those who may see it, and to nobody else`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let node = try TableNode(shape, ["--test-routes", "--idle-timeout", "1h"])
+        let node = try TableNode(config, ["--test-routes", "--idle-timeout", "1h"])
         var cells = 0
         for (rule, audience) in Self.sees {
             // The devices' tokens name keys of tables that begin so.
@@ -78,11 +78,11 @@ import Testing
             return reply.status == 200 && reply.text.contains("hers")
                 || reply.text.contains("secret")
         }
-        func answer(_ operation: String) throws -> Bool {
+        func isAllowed(_ operation: String) throws -> Bool {
             let socket = try server.socket("/ws", caller.credentials)
-            let answer = try socket.ask("{\"id\":1,\"table\":\"\(table)\",\(operation)}")
-            return answer["status"]?.int == 200
-                && (answer.text.contains("hers") || answer.text.contains("secret"))
+            let reply = try socket.request("{\"id\":1,\"table\":\"\(table)\",\(operation)}")
+            return reply["status"]?.int == 200
+                && (reply.text.contains("hers") || reply.text.contains("secret"))
         }
         func stream(_ target: String) throws -> Bool {
             let feed = try Feed(try server.connect(), target, caller.credentials)
@@ -109,14 +109,14 @@ import Testing
             ("subscribe to a prefix", try stream("/\(table)/subscribe?prefix=h")),
             ("subscribe to a topic", try stream("/subscribe?topic=\(table)/hers")),
             ("count listeners", try caller.get("/\(table)/subscribers/hers").status == 200),
-            ("get on /ws", try answer("\"op\":\"get\",\"key\":\"hers\"")),
-            ("keys on /ws", try answer("\"op\":\"keys\"")),
+            ("get on /ws", try isAllowed("\"op\":\"get\",\"key\":\"hers\"")),
+            ("keys on /ws", try isAllowed("\"op\":\"keys\"")),
         ]
     }
 
-    @Test(arguments: NodeShape.few)
-    func `a record is changed by those who may, and by nobody else`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.few)
+    func `a record is changed by those who may, and by nobody else`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         var cells = 0
         for (rule, owners, makers) in Self.changes {
             let table = node.table("sight")
@@ -146,9 +146,9 @@ import Testing
             #expect(reply.status < 500)
             return reply.status < 300
         }
-        func answer(_ operation: String) throws -> Bool {
-            let answer = try socket.ask("{\"id\":1,\"table\":\"\(table)\",\(operation)}")
-            return (answer["status"]?.int ?? 500) < 300
+        func isAllowed(_ operation: String) throws -> Bool {
+            let reply = try socket.request("{\"id\":1,\"table\":\"\(table)\",\(operation)}")
+            return (reply["status"]?.int ?? 500) < 300
         }
         let key = "/\(table)/key/\(name)"
         return [
@@ -156,8 +156,8 @@ import Testing
             ("patch", isDone(try caller.patch("\(key)-2", "{\"a\":1}"))),
             ("put many", isDone(try caller.post("/\(table)/store", "{\"\(name)-3\":{}}"))),
             ("delete", isDone(try caller.delete("\(key)-4"))),
-            ("put on /ws", try answer("\"op\":\"put\",\"key\":\"\(name)-5\",\"value\":{}")),
-            ("delete on /ws", try answer("\"op\":\"delete\",\"key\":\"\(name)-6\"")),
+            ("put on /ws", try isAllowed("\"op\":\"put\",\"key\":\"\(name)-5\",\"value\":{}")),
+            ("delete on /ws", try isAllowed("\"op\":\"delete\",\"key\":\"\(name)-6\"")),
             ("create", isDone(try caller.put("\(key)-new", "1"))),
             ("create many", isDone(try caller.post("/\(table)/store", "{\"\(name)-more\":1}"))),
         ]

@@ -3,9 +3,9 @@ import TestClient
 import Testing
 
 @Suite(.serialized) struct `Tokens` {
-    @Test(arguments: NodeShape.allCases)
-    func `a token is a JWT with the claims we promise`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `a token is a JWT with the claims we promise`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let now = wallClockMs() / 1000
         let token = try #require(TokenText(node.alice), "\(node.alice)")
         #expect(token.header["alg"]?.string == "HS256")
@@ -29,9 +29,9 @@ import Testing
         #expect(bob.claims["sub"]?.string != claims["sub"]?.string)
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `what isn't a token of ours is refused`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `what isn't a token of ours is refused`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let path = "/\(node.table())/key/k"
         let alice = try node.asAlice()
         expect(201, try alice.put(path, "1"))
@@ -43,10 +43,10 @@ import Testing
         let none = base64(Array(#"{"alg":"none","typ":"JWT"}"#.utf8))
         let empty = base64(Array("{}".utf8))
         // The same claims, signed by a node that has another key.
-        let stranger = try shape.start(environment: [
+        let otherNode = try config.start(environment: [
             "JWT_SECRET=another key, of more than 32 bytes"
         ])
-        let foreign = try stranger.token("alice", "alice's secret")
+        let foreign = try otherNode.token("alice", "alice's secret")
         for token in [
             foreign, "", "x", "..", "...", parts[0], "\(parts[0]).\(parts[1])",
             "\(parts[0]).\(parts[1]).", "\(parts[0]).\(asBob).\(parts[2])",
@@ -67,11 +67,11 @@ import Testing
             "Authorization: Token \(node.alice)", "X-Authorization: Bearer \(node.alice)",
             "Cookie: token=\(node.alice)",
         ] {
-            let nobody = try node.asStranger()
+            let nobody = try node.asAnonymous()
             expect(401, try nobody.put(path, "2", field + "\r\n"), String(field.prefix(40)))
         }
         for scheme in ["bearer", "BEARER", "Bearer "] {
-            let nobody = try node.asStranger()
+            let nobody = try node.asAnonymous()
             expect(
                 201, try nobody.put(path, "3", "Authorization: \(scheme) \(node.alice)\r\n"), scheme
             )
@@ -79,9 +79,9 @@ import Testing
         expectRecord(try alice.get(path), "3", version: 4, owner: "alice")
     }
 
-    @Test(arguments: NodeShape.few)
-    func `a token is good for its time and no longer`(_ shape: NodeShape) throws {
-        let server = try shape.start(
+    @Test(arguments: NodeConfig.few)
+    func `a token is good for its time and no longer`(_ config: NodeConfig) throws {
+        let server = try config.start(
             ["--test-routes", "--idle-timeout", "1h"], environment: ["JWT_EXPIRATION=10m"])
         let alice = Caller(try server.connect(), try server.token("alice", "secret"))
         let claims = try #require(TokenText(alice.token ?? "")?.claims)
@@ -107,9 +107,9 @@ import Testing
         expect(201, try renewed.put("/t/key/0", "3"))
     }
 
-    @Test(arguments: NodeShape.allCases)
-    func `a token is known on every connection and shard`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+    @Test(arguments: NodeConfig.allCases)
+    func `a token is known on every connection and shard`(_ config: NodeConfig) throws {
+        let node = try TableNode.shared(config)
         let table = node.table()
         for connection in 0..<8 {
             let alice = try node.asAlice()
@@ -121,36 +121,36 @@ import Testing
         }
     }
 
-    @Test(arguments: NodeShape.few)
-    func `with the operator's key tokens outlive the process`(_ shape: NodeShape) throws {
+    @Test(arguments: NodeConfig.few)
+    func `with the operator's key tokens outlive the process`(_ config: NodeConfig) throws {
         let base = try Server.temporaryDirectory()
         defer { Server.removeTree(base) }
         let secret = "JWT_SECRET=the operator's key, of more than 32 bytes"
-        let first = try shape.start(directory: base + "/data", environment: [secret])
+        let first = try config.start(directory: base + "/data", environment: [secret])
         let token = try first.token("alice", "secret")
         first.drain()
-        let second = try shape.start(directory: base + "/data", environment: [secret])
+        let second = try config.start(directory: base + "/data", environment: [secret])
         expect(201, try Caller(try second.connect(), token).put("/t/key/k", "1"))
         second.drain()
-        let third = try shape.start(
+        let third = try config.start(
             directory: base + "/data",
             environment: ["JWT_SECRET=another key, of more than 32 bytes"])
         expect(401, try Caller(try third.connect(), token).put("/t/key/k", "1"))
     }
 
-    @Test(arguments: NodeShape.few)
-    func `without one the node keeps its own, for its owner only`(_ shape: NodeShape) throws {
+    @Test(arguments: NodeConfig.few)
+    func `without one the node keeps its own, for its owner only`(_ config: NodeConfig) throws {
         let base = try Server.temporaryDirectory()
         defer { Server.removeTree(base) }
-        let first = try shape.start(directory: base + "/data")
+        let first = try config.start(directory: base + "/data")
         let token = try first.token("alice", "secret")
         for name in entries(of: first.directory) {
             #expect((permissions(first.directory + "/" + name) ?? 0o777) & 0o077 == 0, "\(name)")
         }
         first.drain()
-        let second = try shape.start(directory: base + "/data")
+        let second = try config.start(directory: base + "/data")
         expect(201, try Caller(try second.connect(), token).put("/t/key/k", "1"))
-        let elsewhere = try shape.start()
+        let elsewhere = try config.start()
         expect(401, try Caller(try elsewhere.connect(), token).put("/t/key/k", "1"))
     }
 

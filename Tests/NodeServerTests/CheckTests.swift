@@ -4,15 +4,16 @@ import Testing
 
 /// `needletail check DIR`, as an operator uses it.
 @Suite("Checking a directory") struct CheckTests {
-    private func check(_ words: String...) throws -> (exit: Exit, output: String, error: String) {
-        let ended = try Server.run(["check"] + words)
+    private func check(_ arguments: String...) throws -> (exit: Exit, output: String, error: String)
+    {
+        let ended = try Server.run(["check"] + arguments)
         return (ended.exit, ended.output, ended.logLines.last ?? "")
     }
 
     /// A directory that a node has written to, and left in a hurry.
     private func left(_ home: Home) throws {
-        let shape = NodeShape(io: .epoll, shards: 2)
-        let node = try shape.start(["--fsync", "always"], directory: home.data)
+        let config = NodeConfig(io: .epoll, shards: 2)
+        let node = try config.start(["--fsync", "always"], directory: home.data)
         let alice = Caller(try node.connect(), try node.token("alice", "alice's secret"))
         for number in 0..<20 { expect(201, try alice.put("/t/key/k\(number)", "\(number)")) }
         node.crash()
@@ -27,8 +28,8 @@ import Testing
         #expect(found.output.contains(" changes in the journal since\n"))
         #expect(found.output.hasSuffix("sound: a node starts in \(home.data)\n"))
         // Nothing was changed: a start finds what it would have found.
-        let again = try NodeShape(io: .epoll, shards: 1).start(directory: home.data)
-        expectRecord(try again.ask("GET", "/t/key/k7"), "7", version: 1)
+        let again = try NodeConfig(io: .epoll, shards: 1).start(directory: home.data)
+        expectRecord(try again.request("GET", "/t/key/k7"), "7", version: 1)
     }
 
     @Test func `the documented backup copies the records, though systemd shows only a link`() throws
@@ -46,7 +47,7 @@ import Testing
         let command = line.replacing("/var/lib", with: home.path)
         #expect(system("to=\(home.path)/copy; \(command)") == 0)
         let copy = try Server.start(directory: home.path + "/copy")
-        expectRecord(try copy.ask("GET", "/t/key/k"), "1", version: 1)
+        expectRecord(try copy.request("GET", "/t/key/k"), "1", version: 1)
     }
 
     @Test func `damage is told with its file and place, and what precedes it is salvaged`() throws {
@@ -67,8 +68,8 @@ import Testing
         #expect(repaired.output.hasSuffix("written: the readable data is in \(new)\n"))
         #expect(try check(new).exit == .code(0))
         // The other shard's log was sound, and about half of the keys are in it.
-        let node = try NodeShape(io: .epoll, shards: 1).start(directory: new)
-        let keys = try node.ask("GET", "/t/keys").body
+        let node = try NodeConfig(io: .epoll, shards: 1).start(directory: new)
+        let keys = try node.request("GET", "/t/keys").body
         #expect(keys.count > 2)
         // Nothing is overwritten.
         #expect(try check(home.data, "--repair", new).exit == .code(1))
@@ -84,7 +85,7 @@ import Testing
 
     @Test func `a running node's directory is read, and is left alone by a repair`() throws {
         let home = try Home()
-        let node = try NodeShape(io: .epoll, shards: 1).start(directory: home.data)
+        let node = try NodeConfig(io: .epoll, shards: 1).start(directory: home.data)
         let token = try node.token("alice", "alice's secret")
         expect(201, try Caller(node.connect(), token).put("/t/key/k", "1"))
         #expect(try check(home.data).output.hasPrefix("a node is running here"))

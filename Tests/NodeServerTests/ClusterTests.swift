@@ -20,7 +20,7 @@ private final class Nodes {
         let server = try Server.start(
             join + ["--engine", enginePath, "--shards", "\(shards)"], directory: directory,
             environment: [secret], on: "127.0.0.1:\(port)")
-        #expect(becomes(withinMs: 60_000) { (try? server.ask("GET", "/ready"))?.status == 200 })
+        #expect(becomes(withinMs: 60_000) { (try? server.request("GET", "/ready"))?.status == 200 })
         return server
     }
 
@@ -40,7 +40,7 @@ private final class Nodes {
     }
 
     private static func value(_ server: Server, _ key: String) -> String? {
-        guard let reply = try? server.ask("GET", "/t/key/\(key)"), reply.status == 200 else {
+        guard let reply = try? server.request("GET", "/t/key/\(key)"), reply.status == 200 else {
             return nil
         }
         return reply.json?["value"]?.text
@@ -52,9 +52,9 @@ private final class Nodes {
         let nodes = try Nodes(3)
         let token = try nodes.token()
         let feeds = try nodes.servers.map { try Feed(try $0.connect(), "/t/subscribe/news") }
-        for (place, server) in nodes.servers.enumerated() {
-            try Self.put(server, token, "news", "\(place)")
-            for feed in feeds { #expect(try feed.next()?.value == "\(place)") }
+        for (index, server) in nodes.servers.enumerated() {
+            try Self.put(server, token, "news", "\(index)")
+            for feed in feeds { #expect(try feed.next()?.value == "\(index)") }
         }
         // The account was made on the first node and is good on all.
         for server in nodes.servers {

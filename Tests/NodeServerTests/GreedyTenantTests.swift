@@ -35,8 +35,8 @@ import Testing
         let ada = try Tenant("ada", on: server)
         _ = try server.token("mallory", "a secret")
         let redis = try RESPCaller(server)
-        #expect(try redis.ask("AUTH", "mallory", "a secret") == "OK")
-        let replies = try (0..<300).map { try redis.ask("SELECT", "t\($0)") }
+        #expect(try redis.call("AUTH", "mallory", "a secret") == "OK")
+        let replies = try (0..<300).map { try redis.call("SELECT", "t\($0)") }
         #expect(replies.firstIndex { $0.hasPrefix("-NOPERM") } == share)
         expect(201, try ada.caller(server).put("/hers/key/k", "1"))
         expect(200, try ada.program(server).put("k", "v"))
@@ -77,7 +77,7 @@ import Testing
         var count = 0
         for bytes in [10_000, 10] {
             let value = String(repeating: "v", count: bytes)
-            while try redis.ask("SET", "k\(count)", value) == "OK" { count += 1 }
+            while try redis.call("SET", "k\(count)", value) == "OK" { count += 1 }
         }
         for topics in [7, 0] {
             let list = Array(repeating: String(repeating: "t", count: 1000), count: topics)
@@ -87,12 +87,12 @@ import Testing
             let login = Caller(caller.client, try server.token("mallory", "a secret"))
             return try login.post("/logout", "").status == 200
         }
-        let hasRoom = try (0..<100).allSatisfy { _ in try logsOut() }
-        #expect(!hasRoom)
+        let hasCapacity = try (0..<100).allSatisfy { _ in try logsOut() }
+        #expect(!hasCapacity)
 
         let admin = Caller(try server.connect(), try server.token("admin", "root"))
-        expect(200, try admin.say("PUT", "/closed", #"{"read":"admin"}"#))
-        expect(200, try admin.say("PATCH", "/admin/users/mallory", #"{"is_active":false}"#))
+        expect(200, try admin.request("PUT", "/closed", #"{"read":"admin"}"#))
+        expect(200, try admin.request("PATCH", "/admin/users/mallory", #"{"is_active":false}"#))
         expect(401, try caller.get("/apikeys"))
         expect(200, try admin.delete("/admin/users/mallory"))
     }
@@ -111,12 +111,12 @@ import Testing
         let redis = try Tenant("mallory", on: server).redis(server)
         let keys = (0...4096).map { "\($0)" }
         for command in ["SUNION", "PFCOUNT", "WATCH"] {
-            #expect(try redis.ask([command] + keys).contains("at most 4096 keys"))
+            #expect(try redis.call([command] + keys).contains("at most 4096 keys"))
         }
-        #expect(try redis.ask(["WATCH"] + keys.dropFirst()) == "OK")
-        #expect(try !redis.ask(["EXISTS"] + keys).contains("ERR"))
-        _ = try redis.ask("HSET", "h", "f", String(repeating: "x", count: 1 << 20))
-        #expect(try redis.ask("HEXPIRE", "h", "60", "FIELDS", "1", "f").contains("at most 1 MiB"))
+        #expect(try redis.call(["WATCH"] + keys.dropFirst()) == "OK")
+        #expect(try !redis.call(["EXISTS"] + keys).contains("ERR"))
+        _ = try redis.call("HSET", "h", "f", String(repeating: "x", count: 1 << 20))
+        #expect(try redis.call("HEXPIRE", "h", "60", "FIELDS", "1", "f").contains("at most 1 MiB"))
     }
 
     @Test func `gets an error for a command that finds no memory, and keeps the connection`() throws
@@ -124,11 +124,11 @@ import Testing
         let server = try Server.start(["--body-budget", "1MiB", "--max-value", "1MiB"])
         let redis = try RESPCaller(server)
         let long = String(repeating: "x", count: 700_000)
-        #expect(try redis.ask("MSET", "a", long, "b", long).hasPrefix("-OOM "))
-        #expect(try redis.ask("MULTI") == "OK")
-        #expect(try redis.ask("MSET", "a", long, "b", long).hasPrefix("-OOM "))
-        #expect(try redis.ask("EXEC").hasPrefix("-EXECABORT "))
-        #expect(try redis.ask("SET", "a", String(long.prefix(100_000))) == "OK")
+        #expect(try redis.call("MSET", "a", long, "b", long).hasPrefix("-OOM "))
+        #expect(try redis.call("MULTI") == "OK")
+        #expect(try redis.call("MSET", "a", long, "b", long).hasPrefix("-OOM "))
+        #expect(try redis.call("EXEC").hasPrefix("-EXECABORT "))
+        #expect(try redis.call("SET", "a", String(long.prefix(100_000))) == "OK")
     }
 
     @Test func `cannot fill the memory with deleted keys`() throws {
@@ -137,22 +137,22 @@ import Testing
         let long = String(repeating: "k", count: 1000)
         for first in stride(from: 0, to: 10_000, by: 50) {
             for number in first..<first + 50 {
-                try redis.say("SET", "\(number)\(long)", "1")
-                try redis.say("DEL", "\(number)\(long)")
+                try redis.send("SET", "\(number)\(long)", "1")
+                try redis.send("DEL", "\(number)\(long)")
             }
-            for _ in 0..<100 { try #require(!RESPCaller.text(try redis.hear()).contains("OOM")) }
+            for _ in 0..<100 { try #require(!RESPCaller.text(try redis.receive()).contains("OOM")) }
         }
-        #expect(try Tenant("ada", on: server).redis(server).ask("SET", "k", long) == "OK")
+        #expect(try Tenant("ada", on: server).redis(server).call("SET", "k", long) == "OK")
     }
 
     @Test(arguments: [false, true])
-    func `or a stranger leaves others a part of the body budget`(_ isStranger: Bool) throws {
+    func `or a stranger leaves others a part of the body budget`(_ isAnonymous: Bool) throws {
         let server = try Server.start([
             "--body-budget", "1MiB", "--max-value", "128KiB", "--body-timeout", "10m", "--shards",
             "1",
         ])
         let (mallory, ada) = (try Tenant("mallory", on: server), try Tenant("ada", on: server))
-        let login = isStranger ? "" : "Authorization: Bearer \(mallory.token)\r\n"
+        let login = isAnonymous ? "" : "Authorization: Bearer \(mallory.token)\r\n"
         let head = "POST /t/keys HTTP/1.1\r\nHost: t\r\n\(login)Content-Length: 16000\r\n"
         let long = "X: \(String(repeating: "x", count: 2000))\r\n\r\n"
         let clients = try (0..<80).map { _ in try server.connect() }
@@ -163,7 +163,7 @@ import Testing
         #expect(try clients[79].reply().status == 503)
         let value = String(repeating: "v", count: 100_000)
         expect(201, try ada.caller(server).put("/t/key/k", "\"\(value)\""))
-        #expect(try ada.redis(server).ask("SET", "k", value) == "OK")
+        #expect(try ada.redis(server).call("SET", "k", value) == "OK")
         withExtendedLifetime(clients) {}
     }
 
@@ -172,15 +172,15 @@ import Testing
         let (mallory, ada) = (try Tenant("mallory", on: server), try Tenant("ada", on: server))
         let value = String(repeating: "v", count: 10_000)
         func fill(_ redis: RESPCaller) throws -> Int {
-            #expect(try redis.ask("MULTI") == "OK")
-            return try (0..<150).filter { _ in try redis.ask("SET", "k", value) == "QUEUED" }.count
+            #expect(try redis.call("MULTI") == "OK")
+            return try (0..<150).filter { _ in try redis.call("SET", "k", value) == "QUEUED" }.count
         }
         let (first, second) = (try mallory.redis(server), try mallory.redis(server))
         let share = try fill(first)
         #expect((50...105).contains(share))
         #expect(try fill(second) == 0)
-        #expect(try second.ask("SET", "k", value).contains("their share"))
-        #expect(try first.ask("DISCARD") == "OK")
+        #expect(try second.call("SET", "k", value).contains("their share"))
+        #expect(try first.call("DISCARD") == "OK")
         #expect(try fill(first) == share)
         #expect(try fill(try ada.redis(server)) >= share / 3)
         #expect(try fill(try RESPCaller(server)) == 150)

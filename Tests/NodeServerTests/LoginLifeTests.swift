@@ -9,17 +9,17 @@ import Testing
             try server.connect(), "/\(table)/subscribe/k", "Authorization: Bearer \(token)\r\n")
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `who logs out is out at once, on open streams too, and after a restart`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
         let environment = ["ADMIN_PASSWORD=\(TableNode.adminPassword)"]
         let directory = try Server.temporaryDirectory()
         defer { Server.removeTree(directory) }
-        let server = try shape.start(directory: directory, environment: environment)
+        let server = try config.start(directory: directory, environment: environment)
         let admin = Caller(
             try server.connect(), try server.token("admin", TableNode.adminPassword))
-        expect(200, try admin.say("PUT", "/closed", "{\"read\":\"authenticated\"}"))
+        expect(200, try admin.request("PUT", "/closed", "{\"read\":\"authenticated\"}"))
         let phone = try server.token("alice", "alice's secret")
         let laptop = try server.token("alice", "alice's secret")
         let streams = try [phone, laptop].map { try stream(server, "closed", $0) }
@@ -29,7 +29,7 @@ import Testing
         let after = Caller(try server.connect(), phone)
         let refusal = try after.put("/t/key/k", "1")
         expect(401, refusal)
-        #expect(refusal.errorSentence?.contains("ended") == true)
+        #expect(refusal.errorMessage?.contains("ended") == true)
         #expect(try streams[0].next()?.name == "expired")
         #expect(try streams[0].next() == nil && streams[0].hasEnded)
         expect(201, try Caller(try server.connect(), laptop).put("/closed/key/k", "1"))
@@ -42,18 +42,18 @@ import Testing
         server.signal(SIGKILL)
         _ = server.waitForExit()
 
-        let again = try shape.start(directory: directory, environment: environment)
+        let again = try config.start(directory: directory, environment: environment)
         for (token, status) in [(phone, 401), (laptop, 401), (next, 201)] {
             expect(status, try Caller(try again.connect(), token).put("/t/key/k", "2"))
         }
     }
 
-    @Test(arguments: NodeShape.few)
-    func `a changed secret ends all logins but the one that it gives`(_ shape: NodeShape) throws {
-        let server = try shape.start(environment: ["ADMIN_PASSWORD=\(TableNode.adminPassword)"])
+    @Test(arguments: NodeConfig.few)
+    func `a changed secret ends all logins but the one that it gives`(_ config: NodeConfig) throws {
+        let server = try config.start(environment: ["ADMIN_PASSWORD=\(TableNode.adminPassword)"])
         let old = try server.token("alice", "alice's secret")
         let redis = try RESPCaller(server)
-        #expect(try redis.ask("AUTH", "alice", "alice's secret") == "OK")
+        #expect(try redis.call("AUTH", "alice", "alice's secret") == "OK")
         let caller = Caller(try server.connect(), old)
         expect(400, try caller.post("/password", "{\"secret\":\"alice's secret\"}"))
         expect(401, try caller.post("/password", "{\"secret\":\"a guess\",\"new_secret\":\"x\"}"))
@@ -65,14 +65,14 @@ import Testing
         expect(201, try Caller(try server.connect(), new).put("/t/key/k", "1"))
         expect(401, try server.login("alice", "alice's secret"))
         expect(200, try server.login("alice", "another"))
-        #expect(throws: (any Error).self) { try redis.ask("PING") }
+        #expect(throws: (any Error).self) { try redis.call("PING") }
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `the admin lists, disables and deletes users, whose records stay`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let server = try shape.start(environment: ["ADMIN_PASSWORD=\(TableNode.adminPassword)"])
+        let server = try config.start(environment: ["ADMIN_PASSWORD=\(TableNode.adminPassword)"])
         let admin = Caller(
             try server.connect(), try server.token("admin", TableNode.adminPassword))
         let (alice, bob) = (
@@ -81,8 +81,8 @@ import Testing
         expect(201, try Caller(try server.connect(), alice).put("/t/key/hers", "1"))
         for method in ["GET", "PATCH", "DELETE"] {
             let path = method == "GET" ? "/admin/users" : "/admin/users/bob"
-            expect(403, try Caller(try server.connect(), alice).say(method, path, ""))
-            expect(401, try Caller(try server.connect(), nil).say(method, path, ""))
+            expect(403, try Caller(try server.connect(), alice).request(method, path, ""))
+            expect(401, try Caller(try server.connect(), nil).request(method, path, ""))
         }
         let users = try admin.get("/admin/users").json?["users"]
         #expect(users?[0]?["name"]?.string == "alice" && users?[1]?["name"]?.string == "bob")
@@ -91,18 +91,18 @@ import Testing
         #expect(page?["users"]?[0]?["name"]?.string == "bob" && page?["cursor"]?.string == "2")
 
         expect(200, try admin.get("/admin/connections"))
-        #expect(try admin.get("/admin/users/bob").errorSentence?.contains("PATCH, DELETE") == true)
+        #expect(try admin.get("/admin/users/bob").errorMessage?.contains("PATCH, DELETE") == true)
 
-        let off = try admin.say("PATCH", "/admin/users/bob", "{\"is_active\":false}")
+        let off = try admin.request("PATCH", "/admin/users/bob", "{\"is_active\":false}")
         #expect(off.json?["is_active"]?.bool == false)
         expect(401, try Caller(try server.connect(), bob).put("/t/key/his", "1"))
         expect(401, try server.login("bob", "secret b"))
-        expect(200, try admin.say("PATCH", "/admin/users/bob", "{\"is_active\":true}"))
+        expect(200, try admin.request("PATCH", "/admin/users/bob", "{\"is_active\":true}"))
         expect(200, try server.login("bob", "secret b"))
 
         expect(200, try admin.delete("/admin/users/alice"))
         expect(404, try admin.delete("/admin/users/carol"))
-        expect(404, try admin.say("PATCH", "/admin/users/alice", "{\"is_active\":true}"))
+        expect(404, try admin.request("PATCH", "/admin/users/alice", "{\"is_active\":true}"))
         expect(401, try Caller(try server.connect(), alice).put("/t/key/hers", "2"))
         expect(401, try server.login("alice", "secret a"))
         expect(401, try server.login("alice", "a new owner"))
@@ -112,31 +112,31 @@ import Testing
         expect(201, try admin.put("/t/key/hers", "3"))
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `a client is asked for another token before its own ends, and goes on with it`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let server = try shape.start(
+        let server = try config.start(
             ["--test-routes", "--idle-timeout", "1h", "--heartbeat", "1h"],
             environment: [
                 "ADMIN_PASSWORD=\(TableNode.adminPassword)", "JWT_SECRET=\(TableNode.jwtSecret)",
             ])
         let admin = Caller(
             try server.connect(), try server.token("admin", TableNode.adminPassword))
-        expect(200, try admin.say("PUT", "/d", "{\"read\":\"granted\",\"write\":\"admin\"}"))
-        let long = try Server.signed("device", "--read", "d/k")
-        let other = try Server.signed("device", "--read", "d/other")
+        expect(200, try admin.request("PUT", "/d", "{\"read\":\"granted\",\"write\":\"admin\"}"))
+        let long = try Server.signedToken("device", "--read", "d/k")
+        let other = try Server.signedToken("device", "--read", "d/other")
         // Signed last, because its time runs from now on.
-        let short = try Server.signed("device", "--read", "d/k", "--for", "2m")
+        let short = try Server.signedToken("device", "--read", "d/k", "--for", "2m")
         let socket = try server.socket("/ws", "Authorization: Bearer \(short)\r\n")
         let subscribe = "{\"id\":1,\"op\":\"subscribe\",\"table\":\"d\",\"key\":\"k\"}"
-        #expect(try socket.ask(subscribe)["status"]?.int == 200)
+        #expect(try socket.request(subscribe)["status"]?.int == 200)
         // The notice comes 30 seconds before the end.
         try server.advanceClock(ms: 90_000)
-        #expect(try socket.hear() == .text("{\"event\":\"expiring\"}"))
-        let refused = try socket.ask("{\"id\":2,\"op\":\"auth\",\"token\":\"no.good.token\"}")
+        #expect(try socket.receive() == .text("{\"event\":\"expiring\"}"))
+        let refused = try socket.request("{\"id\":2,\"op\":\"auth\",\"token\":\"no.good.token\"}")
         #expect(refused["status"]?.int == 401)
-        let renewed = try socket.ask("{\"id\":3,\"op\":\"auth\",\"token\":\"\(long)\"}")
+        let renewed = try socket.request("{\"id\":3,\"op\":\"auth\",\"token\":\"\(long)\"}")
         #expect(renewed["status"]?.int == 200)
         let feed = try stream(server, "d", short)
         #expect(feed.isOpen == false || feed.head.status == 200)
@@ -144,48 +144,48 @@ import Testing
         try server.advanceClock(ms: 31_000)
         expect(401, try Caller(try server.connect(), short).get("/d/key/k"))
         expect(201, try admin.put("/d/key/k", "1"))
-        guard case .text(let event) = try socket.hear() else {
+        guard case .text(let event) = try socket.receive() else {
             Issue.record("no event after another token")
             return
         }
         #expect(event.contains("\"key\":\"k\""))
-        // A token for something else takes the place of both: what it does not name is not delivered.
+        // A token for something else replaces both: what it does not name is not delivered.
         #expect(
-            try socket.ask("{\"id\":4,\"op\":\"auth\",\"token\":\"\(other)\"}")["status"]?.int
+            try socket.request("{\"id\":4,\"op\":\"auth\",\"token\":\"\(other)\"}")["status"]?.int
                 == 200)
         expect(201, try admin.put("/d/key/k", "2"))
-        #expect(try socket.ask("{\"id\":5,\"op\":\"ping\"}")["id"]?.int == 5)
+        #expect(try socket.request("{\"id\":5,\"op\":\"ping\"}")["id"]?.int == 5)
     }
 }
 
-/// A node that a stranger finds.
+/// A node that an anonymous client finds.
 @Suite(.serialized) struct `A fresh node and a stranger` {
     @Test func `off loopback they read what is public, and can do nothing else`() throws {
         let server = try Server.start(
             environment: ["JWT_SECRET=\(TableNode.jwtSecret)"], on: "0.0.0.0:0")
         #expect(server.log.contains("needletail token --admin"))
-        let stranger = Caller(try server.connect(), nil)
-        let backend = Caller(try server.connect(), try Server.signed("backend"))
+        let anonymous = Caller(try server.connect(), nil)
+        let backend = Caller(try server.connect(), try Server.signedToken("backend"))
         expect(201, try backend.put("/news/key/k", "\"hello\""))
-        expect(200, try stranger.get("/news/key/k"))
+        expect(200, try anonymous.get("/news/key/k"))
         expect(401, try server.login("mallory", "a secret"))
-        expect(401, try stranger.put("/news/key/k", "1"))
-        expect(401, try stranger.post("/logout", ""))
-        expect(401, try stranger.say("PUT", "/news", "{\"read\":\"admin\"}"))
-        expect(401, try stranger.get("/admin/users"))
-        expect(401, try stranger.get("/admin/connections"))
-        expect(401, try stranger.post("/admin/snapshot", ""))
+        expect(401, try anonymous.put("/news/key/k", "1"))
+        expect(401, try anonymous.post("/logout", ""))
+        expect(401, try anonymous.request("PUT", "/news", "{\"read\":\"admin\"}"))
+        expect(401, try anonymous.get("/admin/users"))
+        expect(401, try anonymous.get("/admin/connections"))
+        expect(401, try anonymous.post("/admin/snapshot", ""))
         let redis = try RESPCaller(server)
-        for words in [["GET", "k"], ["SET", "k", "1"], ["KEYS", "*"], ["CONFIG", "GET", "*"]] {
-            #expect(try redis.ask(words).hasPrefix("-DENIED "))
+        for command in [["GET", "k"], ["SET", "k", "1"], ["KEYS", "*"], ["CONFIG", "GET", "*"]] {
+            #expect(try redis.call(command).hasPrefix("-DENIED "))
         }
-        #expect(try redis.ask("AUTH", "mallory", "a secret").hasPrefix("-WRONGPASS "))
+        #expect(try redis.call("AUTH", "mallory", "a secret").hasPrefix("-WRONGPASS "))
         for path in ["/health", "/ready", "/membership", "/metrics", "/stats"] {
-            let reply = try stranger.get(path)
+            let reply = try anonymous.get(path)
             expect(200, reply)
             #expect(!reply.text.contains("backend") && !reply.text.contains("news"), "\(path)")
         }
-        let admin = Caller(try server.connect(), try Server.signed("ops", "--admin"))
+        let admin = Caller(try server.connect(), try Server.signedToken("ops", "--admin"))
         expect(200, try admin.post("/auth/alice", "{\"secret\":\"alice's secret\"}"))
         expect(200, try server.login("alice", "alice's secret"))
     }

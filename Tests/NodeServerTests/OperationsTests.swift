@@ -7,7 +7,7 @@ import Testing
         let server = try Server.start(io: io, ["--node-id", "node-a"])
         let client = try server.connect()
         for accept in ["", "Accept: */*\r\n", "Accept: application/json, text/plain, */*\r\n"] {
-            let reply = try client.ask("GET", "/metrics", accept)
+            let reply = try client.request("GET", "/metrics", accept)
             #expect(reply.status == 200)
             #expect(reply.header("content-type") == "application/json")
             #expect(reply.header("vary") == "Accept")
@@ -28,7 +28,7 @@ import Testing
     func `metrics as text are what Prometheus can read`(_ io: IODriver) throws {
         let server = try Server.start(io: io, ["--shards", "2"])
         let client = try server.connect()
-        let plain = try client.ask("GET", "/metrics", "Accept: text/plain\r\n")
+        let plain = try client.request("GET", "/metrics", "Accept: text/plain\r\n")
         #expect(
             plain.header("content-type") == "text/plain; version=0.0.4; charset=utf-8")
         let metrics = try Exposition(plain.text, openMetrics: false)
@@ -39,7 +39,7 @@ import Testing
         #expect(metrics.types["needletail_turn_duration_seconds"] == "histogram")
         #expect(metrics.samples.keys.contains { $0.hasPrefix("needletail_build_info{version=") })
 
-        let rich = try client.ask(
+        let rich = try client.request(
             "GET", "/metrics",
             "Accept: application/openmetrics-text;version=1.0.0;q=0.6,text/plain;q=0.3\r\n")
         #expect(
@@ -72,26 +72,27 @@ import Testing
         let server = try Server.start(io: io, ["--shards", "\(shards)"])
         let watcher = try server.connect()
         let token = try server.token("alice", "secret")
-        let before = try settled(watcher)
+        let before = try stableMetrics(watcher)
 
         let client = try server.connect()
         let authorization = "Authorization: Bearer \(token)\r\nContent-Type: application/json\r\n"
         for key in 0..<20 {
-            let stored = try client.ask(
+            let stored = try client.request(
                 "PUT", "/colours/key/k\(key)", authorization, body: "{\"value\":\(key)}")
             #expect(stored.status == 201)
         }
         for key in 0..<30 {
-            let reply = try client.ask("GET", "/colours/key/k\(key)")
+            let reply = try client.request("GET", "/colours/key/k\(key)")
             #expect(reply.status == (key < 20 ? 200 : 404))
         }
         for key in 0..<5 {
-            #expect(try client.ask("DELETE", "/colours/key/k\(key)", authorization).status == 200)
+            #expect(
+                try client.request("DELETE", "/colours/key/k\(key)", authorization).status == 200)
         }
-        #expect(try client.ask("POST", "/nowhere/at/all").status == 404)
+        #expect(try client.request("POST", "/nowhere/at/all").status == 404)
         client.close()
 
-        let after = try settled(watcher) { $0.sum("needletail_requests_total{", "4xx") >= 11 }
+        let after = try stableMetrics(watcher) { $0.sum("needletail_requests_total{", "4xx") >= 11 }
         #expect(after["needletail_keys"] == 15)
         #expect(after.sum("needletail_shard_keys{") == 15)
         #expect(after["needletail_tombstones"] == 5)
@@ -127,11 +128,11 @@ import Testing
         _ = try server.token("alice", "secret")
         let client = try server.connect()
         let json = "Content-Type: application/json\r\n"
-        let wrong = try client.ask("POST", "/auth/alice", json, body: "{\"secret\":\"other\"}")
+        let wrong = try client.request("POST", "/auth/alice", json, body: "{\"secret\":\"other\"}")
         #expect(wrong.status == 401)
-        let right = try client.ask("POST", "/auth/alice", json, body: "{\"secret\":\"secret\"}")
+        let right = try client.request("POST", "/auth/alice", json, body: "{\"secret\":\"secret\"}")
         #expect(right.status == 200)
-        let metrics = try settled(client)
+        let metrics = try stableMetrics(client)
         #expect(metrics["needletail_logins_total{outcome=\"accepted\"}"] == 2)
         #expect(metrics["needletail_logins_total{outcome=\"refused\"}"] == 1)
         #expect(metrics["needletail_logins_total{outcome=\"throttled\"}"] == 0)
@@ -141,12 +142,12 @@ import Testing
     func `who is one too many is counted as refused`(_ io: IODriver) throws {
         let server = try Server.start(io: io, ["--max-connections", "2"])
         let client = try server.connect()
-        #expect(try client.ask("GET", "/health").status == 200)
+        #expect(try client.request("GET", "/health").status == 200)
         let other = try server.connect()
-        #expect(try other.ask("GET", "/health").status == 200)
+        #expect(try other.request("GET", "/health").status == 200)
         let outside = try server.connect()
-        #expect(try outside.ask("GET", "/health").status == 503)
-        let metrics = try settled(client)
+        #expect(try outside.request("GET", "/health").status == 503)
+        let metrics = try stableMetrics(client)
         #expect(metrics.sum("needletail_connections_refused_total{") == 1)
         #expect(metrics.sum("needletail_connections_accepted_total{") == 2)
         #expect(metrics.sum("needletail_requests_total{", "5xx") == 1)
@@ -166,7 +167,7 @@ import Testing
             #expect(requests >= seen)
             seen = requests
         }
-        #expect(server.answers)
+        #expect(server.isHealthy)
     }
 
     @Test(arguments: IODriver.allCases)
@@ -174,30 +175,30 @@ import Testing
         let server = try Server.start(io: io)
         let client = try server.connect()
         for path in ["/metrics", "/stats", "/membership", "/%6detrics"] {
-            let head = try client.ask("HEAD", path)
+            let head = try client.request("HEAD", path)
             #expect(head.status == 200)
             #expect((head.header("content-length").flatMap { Int($0) } ?? 0) > 2)
             #expect(head.body.isEmpty)
-            let options = try client.ask("OPTIONS", path)
+            let options = try client.request("OPTIONS", path)
             #expect(options.status == 204)
             #expect(options.header("allow") == "GET, HEAD, OPTIONS")
             for method in ["PUT", "POST", "PATCH", "DELETE"] {
-                let refused = try client.ask(method, path, body: "{}")
+                let refused = try client.request(method, path, body: "{}")
                 #expect(refused.status == 405, "\(method) \(path)")
                 #expect(refused.header("allow") == "GET, HEAD, OPTIONS")
-                #expect(refused.errorSentence != nil)
+                #expect(refused.errorMessage != nil)
             }
-            #expect(try client.ask("GET", path).status == 200)
+            #expect(try client.request("GET", path).status == 200)
         }
-        #expect(try client.ask("GET", "/metrics/").status == 404)
-        #expect(try client.ask("GET", "/statsx/y/z").status == 404)
+        #expect(try client.request("GET", "/metrics/").status == 404)
+        #expect(try client.request("GET", "/statsx/y/z").status == 404)
     }
 
     // MARK: Reading the figures
 
     /// The metrics once every shard has shown what it did: an answer may be on its way before the
     /// figures of the turn that made it are.
-    private func settled(
+    private func stableMetrics(
         _ client: Client, showsLastRequest: (Exposition) -> Bool = { _ in true }
     ) throws -> Exposition {
         var last: [String: Double] = [:]
@@ -207,8 +208,8 @@ import Testing
         // Only what these tests read. Asking moves other figures, and the disk's belong to the
         // whole machine.
         let watched = ["_keys", "_tombstones", "_tables", "_connections_", "_logins_"]
-        let isSettled = try becomes {
-            let reply = try client.ask("GET", "/metrics", "Accept: text/plain\r\n")
+        let isStable = try becomes {
+            let reply = try client.request("GET", "/metrics", "Accept: text/plain\r\n")
             var read = try Exposition(reply.text, openMetrics: false)
             scrapes += 1
             read.scrapes = scrapes
@@ -220,7 +221,7 @@ import Testing
                 && read["needletail_request_duration_seconds_count"]
                     == read.sum("needletail_requests_total{")
         }
-        #expect(isSettled, "the figures come to rest; still moving: \(moving)")
+        #expect(isStable, "the figures come to rest; still moving: \(moving)")
         return try #require(metrics)
     }
 }
@@ -258,23 +259,23 @@ private struct Exposition {
         var family = ""
         var helped: Set<String> = []
         for line in lines {
-            let words = line.split(separator: " ", maxSplits: 3).map(String.init)
+            let fields = line.split(separator: " ", maxSplits: 3).map(String.init)
             if line.hasPrefix("#") {
-                guard words.count == 4 else { throw Malformed(description: "\(line)") }
-                switch words[1] {
+                guard fields.count == 4 else { throw Malformed(description: "\(line)") }
+                switch fields[1] {
                 case "HELP":
-                    guard helped.insert(words[2]).inserted else {
-                        throw Malformed(description: "\(words[2]) is in two pieces")
+                    guard helped.insert(fields[2]).inserted else {
+                        throw Malformed(description: "\(fields[2]) is in two pieces")
                     }
-                    family = words[2]
+                    family = fields[2]
                 case "TYPE":
                     let known = ["counter", "gauge", "histogram"] + (openMetrics ? ["info"] : [])
-                    guard words[2] == family, known.contains(words[3]) else {
+                    guard fields[2] == family, known.contains(fields[3]) else {
                         throw Malformed(description: "\(line)")
                     }
-                    types[family] = words[3]
+                    types[family] = fields[3]
                 case "UNIT":
-                    guard openMetrics, words[2] == family, family.hasSuffix("_" + words[3]) else {
+                    guard openMetrics, fields[2] == family, family.hasSuffix("_" + fields[3]) else {
                         throw Malformed(description: "\(line)")
                     }
                 default: throw Malformed(description: "\(line)")

@@ -26,7 +26,7 @@ import Testing
         }
         #expect(try complaint("postgres://u:hunter2@127.0.0.1:1/d").contains("refused"))
         #expect(try complaint("postgres://u:hunter2%zz@127.0.0.1:1/d").contains("percent-encode"))
-        let postgres = try ServiceShape.postgres()
+        let postgres = try ServiceConfig.postgres()
         let url = try postgres.makeDatabase(isMigrated: false)
         #expect(try complaint(url).contains("run needletail migrate"))
         let runs = try atOnce(3) { _ in
@@ -40,18 +40,18 @@ import Testing
         alone.drain()
         #expect(try complaint(url, directory: alone.directory).contains("already has accounts"))
         withExtendedLifetime(alone) {}
-        try postgres.ask("INSERT INTO needletail.migrations VALUES (1000)", in: url)
+        try postgres.query("INSERT INTO needletail.migrations VALUES (1000)", in: url)
         #expect(try complaint(url).contains("newer"))
     }
 
     @Test func `nodes on one database have the same users, keys and usage`() throws {
-        let url = try ServiceShape.postgres().makeDatabase()
+        let url = try ServiceConfig.postgres().makeDatabase()
         let (one, two) = (try Self.start(url), try Self.start(url))
         let clients = [try one.connect(), try two.connect()]
         for wishes in [[("eve", "a"), ("eve", "b")], [("fay", "same"), ("gus", "SAME")]] {
             let replies = try atOnce(2) {
                 let (name, mail) = wishes[$0]
-                return try clients[$0].ask(
+                return try clients[$0].request(
                     "POST", "/signup",
                     body:
                         #"{"email":"\#(mail)@example.org","username":"\#(name)","password":"12345678"}"#,
@@ -79,7 +79,7 @@ import Testing
     }
 
     @Test func `what an operator changes with SQL holds on a running node`() throws {
-        let postgres = try ServiceShape.postgres()
+        let postgres = try ServiceConfig.postgres()
         let url = try postgres.makeDatabase()
         let server = try Self.start(url)
         let ada = try Tenant("ada", on: server)
@@ -88,30 +88,30 @@ import Testing
         expect(201, try caller.post("/apikeys", #"{"name":"\#(odd)"}"#))
         #expect(try caller.get("/apikeys").text.contains(odd))
         expect(400, try caller.post("/apikeys", #"{"name":"a\u0000"}"#))
-        #expect(try !postgres.ask("TABLE needletail.api_keys", in: url).contains(ada.key))
+        #expect(try !postgres.query("TABLE needletail.api_keys", in: url).contains(ada.key))
 
-        try postgres.ask(#"UPDATE needletail.api_keys SET scopes = '["read"]'"#, in: url)
+        try postgres.query(#"UPDATE needletail.api_keys SET scopes = '["read"]'"#, in: url)
         #expect(try becomes { try program.put("k", "v").status == 403 })
         // The node misses this change, finds the gap and reads everything.
-        try postgres.ask(
+        try postgres.query(
             """
             DELETE FROM needletail.api_keys; DELETE FROM needletail.changes;
             UPDATE needletail.accounts SET state = state
             """, in: url)
         #expect(try becomes { try program.get("k").status == 401 })
-        try postgres.ask("UPDATE needletail.accounts SET state = 'inactive'", in: url)
+        try postgres.query("UPDATE needletail.accounts SET state = 'inactive'", in: url)
         #expect(try becomes { try caller.get("/apikeys").status == 401 })
         #expect(throws: StartError.self) {
-            try postgres.ask("DELETE FROM needletail.accounts", in: url)
+            try postgres.query("DELETE FROM needletail.accounts", in: url)
         }
         #expect(!server.log.contains("database away"), "\(server.log)")
     }
 
     @Test func `keys can be revoked while the database rejects usage, which is saved later`() throws
     {
-        let postgres = try ServiceShape.postgres()
+        let postgres = try ServiceConfig.postgres()
         let url = try postgres.makeDatabase()
-        try postgres.ask("ALTER TABLE needletail.usage ADD CONSTRAINT no CHECK (false)", in: url)
+        try postgres.query("ALTER TABLE needletail.usage ADD CONSTRAINT no CHECK (false)", in: url)
         let server = try Self.start(url)
         let ada = try Tenant("ada", on: server)
         expect(200, try ada.program(server).put("k", "v"))
@@ -119,32 +119,32 @@ import Testing
         try server.advanceClock(ms: 60_000)
         #expect(becomes(withinMs: 60_000) { server.log.contains("usage not saved") })
         #expect(try ada.caller(server).delete("/apikeys/\(ada.keyID)").status == 204)
-        try postgres.ask("ALTER TABLE needletail.usage DROP CONSTRAINT no", in: url)
+        try postgres.query("ALTER TABLE needletail.usage DROP CONSTRAINT no", in: url)
         server.drain()
         let bill = """
             SELECT name, sum(reads + writes + deletes) FROM needletail.usage
             JOIN needletail.accounts ON id = user_id WHERE period = 'day' GROUP BY name
             """
-        #expect(try postgres.ask(bill, in: url).contains("ada|1"))
+        #expect(try postgres.query(bill, in: url).contains("ada|1"))
     }
 
     /// Only SQL can give a key less than a day.
     @Test func `a key that expires ends its Redis connection, too`() throws {
-        let postgres = try ServiceShape.postgres()
+        let postgres = try ServiceConfig.postgres()
         let url = try postgres.makeDatabase()
         let server = try Self.start(url)
         let ada = try Tenant("ada", on: server)
-        try postgres.ask("UPDATE needletail.api_keys SET expires_at = now() + '10 min'", in: url)
+        try postgres.query("UPDATE needletail.api_keys SET expires_at = now() + '10 min'", in: url)
         try eventually {
             let key = try ada.caller(server).get("/apikeys").json?["api_keys"]?[0]
             return key?["expires_at"]?.text ?? "null" != "null"
         }
         let redis = try ada.redis(server)
         try server.advanceClock(ms: 5 * 60_000)
-        #expect(try redis.ask("GET", "k") == "nil")
+        #expect(try redis.call("GET", "k") == "nil")
         try server.advanceClock(ms: 5 * 60_000)
-        #expect(becomes { (try? redis.ask("GET", "k")) != "nil" })
-        #expect(server.answers)
+        #expect(becomes { (try? redis.call("GET", "k")) != "nil" })
+        #expect(server.isHealthy)
     }
 
     @Test
@@ -156,7 +156,7 @@ import Testing
         let server = try Self.start(url)
         let ada = try Tenant("ada", on: server)
         let programs = try (0..<2).map { _ in try ada.program(server) }
-        let (maker, caller) = (try ada.caller(server), try ada.caller(server))
+        let (creator, caller) = (try ada.caller(server), try ada.caller(server))
         let isOver = Guarded(false)
         let due = Guarded<[String: Int]>([:])
 
@@ -184,13 +184,13 @@ import Testing
         }
         /// Keeps one key in four, up to a number that a user may have.
         @Sendable func makeKey() throws -> Int {
-            let made = try maker.post("/apikeys", #"{"name":"k"}"#)
+            let made = try creator.post("/apikeys", #"{"name":"k"}"#)
             guard let key = made.json?["key"]?.string, let id = made.json?["id"]?.string else {
                 return made.status
             }
             if due.withLock({ $0.count % 4 == 0 && $0.count < 200 }) {
                 due.withLock { $0[key] = 200 }
-            } else if try maker.delete("/apikeys/\(id)").status == 204 {
+            } else if try creator.delete("/apikeys/\(id)").status == 204 {
                 due.withLock { $0[key] = 401 }
             }
             return made.status

@@ -42,10 +42,12 @@ import Wire
         case other
     }
 
-    /// Words with which a command tells something of a record, if it can.
+    /// Arguments with which a command reveals something of a record, if it can.
     static func sample(_ command: RESPCommand) -> [String]? {
         switch verb(command) {
-        case .reads(let words, _), .lists(let words), .counts(let words), .changes(let words): words
+        case .reads(let arguments, _), .lists(let arguments), .counts(let arguments),
+            .changes(let arguments):
+            arguments
         case .writes, .other: nil
         }
     }
@@ -180,28 +182,28 @@ import Wire
         }
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `no command of RESP tells of a record that is kept from who asks`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let node = try TableNode.shared(shape)
-        for (place, rule) in Rule.allCases.enumerated() {
-            let database = "\(place + 1)"
+        let node = try TableNode.shared(config)
+        for (index, rule) in Rule.allCases.enumerated() {
+            let database = "\(index + 1)"
             let (alice, nobody) = (try node.asAliceOverRESP(), try RESPCaller(node.server))
-            for caller in [alice, nobody] { _ = try caller.ask("SELECT", database) }
+            for caller in [alice, nobody] { _ = try caller.call("SELECT", database) }
             try node.setRule("public", "db\(database)")
-            _ = try nobody.ask("MSET", "anyones", "5", "anyones1", "5", "anyones2", "5")
-            _ = try nobody.ask("RPUSH", "anylist", "a", "a", "a")
+            _ = try nobody.call("MSET", "anyones", "5", "anyones1", "5", "anyones2", "5")
+            _ = try nobody.call("RPUSH", "anylist", "a", "a", "a")
             try Self.fill("any", nobody)
             for key in ["hers", "hers1", "hers2", "hers3", "hers4", "hers5"] {
-                #expect(try alice.ask("SET", key, "5") == "OK")
+                #expect(try alice.call("SET", key, "5") == "OK")
             }
-            _ = try alice.ask("RPUSH", "list", "a")
+            _ = try alice.call("RPUSH", "list", "a")
             try Self.fill("", alice)
             try node.setRule(rule.rawValue, "db\(database)")
             for who in Who.allCases {
                 let caller = try overRESP(who, node)
-                #expect(try caller.ask("SELECT", database) == "OK")
+                #expect(try caller.call("SELECT", database) == "OK")
                 for command in RESPCommand.allCases {
                     try check(command, rule, who, caller)
                 }
@@ -211,11 +213,11 @@ import Wire
 
     /// A hash, a set, a sorted set and a stream whose names begin like this.
     private static func fill(_ prefix: String, _ caller: RESPCaller) throws {
-        _ = try caller.ask("HSET", prefix + "hash", "f", "1", "g", "1")
-        _ = try caller.ask("SADD", prefix + "set", "a", "b")
-        _ = try caller.ask("ZADD", prefix + "zset", "1", "a", "2", "b")
-        _ = try caller.ask("XADD", prefix + "stream", "*", "f", "1")
-        _ = try caller.ask("XGROUP", "CREATE", prefix + "stream", "g", "0")
+        _ = try caller.call("HSET", prefix + "hash", "f", "1", "g", "1")
+        _ = try caller.call("SADD", prefix + "set", "a", "b")
+        _ = try caller.call("ZADD", prefix + "zset", "1", "a", "2", "b")
+        _ = try caller.call("XADD", prefix + "stream", "*", "f", "1")
+        _ = try caller.call("XGROUP", "CREATE", prefix + "stream", "g", "0")
     }
 
     private func check(
@@ -224,29 +226,29 @@ import Wire
         let mayKnow =
             rule == .everybody || who == .admin
             || who != .nobody && (rule == .authenticated || rule == .owner)
-        func expect(_ isShown: Bool, _ isDue: Bool, _ answer: String) {
+        func expect(_ isShown: Bool, _ isDue: Bool, _ reply: String) {
             #expect(
-                isShown == isDue, "\(command.rawValue), \(rule.rawValue), \(who): \(answer)")
+                isShown == isDue, "\(command.rawValue), \(rule.rawValue), \(who): \(reply)")
         }
         switch Self.verb(command) {
-        case .reads(let words, let blank):
-            let answer = try caller.ask(words)
-            let isShown = !answer.hasPrefix("-NOPERM ") && answer != blank
-            expect(isShown, rule.shows(.alices, to: who), answer)
-        case .lists(let words):
+        case .reads(let arguments, let blank):
+            let reply = try caller.call(arguments)
+            let isShown = !reply.hasPrefix("-NOPERM ") && reply != blank
+            expect(isShown, rule.shows(.alices, to: who), reply)
+        case .lists(let arguments):
             // A random key may be another one, and SCAN looks at one shard.
-            let answer = try (0..<3).map { _ in try caller.ask(words) }.joined(separator: " ")
+            let reply = try (0..<3).map { _ in try caller.call(arguments) }.joined(separator: " ")
             if rule.shows(.alices, to: who) {
-                expect(answer.hasPrefix("-"), false, answer)
+                expect(reply.hasPrefix("-"), false, reply)
             } else {
-                expect(answer.contains("hers"), false, answer)
+                expect(reply.contains("hers"), false, reply)
             }
-        case .counts(let words):
-            let answer = try caller.ask(words)
-            expect(!answer.hasPrefix("-NOPERM "), mayKnow, answer)
-        case .changes(let words) where !rule.shows(.nobodys, to: who):
-            let answer = try caller.ask(words)
-            expect(!answer.hasPrefix("-NOPERM "), false, answer)
+        case .counts(let arguments):
+            let reply = try caller.call(arguments)
+            expect(!reply.hasPrefix("-NOPERM "), mayKnow, reply)
+        case .changes(let arguments) where !rule.shows(.nobodys, to: who):
+            let reply = try caller.call(arguments)
+            expect(!reply.hasPrefix("-NOPERM "), false, reply)
         case .changes, .writes, .other: break
         }
     }
@@ -262,11 +264,12 @@ import Wire
     /// A command that changes the string or the list of that number; nil: it changes no record.
     private static func change(_ command: RESPCommand, _ number: Int) -> [String]? {
         switch verb(command) {
-        case .changes(let words):
+        case .changes(let arguments):
             // What these make anew is nobody's yet.
-            if words[1] == "mine" || command == .bitop { return nil }
-            return (command == .getex ? words + ["PERSIST"] : words).map { word in
-                word.hasPrefix("any") ? "\(word)\(number)" : word == "mine" ? "new\(number)" : word
+            if arguments[1] == "mine" || command == .bitop { return nil }
+            return (command == .getex ? arguments + ["PERSIST"] : arguments).map { argument in
+                argument.hasPrefix("any")
+                    ? "\(argument)\(number)" : argument == "mine" ? "new\(number)" : argument
             }
         case .writes:
             switch command {
@@ -280,47 +283,47 @@ import Wire
         }
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `no command of RESP changes a record that who asks may not change`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let node = try TableNode(shape)
+        let node = try TableNode(config)
         let commands = RESPCommand.allCases.filter { Self.change($0, 0) != nil }
         #expect(commands.count >= 35)
         var cells = 0
-        for (place, (rule, may)) in Self.writers.enumerated() {
+        for (index, (rule, may)) in Self.writers.enumerated() {
             let alice = try node.asAliceOverRESP()
-            #expect(try alice.ask("SELECT", "\(place + 1)") == "OK")
+            #expect(try alice.call("SELECT", "\(index + 1)") == "OK")
             for number in 0..<commands.count * Who.allCases.count {
-                guard let words = Self.change(commands[number % commands.count], number),
-                    let key = words.first(where: { $0.hasPrefix("any") })
+                guard let arguments = Self.change(commands[number % commands.count], number),
+                    let key = arguments.first(where: { $0.hasPrefix("any") })
                 else { continue }
                 if key.hasPrefix("anyones") {
                     // Without an end there is nothing that PERSIST or GETEX could change.
-                    _ = try alice.ask("SET", key, "5", "EX", "1000")
+                    _ = try alice.call("SET", key, "5", "EX", "1000")
                 } else if key.hasPrefix("anylist") {
-                    _ = try alice.ask("RPUSH", key, "a", "a")
+                    _ = try alice.call("RPUSH", key, "a", "a")
                 } else if key.hasPrefix("anyhash") {
-                    _ = try alice.ask("HSET", key, "f", "1", "g", "1")
+                    _ = try alice.call("HSET", key, "f", "1", "g", "1")
                 } else if key.hasPrefix("anystream") {
-                    _ = try alice.ask("XGROUP", "CREATE", key, "g", "0", "MKSTREAM")
+                    _ = try alice.call("XGROUP", "CREATE", key, "g", "0", "MKSTREAM")
                 } else if key.hasPrefix("anyset") {
-                    _ = try alice.ask("SADD", key, "a", "b")
+                    _ = try alice.call("SADD", key, "a", "b")
                 } else {
-                    _ = try alice.ask("ZADD", key, "1", "a", "2", "b")
+                    _ = try alice.call("ZADD", key, "1", "a", "2", "b")
                 }
             }
-            try node.setRule(rule, "db\(place + 1)", "write")
+            try node.setRule(rule, "db\(index + 1)", "write")
             var number = 0
             for who in Who.allCases {
                 let caller = try overRESP(who, node)
-                #expect(try caller.ask("SELECT", "\(place + 1)") == "OK")
+                #expect(try caller.call("SELECT", "\(index + 1)") == "OK")
                 for command in commands {
-                    guard let words = Self.change(command, number) else { continue }
-                    let answer = try caller.ask(words)
+                    guard let arguments = Self.change(command, number) else { continue }
+                    let reply = try caller.call(arguments)
                     #expect(
-                        answer.hasPrefix("-NOPERM ") != may.contains(who),
-                        "\(words), \(rule), \(who): \(answer)")
+                        reply.hasPrefix("-NOPERM ") != may.contains(who),
+                        "\(arguments), \(rule), \(who): \(reply)")
                     number += 1
                     cells += 1
                 }
@@ -329,125 +332,128 @@ import Wire
         print("cells written over RESP: \(cells)")
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `a change of a record is told only to Redis clients that may see it`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let node = try TableNode.shared(shape)
+        let node = try TableNode.shared(config)
         #expect(
-            try node.asAdminOverRESP().ask("CONFIG", "SET", "notify-keyspace-events", "KA") == "OK")
-        for (place, rule) in Rule.allCases.enumerated() {
-            let database = place + 6
+            try node.asAdminOverRESP().call("CONFIG", "SET", "notify-keyspace-events", "KA") == "OK"
+        )
+        for (index, rule) in Rule.allCases.enumerated() {
+            let database = index + 6
             try node.setRule(rule.rawValue, "db\(database)")
             let alice = try node.asAliceOverRESP()
-            #expect(try alice.ask("SELECT", "\(database)") == "OK")
-            let listeners = try Who.allCases.map { ($0, try overRESP($0, node)) }
-            for (_, listener) in listeners {
-                _ = try listener.ask("PSUBSCRIBE", "__keyspace@\(database)__:*")
-                _ = try listener.ask("SUBSCRIBE", "end")
+            #expect(try alice.call("SELECT", "\(database)") == "OK")
+            let subscribers = try Who.allCases.map { ($0, try overRESP($0, node)) }
+            for (_, subscriber) in subscribers {
+                _ = try subscriber.call("PSUBSCRIBE", "__keyspace@\(database)__:*")
+                _ = try subscriber.call("SUBSCRIBE", "end")
             }
-            #expect(try alice.ask("SET", "hers", "1") == "OK")
-            #expect(try alice.ask("DEL", "hers") == "1")
-            #expect(try alice.ask("PUBLISH", "end", "") == "4")
-            for (who, listener) in listeners {
-                var told: [String] = []
+            #expect(try alice.call("SET", "hers", "1") == "OK")
+            #expect(try alice.call("DEL", "hers") == "1")
+            #expect(try alice.call("PUBLISH", "end", "") == "4")
+            for (who, subscriber) in subscribers {
+                var received: [String] = []
                 let isDue = rule.shows(.alices, to: who)
-                while !told.contains(where: { $0.contains(" end ") }) || isDue && told.count < 3 {
-                    told.append(RESPCaller.text(try listener.hear()))
+                while !received.contains(where: { $0.contains(" end ") })
+                    || isDue && received.count < 3
+                {
+                    received.append(RESPCaller.text(try subscriber.receive()))
                 }
-                #expect((told.count > 1) == isDue, "\(rule.rawValue), \(who): \(told)")
+                #expect((received.count > 1) == isDue, "\(rule.rawValue), \(who): \(received)")
             }
         }
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `WATCH tells nothing of a record that is kept from who watches`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let node = try TableNode.shared(shape)
+        let node = try TableNode.shared(config)
         let (alice, bob) = (try node.asAliceOverRESP(), try node.asBobOverRESP())
         try node.setRule("owner", "db13")
-        for caller in [alice, bob] { #expect(try caller.ask("SELECT", "13") == "OK") }
+        for caller in [alice, bob] { #expect(try caller.call("SELECT", "13") == "OK") }
         let keys = (0..<4).map { "watched\($0)" }
-        _ = try alice.ask(["DEL"] + keys)
+        _ = try alice.call(["DEL"] + keys)
         // A key that is not there may be watched; that Alice makes it and takes it away is hers.
-        #expect(try bob.ask(["WATCH"] + keys) == "OK")
+        #expect(try bob.call(["WATCH"] + keys) == "OK")
         for key in keys {
-            #expect(try alice.ask("SET", key, "1") == "OK")
-            #expect(try alice.ask("DEL", key) == "1")
+            #expect(try alice.call("SET", key, "1") == "OK")
+            #expect(try alice.call("DEL", key) == "1")
         }
-        #expect(try bob.ask("MULTI") == "OK")
-        #expect(try bob.ask("PING") == "QUEUED")
-        #expect(try bob.ask("EXEC") == "[PONG]")
+        #expect(try bob.call("MULTI") == "OK")
+        #expect(try bob.call("PING") == "QUEUED")
+        #expect(try bob.call("EXEC") == "[PONG]")
         // To her it is a change like any other.
-        #expect(try alice.ask(["WATCH"] + keys) == "OK")
-        #expect(try alice.ask("SET", keys[0], "1") == "OK")
-        #expect(try alice.ask("MULTI") == "OK")
-        #expect(try alice.ask("PING") == "QUEUED")
-        #expect(try alice.ask("EXEC") == "nil")
-        #expect(try bob.ask(["WATCH"] + keys).hasPrefix("-NOPERM "))
+        #expect(try alice.call(["WATCH"] + keys) == "OK")
+        #expect(try alice.call("SET", keys[0], "1") == "OK")
+        #expect(try alice.call("MULTI") == "OK")
+        #expect(try alice.call("PING") == "QUEUED")
+        #expect(try alice.call("EXEC") == "nil")
+        #expect(try bob.call(["WATCH"] + keys).hasPrefix("-NOPERM "))
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `a client that keeps what it reads hears of no record that is kept from it`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let node = try TableNode.shared(shape)
+        let node = try TableNode.shared(config)
         try node.setRule("owner", "db12")
         let (alice, bob) = (try node.asAliceOverRESP(), try node.asBobOverRESP())
-        for caller in [alice, bob] { #expect(try caller.ask("SELECT", "12") == "OK") }
+        for caller in [alice, bob] { #expect(try caller.call("SELECT", "12") == "OK") }
         let tracker = try node.asBobOverRESP()
-        #expect(try tracker.ask("HELLO", "3").contains("proto:3"))
+        #expect(try tracker.call("HELLO", "3").contains("proto:3"))
         #expect(
-            try tracker.ask("CLIENT", "TRACKING", "ON", "BCAST", "PREFIX", "tracked:") == "OK")
+            try tracker.call("CLIENT", "TRACKING", "ON", "BCAST", "PREFIX", "tracked:") == "OK")
         for number in 0..<4 {
-            #expect(try alice.ask("SET", "tracked:hers\(number)", "1") == "OK")
-            #expect(try bob.ask("SET", "tracked:his\(number)", "1") == "OK")
-            var told = ""
-            while !told.contains("tracked:his\(number)") {
-                told = RESPCaller.text(try tracker.hear())
-                #expect(!told.contains("hers"))
+            #expect(try alice.call("SET", "tracked:hers\(number)", "1") == "OK")
+            #expect(try bob.call("SET", "tracked:his\(number)", "1") == "OK")
+            var received = ""
+            while !received.contains("tracked:his\(number)") {
+                received = RESPCaller.text(try tracker.receive())
+                #expect(!received.contains("hers"))
             }
         }
     }
 
     @Test func `what the admin writes over RESP is no web page until the table has a rule`() throws
     {
-        let node = try TableNode(NodeShape(io: .epoll, shards: 2))
+        let node = try TableNode(NodeConfig(io: .epoll, shards: 2))
         #expect(node.server.log.contains("strangers can read in_tables_without_a_rule=\"all"))
         #expect(node.server.log.contains("warn open sign-up without a quota"))
         let redis = try node.asAdminOverRESP()
-        #expect(try redis.ask("MSET", "a", "1", "b", "2") == "OK")
-        #expect(try redis.ask("HSET", "c", "f", "3") == "1")
+        #expect(try redis.call("MSET", "a", "1", "b", "2") == "OK")
+        #expect(try redis.call("HSET", "c", "f", "3") == "1")
         expect(201, try node.asAdmin().put("/default/key/page", "4"))
-        for reader in [try node.asStranger(), try node.asAlice()] {
+        for reader in [try node.asAnonymous(), try node.asAlice()] {
             #expect(try reader.get("/default/keys").json?.strings == ["page"])
         }
-        let stranger = try node.asStranger()
-        for key in ["a", "b", "a", "b"] { expect(401, try stranger.get("/default/key/\(key)")) }
+        let anonymous = try node.asAnonymous()
+        for key in ["a", "b", "a", "b"] { expect(401, try anonymous.get("/default/key/\(key)")) }
         expect(200, try node.asAdmin().get("/default/key/a"))
         try node.setRule("public", "default")
-        #expect(try node.asStranger().get("/default/keys").json?.strings?.count == 4)
+        #expect(try node.asAnonymous().get("/default/keys").json?.strings?.count == 4)
     }
 
     @Test func `other Redis clients cannot read or change what the admin wrote`() throws {
-        let node = try TableNode(NodeShape(io: .epoll, shards: 2))
+        let node = try TableNode(NodeConfig(io: .epoll, shards: 2))
         let (admin, alice) = (try node.asAdminOverRESP(), try node.asAliceOverRESP())
-        #expect(try admin.ask("SET", "a", "1") == "OK")
+        #expect(try admin.call("SET", "a", "1") == "OK")
         for other in [try RESPCaller(node.server), alice] {
-            #expect(try other.ask("GET", "a") != "1")
-            #expect(try other.ask("SET", "a", "2").contains("NOPERM"))
-            _ = try other.ask("DEL", "a")
+            #expect(try other.call("GET", "a") != "1")
+            #expect(try other.call("SET", "a", "2").contains("NOPERM"))
+            _ = try other.call("DEL", "a")
         }
-        #expect(try admin.ask("INCR", "a") == "2")
+        #expect(try admin.call("INCR", "a") == "2")
         try node.setRule("authenticated", "default", "write")
-        #expect(try alice.ask("SET", "a", "3") == "OK")
+        #expect(try alice.call("SET", "a", "3") == "OK")
     }
 
     @Test func `a record without an owner is seen by the same clients on every shard`() throws {
-        let server = try NodeShape(io: .epoll, shards: 2).start(
+        let server = try NodeConfig(io: .epoll, shards: 2).start(
             environment: ["JWT_SECRET=\(TableNode.jwtSecret)"])
-        let admin = try Server.signed("operator", "--admin")
+        let admin = try Server.signedToken("operator", "--admin")
         let writer = try RESPCaller(server)
         let forwarded = "X-Forwarded-For: 192.0.2.1\r\n"
         let readers = [
@@ -457,7 +463,7 @@ import Wire
             (200, Caller(try server.connect(), admin), forwarded),
         ]
         for key in 0..<20 {
-            #expect(try writer.ask("SET", "k\(key)", "v") == "OK")
+            #expect(try writer.call("SET", "k\(key)", "v") == "OK")
             for (status, reader, headers) in readers {
                 for _ in 0..<2 { expect(status, try reader.get("/default/key/k\(key)", headers)) }
             }
@@ -466,7 +472,7 @@ import Wire
 
     @Test func `a request with any forwarding header or without an origin is not local`() throws {
         let server = try Server.start()
-        #expect(try RESPCaller(server).ask("SET", "k", "v") == "OK")
+        #expect(try RESPCaller(server).call("SET", "k", "v") == "OK")
         let reader = Caller(try server.connect(), nil)
         for header in [
             "Forwarded: for=a", "Via: 1.1 a", "X-Forwarded-Host: a", "x-forwarded-proto: https",

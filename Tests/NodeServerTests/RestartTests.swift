@@ -4,13 +4,13 @@ import Testing
 
 /// What a node knows after it was ended in the middle of everything.
 @Suite("Restarts") struct RestartTests {
-    @Test(arguments: NodeShape.allCases, ["always", "everysec", "no"])
+    @Test(arguments: NodeConfig.allCases, ["always", "everysec", "no"])
     func `what was acknowledged is there after a kill`(
-        _ shape: NodeShape, _ policy: String
+        _ config: NodeConfig, _ policy: String
     ) throws {
         let home = try Home()
         let options = ["--fsync", policy]
-        let first = try shape.start(options, directory: home.data)
+        let first = try config.start(options, directory: home.data)
         let token = try first.token("alice", "alice's secret")
         let alice = Caller(try first.connect(), token)
         for number in 0..<50 {
@@ -21,7 +21,7 @@ import Testing
         expect(200, try alice.post("/t/store", "{\"many\":1,\"more\":2}"))
         first.crash()
 
-        let second = try shape.start(options, directory: home.data)
+        let second = try config.start(options, directory: home.data)
         let again = Caller(try second.connect(), token)
         expectRecord(try again.get("/t/key/k0"), "{\"n\":0}", version: 1, owner: "alice")
         expectRecord(try again.get("/t/key/k49"), "{\"n\":49}", version: 1, owner: "alice")
@@ -33,19 +33,19 @@ import Testing
         second.crash()
     }
 
-    @Test(arguments: NodeShape.allCases)
+    @Test(arguments: NodeConfig.allCases)
     func `a large value is answered when the disk has it, on whichever shard it is`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
         let home = try Home()
-        let first = try shape.start(["--fsync", "always"], directory: home.data)
+        let first = try config.start(["--fsync", "always"], directory: home.data)
         let alice = Caller(try first.connect(), try first.token("alice", "alice's secret"))
         let large = "\"" + String(repeating: "x", count: 400_000) + "\""
         for number in 0..<8 { expect(201, try alice.put("/t/key/k\(number)", large)) }
         first.crash()
-        let second = try shape.start(directory: home.data)
+        let second = try config.start(directory: home.data)
         for number in 0..<8 {
-            expectRecord(try second.ask("GET", "/t/key/k\(number)"), large, version: 1)
+            expectRecord(try second.request("GET", "/t/key/k\(number)"), large, version: 1)
         }
         second.crash()
     }
@@ -55,7 +55,7 @@ import Testing
         _ memory: String, _ shards: Int
     ) throws {
         let home = try Home()
-        let first = try NodeShape(io: .epoll, shards: 2).start(
+        let first = try NodeConfig(io: .epoll, shards: 2).start(
             ["--max-memory", "24MiB"], directory: home.data)
         let redis = try RESPCaller(first)
         var dice = SeededRandom()
@@ -68,7 +68,7 @@ import Testing
             let size = Int.random(in: 1...sizeMax, using: &dice)
             let text = String(repeating: "v", count: size)
             let isList = name.hasSuffix("7")
-            let reply = try redis.ask(isList ? "RPUSH" : "SET", name, text)
+            let reply = try redis.call(isList ? "RPUSH" : "SET", name, text)
             if reply.hasPrefix("-OOM") {
                 refused += 1
             } else {
@@ -76,19 +76,19 @@ import Testing
             }
         }
         first.crash()
-        let second = try NodeShape(io: .epoll, shards: shards).start(
+        let second = try NodeConfig(io: .epoll, shards: shards).start(
             ["--max-memory", memory], directory: home.data)
         let again = try RESPCaller(second)
-        #expect(try again.ask("DBSIZE") == "\(sizes.count)")
+        #expect(try again.call("DBSIZE") == "\(sizes.count)")
         for (name, size) in sizes {
-            #expect(try again.ask(name.hasSuffix("7") ? "LLEN" : "STRLEN", name) == "\(size)")
+            #expect(try again.call(name.hasSuffix("7") ? "LLEN" : "STRLEN", name) == "\(size)")
         }
         if memory == "12MiB" {
             #expect(second.log.contains("the records take more than --max-memory"))
-            #expect(try again.ask("SET", "new", "1").hasPrefix("-OOM"))
+            #expect(try again.call("SET", "new", "1").hasPrefix("-OOM"))
         }
-        for name in sizes.keys { #expect(try again.ask("DEL", name) == "1") }
-        #expect(becomes { (try? again.ask("SET", "new", "1")) == "OK" })
+        for name in sizes.keys { #expect(try again.call("DEL", name) == "1") }
+        #expect(becomes { (try? again.call("SET", "new", "1")) == "OK" })
         second.crash()
     }
 
@@ -96,42 +96,42 @@ import Testing
         throws
     {
         let home = try Home()
-        let shape = NodeShape(io: .epoll, shards: 2)
+        let config = NodeConfig(io: .epoll, shards: 2)
         func chosen(_ server: Server) throws -> String {
-            try RESPCaller(server).ask("CONFIG", "GET", "notify-keyspace-events")
+            try RESPCaller(server).call("CONFIG", "GET", "notify-keyspace-events")
         }
-        let first = try shape.start(directory: home.data)
+        let first = try config.start(directory: home.data)
         #expect(try chosen(first) == "[notify-keyspace-events ]")
         #expect(
-            try RESPCaller(first).ask("CONFIG", "SET", "notify-keyspace-events", "AKE") == "OK")
+            try RESPCaller(first).call("CONFIG", "SET", "notify-keyspace-events", "AKE") == "OK")
         first.drain()
-        let second = try shape.start(directory: home.data)
+        let second = try config.start(directory: home.data)
         #expect(try chosen(second) == "[notify-keyspace-events AKE]")
         second.drain()
-        let third = try shape.start(
+        let third = try config.start(
             ["--notify-keyspace-events", "Enl"], directory: home.data)
         #expect(try chosen(third) == "[notify-keyspace-events lEn]")
 
-        let listener = try RESPCaller(third)
-        #expect(try listener.ask("PSUBSCRIBE", "__key*").contains("psubscribe"))
+        let subscriber = try RESPCaller(third)
+        #expect(try subscriber.call("PSUBSCRIBE", "__key*").contains("psubscribe"))
         let redis = try RESPCaller(third)
-        for element in ["a", "b"] { _ = try redis.ask("RPUSH", "list", element) }
+        for element in ["a", "b"] { _ = try redis.call("RPUSH", "list", element) }
         for event in ["new", "rpush", "rpush"] {
             #expect(
-                RESPCaller.text(try listener.hear())
+                RESPCaller.text(try subscriber.receive())
                     == "[pmessage __key* __keyevent@0__:\(event) list]")
         }
         third.drain()
     }
 
-    @Test(arguments: NodeShape.few)
-    func `a name stays taken, and its secret stays the same`(_ shape: NodeShape) throws {
+    @Test(arguments: NodeConfig.few)
+    func `a name stays taken, and its secret stays the same`(_ config: NodeConfig) throws {
         let home = try Home()
-        let first = try shape.start(directory: home.data)
+        let first = try config.start(directory: home.data)
         let token = try first.token("alice", "alice's secret")
         expect(201, try Caller(first.connect(), token).put("/t/key/k", "1"))
         first.crash()
-        let second = try shape.start(directory: home.data)
+        let second = try config.start(directory: home.data)
         expect(401, try second.login("alice", "another secret"))
         let newToken = try second.token("alice", "alice's secret")
         expectRecord(
@@ -142,36 +142,36 @@ import Testing
         second.drain()
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `a record's owner keeps their name though their token was signed elsewhere`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
         let home = try Home()
         let key = "JWT_SECRET=a key that two nodes have in common, long enough"
-        let other = try shape.start(environment: [key])
+        let other = try config.start(environment: [key])
         let token = try other.token("carol", "carol's secret")
-        let first = try shape.start(directory: home.data, environment: [key])
+        let first = try config.start(directory: home.data, environment: [key])
         expectRecord(
             try Caller(first.connect(), token).put("/t/key/k", "1"), "1", owner: "carol")
         // The name is written beside the record, and nobody waits for it.
         first.drain()
-        let second = try shape.start(directory: home.data, environment: [key])
-        expectRecord(try second.ask("GET", "/t/key/k"), "1", owner: "carol")
+        let second = try config.start(directory: home.data, environment: [key])
+        expectRecord(try second.request("GET", "/t/key/k"), "1", owner: "carol")
         second.drain()
     }
 
-    @Test(arguments: NodeShape.few)
-    func `what the admin set for a table still holds`(_ shape: NodeShape) throws {
+    @Test(arguments: NodeConfig.few)
+    func `what the admin set for a table still holds`(_ config: NodeConfig) throws {
         let home = try Home()
         let environment = ["ADMIN_PASSWORD=the operator's"]
-        let first = try shape.start(directory: home.data, environment: environment)
+        let first = try config.start(directory: home.data, environment: environment)
         let admin = Caller(try first.connect(), try first.token("admin", "the operator's"))
-        expect(200, try admin.say("PUT", "/secrets", "{\"read\":\"owner\"}"))
+        expect(200, try admin.request("PUT", "/secrets", "{\"read\":\"owner\"}"))
         expect(201, try admin.put("/secrets/key/k", "1"))
         first.crash()
-        let second = try shape.start(directory: home.data, environment: environment)
-        expect(401, try second.ask("GET", "/secrets/key/k"))
-        #expect(try second.ask("GET", "/secrets").json?["read"]?.string == "owner")
+        let second = try config.start(directory: home.data, environment: environment)
+        expect(401, try second.request("GET", "/secrets/key/k"))
+        #expect(try second.request("GET", "/secrets").json?["read"]?.string == "owner")
         second.drain()
     }
 
@@ -179,22 +179,22 @@ import Testing
         let home = try Home()
         let environment = ["ADMIN_PASSWORD=the operator's"]
         let options = ["--max-memory", "16MiB", "--eviction", "lru"]
-        let shape = NodeShape(io: .uring, shards: 1)
-        let first = try shape.start(options, directory: home.data, environment: environment)
+        let config = NodeConfig(io: .uring, shards: 1)
+        let first = try config.start(options, directory: home.data, environment: environment)
         _ = try first.token("alice", "alice's secret")
         let admin = Caller(try first.connect(), try first.token("admin", "the operator's"))
-        expect(200, try admin.say("PUT", "/secrets", "{\"read\":\"owner\"}"))
+        expect(200, try admin.request("PUT", "/secrets", "{\"read\":\"owner\"}"))
         let redis = try RESPCaller(first)
         let value = String(repeating: "v", count: 2000)
         for round in 0..<60 {
             let pairs = (0..<200).flatMap { ["k\(round * 200 + $0)", value] }
-            #expect(try redis.ask(["MSET"] + pairs) == "OK")
+            #expect(try redis.call(["MSET"] + pairs) == "OK")
         }
-        #expect(try redis.ask("EXISTS", "k0") == "0")
+        #expect(try redis.call("EXISTS", "k0") == "0")
         first.crash()
-        let second = try shape.start(options, directory: home.data, environment: environment)
+        let second = try config.start(options, directory: home.data, environment: environment)
         expect(401, try second.login("alice", "another secret"))
-        #expect(try second.ask("GET", "/secrets").json?["read"]?.string == "owner")
+        #expect(try second.request("GET", "/secrets").json?["read"]?.string == "owner")
         second.drain()
     }
 
@@ -203,8 +203,8 @@ import Testing
         let home = try Home()
         var token = ""
         for (round, shards) in [1, 3, 2, 5, 1].enumerated() {
-            let shape = NodeShape(io: io, shards: shards)
-            let server = try shape.start(directory: home.data)
+            let config = NodeConfig(io: io, shards: shards)
+            let server = try config.start(directory: home.data)
             if round == 0 { token = try server.token("alice", "alice's secret") }
             let alice = Caller(try server.connect(), token)
             for number in 0..<40 {
@@ -220,51 +220,52 @@ import Testing
 
     @Test func `what expired meanwhile does not come back, and what did not lives on`() throws {
         let home = try Home()
-        let shape = NodeShape(io: .epoll, shards: 2)
-        let first = try shape.start(directory: home.data)
+        let config = NodeConfig(io: .epoll, shards: 2)
+        let first = try config.start(directory: home.data)
         let alice = Caller(try first.connect(), try first.token("alice", "alice's secret"))
         expect(201, try alice.put("/t/key/brief?ttl=10m", "1"))
         expect(201, try alice.put("/t/key/long?ttl=1h", "1"))
         let before = try alice.get("/t/key/long").json?["expires_at"]?.int
         first.crash()
-        let second = try shape.start(["--test-clock", "11m"], directory: home.data)
-        expect(404, try second.ask("GET", "/t/key/brief"))
-        #expect(try second.ask("GET", "/t/key/long").json?["expires_at"]?.int == before)
+        let second = try config.start(["--test-clock", "11m"], directory: home.data)
+        expect(404, try second.request("GET", "/t/key/brief"))
+        #expect(try second.request("GET", "/t/key/long").json?["expires_at"]?.int == before)
         #expect(before != nil)
         second.drain()
     }
 
     @Test func `a drain leaves a small directory, and nothing to cut`() throws {
         let home = try Home()
-        let shape = NodeShape(io: .uring, shards: 1)
-        let first = try shape.start(directory: home.data)
+        let config = NodeConfig(io: .uring, shards: 1)
+        let first = try config.start(directory: home.data)
         let token = try first.token("alice", "alice's secret")
         expect(201, try Caller(first.connect(), token).put("/t/key/k", "1"))
         first.drain()
         #expect(home.logs.count == 1)
         let size = fileSize("\(home.data)/journal/\(home.logs[0])")
         #expect(size > 0 && size < 4096)
-        let second = try shape.start(directory: home.data)
+        let second = try config.start(directory: home.data)
         #expect(!second.log.contains("torn"))
         second.drain()
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `a snapshot covers what was written, and the log before it goes`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
         let home = try Home()
         let environment = ["ADMIN_PASSWORD=the operator's"]
-        let first = try shape.start(directory: home.data, environment: environment)
+        let first = try config.start(directory: home.data, environment: environment)
         let admin = Caller(try first.connect(), try first.token("admin", "the operator's"))
-        let stranger = try first.connect()
-        expect(401, try stranger.ask("POST", "/admin/snapshot", ""))
+        let anonymous = try first.connect()
+        expect(401, try anonymous.request("POST", "/admin/snapshot", ""))
         let some = Caller(try first.connect(), try first.token("alice", "alice's secret"))
-        expect(403, try some.client.ask("POST", "/admin/snapshot", some.credentials))
+        expect(403, try some.client.request("POST", "/admin/snapshot", some.credentials))
         for number in 0..<300 { expect(201, try admin.put("/t/key/k\(number)", "\(number)")) }
         expect(200, try admin.delete("/t/key/k7"))
         let before = Set(home.logs)
-        let taken = expect(200, try admin.client.ask("POST", "/admin/snapshot", admin.credentials))
+        let taken = expect(
+            200, try admin.client.request("POST", "/admin/snapshot", admin.credentials))
         // Alice's account and the admin's name are records, too.
         #expect(taken.json?["records"]?.int ?? 0 >= 300)
         #expect(fileSize("\(home.data)/storage.db") > 0)
@@ -273,7 +274,7 @@ import Testing
         expect(200, try admin.delete("/t/key/k9"))
         first.crash()
 
-        let second = try shape.start(directory: home.data, environment: environment)
+        let second = try config.start(directory: home.data, environment: environment)
         let again = Caller(try second.connect(), try second.token("admin", "the operator's"))
         expectRecord(try again.get("/t/key/k299"), "299", version: 1, owner: "admin")
         expectRecord(try again.get("/t/key/k8"), "\"later\"", version: 2)
@@ -286,11 +287,11 @@ import Testing
 
     /// A shard that had walked its records took turn after turn, a whole CPU, until others had
     /// written the file.
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `a shard waits for its snapshot to be written and does not spin`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let server = try shape.start(environment: ["ADMIN_PASSWORD=the operator's"])
+        let server = try config.start(environment: ["ADMIN_PASSWORD=the operator's"])
         let admin = Caller(try server.connect(), try server.token("admin", "the operator's"))
         expect(201, try admin.put("/t/key/k", "1"))
         func turns() throws -> Int {
@@ -298,71 +299,71 @@ import Testing
         }
         let before = try turns()
         for _ in 1...5 {
-            expect(200, try admin.client.ask("POST", "/admin/snapshot", admin.credentials))
+            expect(200, try admin.client.request("POST", "/admin/snapshot", admin.credentials))
         }
         #expect(try turns() - before < 1_000)
     }
 
     @Test func `the log's growth brings a snapshot by itself`() throws {
         let home = try Home()
-        let shape = NodeShape(io: .epoll, shards: 2)
-        let first = try shape.start(["--snapshot-after", "1MiB"], directory: home.data)
+        let config = NodeConfig(io: .epoll, shards: 2)
+        let first = try config.start(["--snapshot-after", "1MiB"], directory: home.data)
         let alice = Caller(try first.connect(), try first.token("alice", "alice's secret"))
         let value = "\"" + String(repeating: "x", count: 30_000) + "\""
         for number in 0..<60 { expect(201, try alice.put("/t/key/k\(number % 20)", value)) }
         #expect(becomes { first.log.contains("info snapshot") })
         first.crash()
-        let second = try shape.start(directory: home.data)
+        let second = try config.start(directory: home.data)
         let again = try second.connect()
-        for number in 0..<20 { expect(200, try again.ask("GET", "/t/key/k\(number)")) }
+        for number in 0..<20 { expect(200, try again.request("GET", "/t/key/k\(number)")) }
         second.drain()
     }
 
-    @Test(arguments: NodeShape.few)
-    func `a new expiry is logged without the value, and holds after a kill`(_ shape: NodeShape)
+    @Test(arguments: NodeConfig.few)
+    func `a new expiry is logged without the value, and holds after a kill`(_ config: NodeConfig)
         throws
     {
         let home = try Home()
-        let first = try shape.start(directory: home.data)
+        let first = try config.start(directory: home.data)
         let alice = Caller(try first.connect(), try first.token("alice", "alice's secret"))
         let value = String(repeating: "x", count: 100_000)
         expect(201, try alice.put("/default/key/json", "\"\(value)\""))
         let redis = try RESPCaller(first)
-        for words in [
+        for command in [
             ["AUTH", "alice", "alice's secret"], ["MULTI"], ["SET", "text", value, "PX", "50"],
             ["SET", "grown", "x", "PX", "50"], ["APPEND", "grown", value], ["SET", "gone", value],
             ["PEXPIRE", "json", "50"], ["PERSIST", "text"], ["PERSIST", "grown"],
             ["PERSIST", "json"], ["PEXPIRE", "gone", "50"], ["EXEC"],
         ] {
-            #expect(try !redis.ask(words).contains("-"))
+            #expect(try !redis.call(command).contains("-"))
         }
         func logged() throws -> Int {
-            try #require(first.ask("GET", "/metrics").json?["wal_size"]?.int)
+            try #require(first.request("GET", "/metrics").json?["wal_size"]?.int)
         }
         let before = try logged()
         for seconds in 1000..<1020 {
-            #expect(try redis.ask("EXPIRE", "json", "\(seconds)") == "1")
-            #expect(try redis.ask("GETEX", "text", "EX", "\(seconds)") == value)
+            #expect(try redis.call("EXPIRE", "json", "\(seconds)") == "1")
+            #expect(try redis.call("GETEX", "text", "EX", "\(seconds)") == value)
         }
-        #expect(becomes { (try? redis.ask("EXISTS", "gone")) == "0" })
+        #expect(becomes { (try? redis.call("EXISTS", "gone")) == "0" })
         #expect(try (1..<100_000).contains(logged() - before))
         first.crash()
-        let second = try shape.start(directory: home.data)
+        let second = try config.start(directory: home.data)
         let again = try RESPCaller(second)
         for (key, text) in [
             ("json", value), ("text", value), ("grown", "x" + value), ("gone", "nil"),
         ] {
-            #expect(try again.ask("GET", key) == text, "\(key)")
+            #expect(try again.call("GET", key) == text, "\(key)")
         }
-        #expect(try Int(again.ask("TTL", "json")) ?? 0 > 900)
-        #expect(try again.ask("TTL", "grown") == "-1")
+        #expect(try Int(again.call("TTL", "json")) ?? 0 > 900)
+        #expect(try again.call("TTL", "grown") == "-1")
         second.drain()
     }
 
     @Test func `damage refuses the start with the file, the place and what to do`() throws {
         let home = try Home()
-        let shape = NodeShape(io: .epoll, shards: 1)
-        let first = try shape.start(["--fsync", "always"], directory: home.data)
+        let config = NodeConfig(io: .epoll, shards: 1)
+        let first = try config.start(["--fsync", "always"], directory: home.data)
         let alice = Caller(try first.connect(), try first.token("alice", "alice's secret"))
         for number in 0..<20 { expect(201, try alice.put("/t/key/k\(number)", "1")) }
         stop(first, by: SIGTERM, keepingJournalIn: home)
@@ -384,11 +385,11 @@ import Testing
     @Test(arguments: [SIGTERM, SIGKILL])
     func `a log that lost its end refuses the start`(_ signal: Int32) throws {
         let home = try Home()
-        let shape = NodeShape(io: .epoll, shards: 1)
-        let first = try shape.start(["--fsync", "always"], directory: home.data)
+        let config = NodeConfig(io: .epoll, shards: 1)
+        let first = try config.start(["--fsync", "always"], directory: home.data)
         let redis = try RESPCaller(first)
         #expect(
-            try redis.ask(["MSET"] + (0..<500).flatMap { ["k\($0)", "value"] }) == "OK")
+            try redis.call(["MSET"] + (0..<500).flatMap { ["k\($0)", "value"] }) == "OK")
         stop(first, by: signal, keepingJournalIn: home)
         let path = "\(home.data)/journal/\(home.logs[0])"
         #expect(truncate(path, fileSize(path) / 10) == 0)

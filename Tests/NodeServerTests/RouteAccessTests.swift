@@ -69,11 +69,11 @@ import Wire
         }
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `a closed node refuses every operation to all who have no right to it`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let node = try TableNode(shape)
+        let node = try TableNode(config)
         expect(201, try node.asAlice().put("/default/key/hers", "{}"))
         try node.setRule("admin", "default")
         try node.setRule("admin", "default", "write")
@@ -94,7 +94,7 @@ import Wire
                     let type = route == .log ? "Content-Type: application/json\r\n" : ""
                     let body = Self.sample(operation.body)
                     let query = route == .entries && method == .delete ? Self.someOffset : ""
-                    let status = try caller.say(name, target + query, body, type).status
+                    let status = try caller.request(name, target + query, body, type).status
                     #expect(status == (who == .nobody ? 401 : 403), "\(name) \(target), \(who)")
                     cells += 1
                 }

@@ -3,18 +3,18 @@ import TestClient
 import Testing
 
 @Suite(.needsEngine) struct `The service on three nodes` {
-    @Test(arguments: ServiceShape.stores)
+    @Test(arguments: ServiceConfig.stores)
     func `keys, spaces and quotas hold on the others when one is killed`(usesPostgres: Bool) throws
     {
         var environment: [String] = []
         if usesPostgres {
-            environment.append("DATABASE_URL=\(try ServiceShape.postgres().makeDatabase())")
+            environment.append("DATABASE_URL=\(try ServiceConfig.postgres().makeDatabase())")
         }
         var nodes: [Server] = []
         for _ in 0..<3 {
             let join = nodes.prefix(1).map { "127.0.0.1:\($0.port)" }
             nodes.append(
-                try ServiceShape.member(
+                try ServiceConfig.member(
                     join + `The service`.options + ["--quota-keys", "1"], environment))
         }
         let (ada, bob) = (try Tenant("ada", on: nodes[2]), try Tenant("bob", on: nodes[2]))
@@ -25,7 +25,7 @@ import Testing
         }
         #expect(
             try becomes(withinMs: 60_000) {
-                let metrics = try nodes[2].ask("GET", "/metrics").json
+                let metrics = try nodes[2].request("GET", "/metrics").json
                 return Double(metrics?["average_ack_time_ms"]?.text ?? "") ?? 0 > 0
                     && metrics?["retries_in_progress"]?.int == 0
             })

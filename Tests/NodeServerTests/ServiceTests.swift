@@ -7,24 +7,24 @@ import Testing
     /// The rate of `/v1` is for people, not for tests.
     static let options = ["--rate", "1000000/s,1000000"]
 
-    @Test(arguments: ServiceShape.all)
+    @Test(arguments: ServiceConfig.all)
     func `a stranger signs up, makes a key, stores something and finds it again`(
-        _ shape: ServiceShape
+        _ config: ServiceConfig
     ) throws {
         let home = try Server.temporaryDirectory()
         defer { Server.removeTree(home) }
-        var server = try shape.start(Self.options, directory: home + "/data")
+        var server = try config.start(Self.options, directory: home + "/data")
         let ada = try server.connect()
         let signup = expect(
             201,
-            try ada.ask(
+            try ada.request(
                 "POST", "/signup",
                 body: #"{"email":"Ada@example.org","username":"ada","password":"correct horse"}"#,
                 withinMs: 30_000))
         #expect(signup.json?.names == ["id", "email", "username", "is_active", "created_at"])
         let login = expect(
             200,
-            try ada.ask(
+            try ada.request(
                 "POST", "/login", body: #"{"email":"ada@EXAMPLE.org","password":"correct horse"}"#,
                 withinMs: 30_000))
         #expect(
@@ -52,7 +52,7 @@ import Testing
             #expect(put.json?["key"]?.string == "page-\(number)")
         }
         server.crash()
-        server = try shape.start(Self.options, directory: home + "/data")
+        server = try config.start(Self.options, directory: home + "/data")
 
         let again = Program(try server.connect(), key)
         for number in 0..<8 {
@@ -72,102 +72,104 @@ import Testing
         }
     }
 
-    @Test(arguments: ServiceShape.all)
-    func `bytes come back as they were sent, of every size`(_ shape: ServiceShape) throws {
-        let node = try ServiceNode.shared(shape)
+    @Test(arguments: ServiceConfig.all)
+    func `bytes come back as they were sent, of every size`(_ config: ServiceConfig) throws {
+        let node = try ServiceNode.shared(config)
         let ada = try node.program("bytes")
         for size in [0, 1, 2000, 16 * 1024 + 1, 70_000, 1 << 20] {
             let bytes = (0..<size).map { UInt8(truncatingIfNeeded: $0 &* 31 &+ size) }
-            let sent = try ada.client.ask(
+            let sent = try ada.client.request(
                 "PUT", "/v1/kv/b\(size)", ada.credentials + "Content-Type: image/png\r\n",
                 body: bytes)
             expect(200, sent)
             let got = expect(200, try ada.get("b\(size)"))
             #expect(got.body == bytes, "\(size) bytes")
             #expect(got.header("content-type") == "image/png")
-            let head = try ada.client.ask("HEAD", "/v1/kv/b\(size)", ada.credentials)
+            let head = try ada.client.request("HEAD", "/v1/kv/b\(size)", ada.credentials)
             #expect(head.status == 200 && head.header("content-length") == "\(size)")
         }
         // Nothing was said of these.
-        expect(200, try ada.client.ask("PUT", "/v1/kv/plain", ada.credentials, body: "x"))
+        expect(200, try ada.client.request("PUT", "/v1/kv/plain", ada.credentials, body: "x"))
         #expect(try ada.get("plain").header("content-type") == "application/octet-stream")
         let tag = try #require(try ada.get("plain").header("etag"))
-        let unchanged = try ada.client.ask(
+        let unchanged = try ada.client.request(
             "GET", "/v1/kv/plain", ada.credentials + "If-None-Match: \(tag)\r\n")
         #expect(unchanged.status == 304)
-        let guarded = try ada.client.ask(
+        let guarded = try ada.client.request(
             "PUT", "/v1/kv/plain", ada.credentials + "If-None-Match: *\r\n", body: "y")
         #expect(guarded.status == 412)
     }
 
-    @Test(arguments: ServiceShape.all)
-    func `keys are listed in pages, expire and are deleted`(_ shape: ServiceShape) throws {
-        let node = try ServiceNode.shared(shape)
+    @Test(arguments: ServiceConfig.all)
+    func `keys are listed in pages, expire and are deleted`(_ config: ServiceConfig) throws {
+        let node = try ServiceNode.shared(config)
         let ada = try node.program("pages")
-        #expect(expect(200, try ada.client.ask("GET", "/v1/kv", ada.credentials)).text == "[]")
+        #expect(expect(200, try ada.client.request("GET", "/v1/kv", ada.credentials)).text == "[]")
         for key in ["a/1", "a/2", "a/3", "b"] { expect(200, try ada.put(key, "x")) }
         let page = expect(
-            200, try ada.client.ask("GET", "/v1/kv?prefix=a/&limit=2", ada.credentials))
+            200, try ada.client.request("GET", "/v1/kv?prefix=a/&limit=2", ada.credentials))
         #expect(page.json?.strings == ["a/1", "a/2"])
         let link = try #require(page.header("link"))
         let next = String(link.dropFirst().prefix { $0 != ">" })
-        let rest = expect(200, try ada.client.ask("GET", next, ada.credentials))
+        let rest = expect(200, try ada.client.request("GET", next, ada.credentials))
         #expect(rest.json?.strings == ["a/3"])
-        expect(200, try ada.client.ask("GET", "/v1/kv/a%2F1", ada.credentials))
+        expect(200, try ada.client.request("GET", "/v1/kv/a%2F1", ada.credentials))
 
-        expect(200, try ada.client.ask("DELETE", "/v1/kv/b", ada.credentials))
-        expect(200, try ada.client.ask("DELETE", "/v1/kv/b", ada.credentials))
-        #expect(expect(404, try ada.get("b")).errorSentence == "Key not found")
+        expect(200, try ada.client.request("DELETE", "/v1/kv/b", ada.credentials))
+        expect(200, try ada.client.request("DELETE", "/v1/kv/b", ada.credentials))
+        #expect(expect(404, try ada.get("b")).errorMessage == "Key not found")
 
-        expect(200, try ada.client.ask("PUT", "/v1/kv/s?ttl=50ms", ada.credentials, body: "x"))
+        expect(200, try ada.client.request("PUT", "/v1/kv/s?ttl=50ms", ada.credentials, body: "x"))
         try eventually { try ada.get("s").status != 200 }
         expect(404, try ada.get("s"))
         for query in ["?ttl=never", "?ttl=-1", "?ttl=", "?expires=5"] {
             expect(
-                400, try ada.client.ask("PUT", "/v1/kv/s\(query)", ada.credentials, body: "x"),
+                400, try ada.client.request("PUT", "/v1/kv/s\(query)", ada.credentials, body: "x"),
                 query)
         }
-        for (word, status) in [("strong", 200), ("eventual", 200), ("maybe", 400)] {
+        for (consistency, status) in [("strong", 200), ("eventual", 200), ("maybe", 400)] {
             expect(
                 status,
-                try ada.client.ask(
-                    "PUT", "/v1/kv/c", ada.credentials + "X-Consistency: \(word)\r\n", body: "x"))
+                try ada.client.request(
+                    "PUT", "/v1/kv/c", ada.credentials + "X-Consistency: \(consistency)\r\n",
+                    body: "x"))
         }
     }
 
-    /// Every way to a record, for a neighbour and for a stranger, with the same key in each space.
-    @Test(arguments: ServiceShape.all)
-    func `nobody finds anything in another's space`(_ shape: ServiceShape) throws {
-        let node = try ServiceNode.shared(shape)
+    /// Every way to a record, for a neighbour and for an anonymous client, with the same key in
+    /// each space.
+    @Test(arguments: ServiceConfig.all)
+    func `nobody finds anything in another's space`(_ config: ServiceConfig) throws {
+        let node = try ServiceNode.shared(config)
         let ada = try node.program("ada")
         let bob = try node.program("bob")
         expect(200, try ada.put("k", "the treasure"))
         expect(404, try bob.get("k"))
-        #expect(try bob.client.ask("GET", "/v1/kv", bob.credentials).text == "[]")
+        #expect(try bob.client.request("GET", "/v1/kv", bob.credentials).text == "[]")
         expect(200, try bob.put("k", "his own"))
-        expect(200, try bob.client.ask("DELETE", "/v1/kv/k", bob.credentials))
+        expect(200, try bob.client.request("DELETE", "/v1/kv/k", bob.credentials))
         #expect(expect(200, try ada.get("k")).text == "the treasure")
 
-        let stranger = try node.server.connect()
+        let anonymous = try node.server.connect()
         for method in ["GET", "PUT", "DELETE"] {
-            expect(401, try stranger.ask(method, "/v1/kv/k", "Content-Length: 0\r\n"))
+            expect(401, try anonymous.request(method, "/v1/kv/k", "Content-Length: 0\r\n"))
         }
-        expect(401, try stranger.ask("GET", "/v1/kv"))
-        expect(401, try stranger.ask("GET", "/v1/subscribe/k"))
-        expect(401, try stranger.ask("GET", "/v1/kv/k", "X-API-Key: ntl_nonsense\r\n"))
+        expect(401, try anonymous.request("GET", "/v1/kv"))
+        expect(401, try anonymous.request("GET", "/v1/subscribe/k"))
+        expect(401, try anonymous.request("GET", "/v1/kv/k", "X-API-Key: ntl_nonsense\r\n"))
         // No table of the shared space is hers, whoever asks.
         for caller in [nil, bob.credentials, ada.credentials] {
             for path in [
                 "/key/k", "/default/key/k", "/default/keys", "/default/store", "/v1/key/k",
                 "/v1/keys", "/v1/store", "/_own/keys", "/default/subscribers/k",
             ] {
-                let reply = try stranger.ask("GET", path, caller ?? "")
+                let reply = try anonymous.request("GET", path, caller ?? "")
                 #expect(!reply.text.contains("treasure"), "\(path)")
                 #expect(!reply.text.contains("\"k\""), "\(path)")
             }
         }
         func figures() throws -> [Int?] {
-            let stats = try stranger.ask("GET", "/stats").json
+            let stats = try anonymous.request("GET", "/stats").json
             return [stats?["total_keys"]?.int, stats?["tables"]?.int]
         }
         let before = try figures()
@@ -176,13 +178,13 @@ import Testing
         #expect(try figures() == before)
         let redis = try RESPCaller(node.server)
         for command in [["KEYS", "*"], ["GET", "k"], ["SCAN", "0"], ["RANDOMKEY"], ["DBSIZE"]] {
-            #expect(!(try redis.ask(command)).contains("treasure"), "\(command)")
+            #expect(!(try redis.call(command)).contains("treasure"), "\(command)")
         }
     }
 
-    @Test(arguments: ServiceShape.all)
-    func `a key may do what its scopes and topics say`(_ shape: ServiceShape) throws {
-        let node = try ServiceNode.shared(shape)
+    @Test(arguments: ServiceConfig.all)
+    func `a key may do what its scopes and topics say`(_ config: ServiceConfig) throws {
+        let node = try ServiceNode.shared(config)
         let ada = try node.login("scopes")
         let all = try node.program("scopes")
         expect(200, try all.put("alerts/fire", "none"))
@@ -191,7 +193,7 @@ import Testing
         let reader = try node.program(ada, #"{"name":"r","scopes":["read"]}"#)
         expect(200, try reader.get("diary"))
         expect(403, try reader.put("diary", "x"))
-        expect(403, try reader.client.ask("DELETE", "/v1/kv/diary", reader.credentials))
+        expect(403, try reader.client.request("DELETE", "/v1/kv/diary", reader.credentials))
 
         let writer = try node.program(ada, #"{"name":"w","scopes":["write"]}"#)
         expect(403, try writer.get("diary"))
@@ -202,7 +204,7 @@ import Testing
         expect(200, try siren.put("alerts/fire", "run"))
         expect(403, try siren.put("diary", "x"))
         expect(403, try siren.get("alerts/fire"))
-        expect(403, try siren.client.ask("GET", "/v1/kv", siren.credentials))
+        expect(403, try siren.client.request("GET", "/v1/kv", siren.credentials))
         let shared = Caller(try node.server.connect(), siren.key)
         expect(201, try shared.put("/alerts/key/\(node.name("fire"))", "1"))
         expect(403, try shared.put("/\(node.name("other"))/key/k", "1"))
@@ -210,11 +212,11 @@ import Testing
         #expect(expect(200, try all.get("diary")).text == "private")
     }
 
-    @Test(arguments: ServiceShape.all)
+    @Test(arguments: ServiceConfig.all)
     func `a deleted key opens nothing from then on, its streams neither`(
-        _ shape: ServiceShape
+        _ config: ServiceConfig
     ) throws {
-        let node = try ServiceNode.shared(shape)
+        let node = try ServiceNode.shared(config)
         let ada = try node.login("deleted")
         let made = expect(201, try ada.post("/apikeys", #"{"name":"short-lived"}"#))
         let id = try #require(made.json?["id"]?.string)
@@ -236,12 +238,13 @@ import Testing
         expect(403, try Caller(try node.server.connect(), other.key).get("/apikeys"))
     }
 
-    @Test(arguments: ServiceShape.all)
-    func `what is wrong with a sign-up or a key is said by its name`(_ shape: ServiceShape) throws {
-        let node = try ServiceNode.shared(shape)
+    @Test(arguments: ServiceConfig.all)
+    func `what is wrong with a sign-up or a key is said by its name`(_ config: ServiceConfig) throws
+    {
+        let node = try ServiceNode.shared(config)
         let ada = try node.login("said")
         let client = try node.server.connect()
-        for (body, word) in [
+        for (body, fragment) in [
             ("", "JSON"), ("[]", "JSON"),
             (#"{"email":"x","username":"x1","password":"12345678"}"#, "email"),
             (#"{"email":"a b@c.de","username":"x1","password":"12345678"}"#, "email"),
@@ -251,10 +254,10 @@ import Testing
             (#"{"email":"a@b.de","username":"x1","password":12345678}"#, "password"),
             (#"{"email":"a@b.de","username":"x1","password":"12345678","role":"admin"}"#, "role"),
         ] {
-            let reply = expect(400, try client.ask("POST", "/signup", body: body), body)
-            #expect(reply.errorSentence?.contains(word) == true, "\(body): \(reply.text)")
+            let reply = expect(400, try client.request("POST", "/signup", body: body), body)
+            #expect(reply.errorMessage?.contains(fragment) == true, "\(body): \(reply.text)")
         }
-        for (body, word) in [
+        for (body, fragment) in [
             ("{}", "name"), (#"{"name":""}"#, "name"),
             (#"{"name":"x","scopes":["root"]}"#, "scopes"),
             (#"{"name":"x","scopes":[]}"#, "scopes"),
@@ -264,20 +267,20 @@ import Testing
             (#"{"name":"x","ttl":1}"#, "ttl"),
         ] {
             let reply = expect(400, try ada.post("/apikeys", body), body)
-            #expect(reply.errorSentence?.contains(word) == true, "\(body): \(reply.text)")
+            #expect(reply.errorMessage?.contains(fragment) == true, "\(body): \(reply.text)")
         }
         expect(403, try ada.post("/apikeys", #"{"name":"x","scopes":["admin"]}"#))
         expect(404, try ada.delete("/apikeys/nonsense"))
     }
 
-    @Test(arguments: ServiceShape.all)
+    @Test(arguments: ServiceConfig.all)
     func `names and addresses have one owner, however many want them at once`(
-        _ shape: ServiceShape
+        _ config: ServiceConfig
     ) throws {
-        let node = try ServiceNode.shared(shape)
+        let node = try ServiceNode.shared(config)
         let name = node.name("race")
         @Sendable func signUp(_ user: String, _ email: String) throws -> Reply {
-            try node.server.connect().ask(
+            try node.server.connect().request(
                 "POST", "/signup",
                 body: #"{"email":"\#(email)","username":"\#(user)","password":"the same secret"}"#,
                 withinMs: 60_000)
@@ -286,7 +289,7 @@ import Testing
         #expect(byName.map(\.status).sorted() == [201, 409, 409, 409, 409, 409])
         let byMail = try atOnce(6) { try signUp("\(name)-\($0)", "\(name)@example.org") }
         #expect(byMail.map(\.status).sorted() == [201, 409, 409, 409, 409, 409])
-        #expect(byMail.first { $0.status == 409 }?.errorSentence?.contains("e-mail") == true)
+        #expect(byMail.first { $0.status == 409 }?.errorMessage?.contains("e-mail") == true)
         // One identity: the name logs in by /auth, too, and whoever has it there has it here.
         expect(200, try node.server.login(name, "the same secret"))
         expect(409, try signUp(name, "else-\(name)@example.org"))
@@ -294,7 +297,7 @@ import Testing
         let other = node.name("auth")
         expect(200, try node.server.login(other, "another secret"))
         expect(409, try signUp(other, "\(other)@example.org"))
-        let byUser = try node.server.connect().ask(
+        let byUser = try node.server.connect().request(
             "POST", "/login", body: #"{"username":"\#(other)","password":"another secret"}"#,
             withinMs: 30_000)
         expect(200, byUser)
@@ -303,13 +306,14 @@ import Testing
             #"{"email":"nobody-\#(name)@example.org","password":"the same secret"}"#,
         ] {
             expect(
-                401, try node.server.connect().ask("POST", "/login", body: body, withinMs: 30_000))
+                401,
+                try node.server.connect().request("POST", "/login", body: body, withinMs: 30_000))
         }
     }
 
-    @Test(arguments: ServiceShape.all)
-    func `a refresh token works once, and twice ends the login`(_ shape: ServiceShape) throws {
-        let node = try ServiceNode.shared(shape)
+    @Test(arguments: ServiceConfig.all)
+    func `a refresh token works once, and twice ends the login`(_ config: ServiceConfig) throws {
+        let node = try ServiceNode.shared(config)
         let name = node.name("refresh")
         expect(200, try node.server.login(name, "a secret"))
         let client = try node.server.connect()
@@ -317,14 +321,14 @@ import Testing
             try #require(
                 expect(
                     200,
-                    try client.ask(
+                    try client.request(
                         "POST", "/login", body: #"{"username":"\#(name)","password":"a secret"}"#,
                         withinMs: 30_000)
                 ).json)
         }
         func renew(_ tokens: JSON) throws -> Reply {
             let token = try #require(tokens["refresh_token"]?.string)
-            return try client.ask(
+            return try client.request(
                 "POST", "/token/refresh", body: #"{"refresh_token":"\#(token)"}"#)
         }
         func works(_ tokens: JSON) throws -> Bool {
@@ -348,30 +352,30 @@ import Testing
         for token in [first["access_token"]?.string ?? "", "x", ""] {
             expect(
                 401,
-                try client.ask(
+                try client.request(
                     "POST", "/token/refresh", body: #"{"refresh_token":"\#(token)"}"#))
         }
-        expect(400, try client.ask("POST", "/token/refresh", body: "{}"))
+        expect(400, try client.request("POST", "/token/refresh", body: "{}"))
         // A refresh token opens nothing by itself.
         let refresh = try #require(try logIn()["refresh_token"]?.string)
         expect(401, try Caller(try node.server.connect(), refresh).get("/apikeys"))
     }
 
-    @Test(arguments: ServiceShape.all)
+    @Test(arguments: ServiceConfig.all)
     func `lists, streams, refusals and a look at this node's copy count as requests`(
-        _ shape: ServiceShape
+        _ config: ServiceConfig
     ) throws {
-        let node = try ServiceNode.shared(shape)
+        let node = try ServiceNode.shared(config)
         let ada = try node.program("counted")
         expect(200, try ada.put("k", "v"))
         #expect(expect(200, try ada.get("k?local=1")).text == "v")
         expect(400, try ada.get("k?local=perhaps"))
         expect(400, try ada.put("k?ttl=never", "v"))
-        expect(200, try ada.client.ask("GET", "/v1/kv", ada.credentials))
+        expect(200, try ada.client.request("GET", "/v1/kv", ada.credentials))
         #expect(try Feed(try node.server.connect(), "/v1/subscribe/k", ada.credentials).isOpen)
         #expect(
             try becomes {
-                let total = try ada.client.ask("GET", "/usage/stats", ada.credentials).json?[
+                let total = try ada.client.request("GET", "/usage/stats", ada.credentials).json?[
                     "total"]
                 return ["writes", "reads", "failures"].map { total?[$0]?.int } == [1, 3, 2]
             })
@@ -402,7 +406,7 @@ import Testing
         // Ada has made 8 of her 14 requests.
         let statuses = try pipeline(Array(repeating: hers, count: 8)).map(\.status)
         #expect(statuses == [200, 200, 200, 200, 200, 200, 429, 429])
-        let total = try bob.client.ask("GET", "/usage/stats", bob.credentials).json?["total"]
+        let total = try bob.client.request("GET", "/usage/stats", bob.credentials).json?["total"]
         #expect(total?["reads"]?.int == 3 && total?["bytes_out"]?.int == 9)
     }
 
@@ -413,31 +417,32 @@ import Testing
             201, try Caller(try server.connect(), token).post("/apikeys", #"{"name":"k"}"#))
         let program = Program(try server.connect(), try #require(made.json?["key"]?.string))
         // In one packet, so that the allowance has no time to grow again.
-        let request = Client.request("GET", "/v1/kv/k", program.credentials)
+        let request = Client.requestBytes("GET", "/v1/kv/k", program.credentials)
         try program.client.send((0..<14).flatMap { _ in request })
         let replies = try (0..<14).map { _ in try program.client.reply() }
         let statuses = replies.map(\.status)
         #expect(statuses.prefix(10).allSatisfy { $0 == 404 }, "\(statuses)")
-        let told = try #require(replies.first { $0.status == 429 }, "\(statuses)")
-        #expect(told.header("ratelimit-limit") == "10")
-        #expect(told.header("retry-after") != nil)
+        let refusal = try #require(replies.first { $0.status == 429 }, "\(statuses)")
+        #expect(refusal.header("ratelimit-limit") == "10")
+        #expect(refusal.header("retry-after") != nil)
         // Tables have no limit unless somebody asks for one.
         let caller = Caller(try server.connect(), token)
         for _ in 0..<30 { expect(404, try caller.get("/t/key/k")) }
     }
 
-    @Test(arguments: ServiceShape.all)
-    func `everybody sees what they have used, also after a restart`(_ shape: ServiceShape) throws {
+    @Test(arguments: ServiceConfig.all)
+    func `everybody sees what they have used, also after a restart`(_ config: ServiceConfig) throws
+    {
         let home = try Server.temporaryDirectory()
         defer { Server.removeTree(home) }
-        var server = try shape.start(Self.options, directory: home + "/data")
+        var server = try config.start(Self.options, directory: home + "/data")
         let token = try server.token("ada", "a secret")
         func stats() throws -> JSON {
             let caller = Caller(try server.connect(), token)
             return try #require(expect(200, try caller.get("/usage/stats")).json)
         }
         let caller = Caller(try server.connect(), token)
-        for number in 0..<6 { expect(200, try caller.say("PUT", "/v1/kv/\(number)", "12345")) }
+        for number in 0..<6 { expect(200, try caller.request("PUT", "/v1/kv/\(number)", "12345")) }
         for number in 0..<6 { expect(200, try caller.get("/v1/kv/\(number)")) }
         expect(404, try caller.get("/v1/kv/none"))
         expect(200, try caller.delete("/v1/kv/0"))
@@ -457,40 +462,40 @@ import Testing
             let bob = Caller(try server.connect(), try server.token("bob", "his secret"))
             #expect(try bob.get("/usage/stats").json?["total"]?["requests"]?.int == 0)
             server.drain()
-            server = try shape.start(Self.options, directory: home + "/data")
+            server = try config.start(Self.options, directory: home + "/data")
         }
-        expect(401, try server.connect().ask("GET", "/usage"))
+        expect(401, try server.connect().request("GET", "/usage"))
     }
 
-    @Test(arguments: ServiceShape.all)
-    func `over RESP an API key opens the same space, and no other`(_ shape: ServiceShape) throws {
-        let node = try ServiceNode.shared(shape)
+    @Test(arguments: ServiceConfig.all)
+    func `over RESP an API key opens the same space, and no other`(_ config: ServiceConfig) throws {
+        let node = try ServiceNode.shared(config)
         let ada = try node.program("resp-ada")
         let bob = try node.program("resp-bob")
         expect(200, try ada.put("k", "hers"))
         let redis = try RESPCaller(node.server)
         #expect(
-            try redis.ask("GET", "k") == "(nil)" || !(try redis.ask("GET", "k").contains("hers")))
-        #expect(try redis.ask("AUTH", ada.key) == "OK")
-        #expect(try redis.ask("GET", "k").contains("hers"))
-        #expect(try redis.ask("SET", "n", "1") == "OK")
-        #expect(try redis.ask("SELECT", "flights").hasPrefix("-ERR the space of an API key"))
-        #expect(try redis.ask("SELECT", "default") == "OK")
-        #expect(try redis.ask("GET", "k") == "hers")
-        #expect(try redis.ask("SELECT", "1") == "OK")
-        #expect(!(try redis.ask("GET", "k").contains("hers")))
+            try redis.call("GET", "k") == "(nil)" || !(try redis.call("GET", "k").contains("hers")))
+        #expect(try redis.call("AUTH", ada.key) == "OK")
+        #expect(try redis.call("GET", "k").contains("hers"))
+        #expect(try redis.call("SET", "n", "1") == "OK")
+        #expect(try redis.call("SELECT", "flights").hasPrefix("-ERR the space of an API key"))
+        #expect(try redis.call("SELECT", "default") == "OK")
+        #expect(try redis.call("GET", "k") == "hers")
+        #expect(try redis.call("SELECT", "1") == "OK")
+        #expect(!(try redis.call("GET", "k").contains("hers")))
         #expect(expect(200, try ada.get("n")).text == "1")
-        #expect(try redis.ask("AUTH", bob.key) == "OK")
-        #expect(!(try redis.ask("GET", "k").contains("hers")))
-        #expect(!(try redis.ask("KEYS", "*").contains("k")))
+        #expect(try redis.call("AUTH", bob.key) == "OK")
+        #expect(!(try redis.call("GET", "k").contains("hers")))
+        #expect(!(try redis.call("KEYS", "*").contains("k")))
         #expect(
-            try redis.ask("AUTH", "ntl_" + String(repeating: "A", count: 43)).hasPrefix(
+            try redis.call("AUTH", "ntl_" + String(repeating: "A", count: 43)).hasPrefix(
                 "-WRONGPASS"))
     }
 
-    @Test(arguments: ServiceShape.all)
-    func `a listener hears of one's own keys only`(_ shape: ServiceShape) throws {
-        let node = try ServiceNode.shared(shape)
+    @Test(arguments: ServiceConfig.all)
+    func `a listener hears of one's own keys only`(_ config: ServiceConfig) throws {
+        let node = try ServiceNode.shared(config)
         let ada = try node.program("hears-ada")
         let bob = try node.program("hears-bob")
         let feed = try Feed(try node.server.connect(), "/v1/subscribe/k", ada.credentials)
@@ -515,11 +520,11 @@ struct Program: Sendable {
     var credentials: String { "X-API-Key: \(key)\r\n" }
 
     func get(_ name: String) throws -> Reply {
-        try client.ask("GET", "/v1/kv/\(name)", credentials)
+        try client.request("GET", "/v1/kv/\(name)", credentials)
     }
 
     func put(_ name: String, _ value: String, _ type: String = "text/plain") throws -> Reply {
-        try client.ask(
+        try client.request(
             "PUT", "/v1/kv/\(name)", credentials + "Content-Type: \(type)\r\n", body: value)
     }
 }
@@ -527,17 +532,19 @@ struct Program: Sendable {
 /// A node without the rate of `/v1`, for users that each test makes for itself.
 final class ServiceNode: @unchecked Sendable {
     let server: Server
-    private static let nodes = Guarded<[ServiceShape: ServiceNode]>([:])
+    private static let nodes = Guarded<[ServiceConfig: ServiceNode]>([:])
     private let names = Guarded<(count: Int, tokens: [String: String])>((0, [:]))
 
-    private init(_ shape: ServiceShape) throws { server = try shape.start(`The service`.options) }
+    private init(_ config: ServiceConfig) throws {
+        server = try config.start(`The service`.options)
+    }
 
-    static func shared(_ shape: ServiceShape) throws -> ServiceNode {
+    static func shared(_ config: ServiceConfig) throws -> ServiceNode {
         try nodes.withLock { nodes in
-            if let node = nodes[shape], node.server.answers { return node }
+            if let node = nodes[config], node.server.isHealthy { return node }
             if nodes.isEmpty { atexit { ServiceNode.nodes.withLock { $0.removeAll() } } }
-            let node = try ServiceNode(shape)
-            nodes[shape] = node
+            let node = try ServiceNode(config)
+            nodes[config] = node
             return node
         }
     }

@@ -61,11 +61,11 @@ import Testing
         let directory = base + "/kept"
         let first = try Server.start(directory: directory)
         #expect(first.directoryMode == 0o700)
-        let identity = try first.ask("GET", "/health").text
+        let identity = try first.request("GET", "/health").text
         #expect(identity.contains("\"node_id\":\""))
         first.drain()
         let second = try Server.start(directory: directory)
-        #expect(try second.ask("GET", "/health").text == identity, "a node keeps its id")
+        #expect(try second.request("GET", "/health").text == identity, "a node keeps its id")
     }
 
     @Test func `a second process on the same directory is refused in one line`() throws {
@@ -74,10 +74,10 @@ import Testing
         #expect(second.exit == .code(1))
         #expect(second.logLines.count == 1, "\(second.logLines)")
         #expect(second.logLines.first?.contains(server.directory) == true, "\(second.logLines)")
-        #expect(server.answers)
+        #expect(server.isHealthy)
         // The lock goes with the process, however it went.
         server.crash()
-        #expect(try Server.start(directory: server.directory).answers)
+        #expect(try Server.start(directory: server.directory).isHealthy)
     }
 
     @Test(arguments: IODriver.allCases)
@@ -87,7 +87,7 @@ import Testing
         #expect(second.exit == .code(1))
         #expect(second.logLines.count == 1, "\(second.logLines)")
         #expect(second.logLines.first?.contains("\(server.port)") == true, "\(second.logLines)")
-        #expect(server.answers)
+        #expect(server.isHealthy)
     }
 
     @Test(arguments: ["/dev/null/data", "/proc/data"])
@@ -100,9 +100,9 @@ import Testing
 
     @Test func `the soft limit of descriptors is raised, and no core is dumped`() throws {
         let server = try Server.start(softFiles: 256)
-        let files = try #require(server.figures.limit("Max open files"))
+        let files = try #require(server.stats.limit("Max open files"))
         #expect(files.soft == files.hard)
-        let core = try #require(server.figures.limit("Max core file size"))
+        let core = try #require(server.stats.limit("Max core file size"))
         #expect(core.soft == "0", "memory holds secrets")
     }
 
@@ -112,9 +112,9 @@ import Testing
     ) throws {
         let server = try Server.start(["--io", "auto"], refusingURing: refusal)
         let client = try server.connect()
-        for _ in 0..<10 { #expect(try client.ask("GET", "/health").status == 200) }
-        let said = server.logLines.filter { $0.contains("epoll") }
-        #expect(said.count == 1, "\(server.logLines)")
+        for _ in 0..<10 { #expect(try client.request("GET", "/health").status == 200) }
+        let logged = server.logLines.filter { $0.contains("epoll") }
+        #expect(logged.count == 1, "\(server.logLines)")
     }
 
     @Test(arguments: Refusal.allCases)
@@ -133,7 +133,7 @@ import Testing
         let other = io == .uring ? "epoll" : "uring"
         #expect(server.logLines.contains { $0.contains(io.rawValue) }, "\(server.logLines)")
         #expect(!server.logLines.contains { $0.contains(other) }, "\(server.logLines)")
-        let opened = server.figures.openFiles.joined(separator: " ")
+        let opened = server.stats.openFiles.joined(separator: " ")
         #expect(opened.contains("io_uring") == (io == .uring))
     }
 
@@ -150,8 +150,8 @@ import Testing
         let clients = try (0..<20).map { _ in try server.connect() }
         let body = noise(300_000)
         for client in clients {
-            #expect(try client.ask("GET", "/health").status == 200)
-            try client.sendWhileHearing(
+            #expect(try client.request("GET", "/health").status == 200)
+            try client.sendConcurrently(
                 Array("POST /_test/echo HTTP/1.1\r\nHost: t\r\nContent-Length: 300000\r\n\r\n".utf8)
                     + body)
             expectSame(try client.reply().body, body, "\(mask)")
@@ -165,7 +165,7 @@ import Testing
     @Test(arguments: IODriver.allCases)
     func `a log of JSON is one object a line`(_ io: IODriver) throws {
         let server = try Server.start(io: io, ["--log-format", "json"])
-        #expect(server.answers)
+        #expect(server.isHealthy)
         server.drain()
         #expect(!server.logLines.isEmpty)
         for line in server.logLines {
@@ -179,11 +179,11 @@ import Testing
     @Test(arguments: IODriver.allCases)
     func `nothing is logged for each request`(_ io: IODriver) throws {
         let server = try Server.start(io: io)
-        #expect(server.answers)
+        #expect(server.isHealthy)
         let lines = server.logLines.count
         let client = try server.connect()
-        for _ in 0..<100 { #expect(try client.ask("GET", "/nothing").status == 404) }
-        for _ in 0..<100 { #expect(try server.connect().ask("BAD(", "/").status == 400) }
+        for _ in 0..<100 { #expect(try client.request("GET", "/nothing").status == 404) }
+        for _ in 0..<100 { #expect(try server.connect().request("BAD(", "/").status == 400) }
         #expect(server.logLines.count <= lines + 1)
     }
 }

@@ -28,14 +28,14 @@ import Wire
             Self.options + ["--shards", "2"], environment: ["ADMIN_PASSWORD=root"])
         let (ada, bob) = (try Tenant("ada", on: server), try Tenant("bob", on: server))
         func tryEverything() throws -> [String] {
-            var answers: [String] = []
+            var replies: [String] = []
             for login in [[bob.key], ["bob", "a secret"], []] {
-                answers += try Self.commands(server, login)
+                replies += try Self.commands(server, login)
             }
             for token in [bob.key, try server.token("bob", "a secret"), nil] {
-                answers += try Self.routes(server, token, keyID: ada.keyID)
+                replies += try Self.routes(server, token, keyID: ada.keyID)
             }
-            return answers
+            return replies
         }
         // The first round makes their own tables and records.
         _ = try tryEverything()
@@ -46,24 +46,24 @@ import Wire
                 try server.connect(), "/v1/subscribe?initial=false", "X-API-Key: \(bob.key)\r\n"),
             try Feed(try server.connect(), "/default/subscribe?initial=false"),
         ]
-        for feed in feeds { _ = try feed.placeToResume() }
-        let listener = try RESPCaller(server)
-        _ = try listener.ask("PSUBSCRIBE", "*")
+        for feed in feeds { _ = try feed.waitForResumeID() }
+        let subscriber = try RESPCaller(server)
+        _ = try subscriber.call("PSUBSCRIBE", "*")
         let hers = try ada.redis(server)
-        for command in Self.records { #expect(try !hers.ask(command).hasPrefix("-")) }
-        #expect(try hers.ask("PUBLISH", "news", "treasure").hasPrefix("-NOPERM"))
+        for command in Self.records { #expect(try !hers.call(command).hasPrefix("-")) }
+        #expect(try hers.call("PUBLISH", "news", "treasure").hasPrefix("-NOPERM"))
         #expect(
-            try hers.ask("EVAL", "return redis.call('PUBLISH','news','treasure')", "0").hasPrefix(
+            try hers.call("EVAL", "return redis.call('PUBLISH','news','treasure')", "0").hasPrefix(
                 "-NOPERM"))
-        // The first thing that each listener hears is what Bob writes after that.
+        // The first thing that each subscriber receives is what Bob writes after that.
         expect(200, try bob.program(server).put("mine", "1"))
         expect(201, try bob.caller(server).put("/key/mine", "1"))
         for feed in feeds {
             #expect(try feed.next()?.key == "mine")
             feed.close()
         }
-        #expect(RESPCaller.text(try listener.hear()).contains("mine"))
-        listener.client.close()
+        #expect(RESPCaller.text(try subscriber.receive()).contains("mine"))
+        subscriber.client.close()
         expect(200, try bob.caller(server).delete("/key/mine"))
 
         func versions() throws -> [String?] {
@@ -76,7 +76,7 @@ import Wire
         for (without, with) in zip(before, after) { #expect(without == with) }
         #expect(try ada.requests(server) == Self.records.count)
         #expect(try versions() == stored)
-        #expect(try hers.ask("DBSIZE") == "\(Self.records.count)")
+        #expect(try hers.call("DBSIZE") == "\(Self.records.count)")
         #expect(!server.log.contains("treasure") && !server.log.contains(ada.key))
         print("answers compared: \(after.count)")
     }
@@ -90,57 +90,57 @@ import Wire
         expect(201, try admin.put("/key/kept", "1"))
         let made = try admin.post("/apikeys", #"{"name":"k","scopes":["read","write","admin"]}"#)
         let redis = try RESPCaller(first)
-        #expect(try redis.ask("AUTH", made.json?["key"]?.string ?? "") == "OK")
+        #expect(try redis.call("AUTH", made.json?["key"]?.string ?? "") == "OK")
         let pairs: [String] = (0..<40_000).map { "\($0)" }
-        #expect(try redis.ask(["MSET"] + pairs) == "OK")
-        #expect(try redis.ask("FLUSHDB") == "OK")
+        #expect(try redis.call(["MSET"] + pairs) == "OK")
+        #expect(try redis.call("FLUSHDB") == "OK")
         first.crash()
-        expect(200, try Server.start(directory: first.directory).ask("GET", "/key/kept"))
+        expect(200, try Server.start(directory: first.directory).request("GET", "/key/kept"))
     }
 
     private static func commands(_ server: Server, _ login: [String]) throws -> [String] {
         func connect(_ login: [String]) throws -> RESPCaller {
             let redis = try RESPCaller(server)
-            if !login.isEmpty { #expect(try redis.ask(["AUTH"] + login) == "OK") }
+            if !login.isEmpty { #expect(try redis.call(["AUTH"] + login) == "OK") }
             return redis
         }
-        func filled(_ words: [String], _ arity: Int) -> [String] {
-            words
-                + (words.count..<max(words.count, abs(arity))).map {
-                    $0 == words.count ? "hers" : "9"
+        func filled(_ command: [String], _ arity: Int) -> [String] {
+            command
+                + (command.count..<max(command.count, abs(arity))).map {
+                    $0 == command.count ? "hers" : "9"
                 }
         }
         let cleaner = try connect(login.count == 1 ? login : ["admin", "root"])
         let clean = ["DEL", "mine", "9"] + records.map { $0[1] }
-        var answers: [String] = []
+        var replies: [String] = []
         for row in CommandTable.rows {
             var tries = row.subcommands.map { filled([row.name, $0.name], $0.arity) }
             tries.append(
                 row.command.flatMap(`Who may see a record`.sample) ?? filled([row.name], row.arity))
-            for words in tries {
-                _ = try cleaner.ask(clean)
+            for command in tries {
+                _ = try cleaner.call(clean)
                 let redis = try connect(login)
                 // In a transaction no command waits.
                 let waits = row.flags.contains(.blocking)
-                if waits { _ = try (redis.ask("MULTI"), redis.ask(words)) }
-                let answer = try redis.ask(waits ? ["EXEC"] : words)
-                #expect(!answer.contains("treasure"), "\(words)")
+                if waits { _ = try (redis.call("MULTI"), redis.call(command)) }
+                let reply = try redis.call(waits ? ["EXEC"] : command)
+                #expect(!reply.contains("treasure"), "\(command)")
                 // These show clocks, connections and sums over the whole node.
                 let varies =
                     [.server, .connection, .cluster, .pubsub].contains(row.group)
-                    && row.command != .dbsize && !words.contains("usage")
-                answers.append("\(words): \(varies ? "" : answer)")
+                    && row.command != .dbsize && !command.contains("usage")
+                replies.append("\(command): \(varies ? "" : reply)")
             }
         }
-        _ = try cleaner.ask(clean)
-        return answers + [try connect(login).ask("INFO", "keyspace")]
+        _ = try cleaner.call(clean)
+        return replies + [try connect(login).call("INFO", "keyspace")]
     }
 
     private static func routes(_ server: Server, _ token: String?, keyID: String) throws -> [String]
     {
-        let paths = try #require(try server.ask("GET", "/openapi.json").json?["paths"])
+        let paths = try #require(try server.request("GET", "/openapi.json").json?["paths"])
         let names = try #require(paths.names)
-        var answers: [String] = []
+        var replies: [String] = []
         for path in names.filter({ $0 != "/logout" }) + ["/logout"] {
             for method in ["get", "post", "patch", "put", "delete"]
             where paths[path]?[method] != nil {
@@ -156,14 +156,14 @@ import Wire
                     let caller = Caller(try server.connect(), token)
                     if parts.contains("subscribe") {
                         let feed = try Feed(caller.client, target, caller.credentials)
-                        answers.append("\(target): \(feed.head.status)")
+                        replies.append("\(target): \(feed.head.status)")
                         feed.close()
                         continue
                     }
                     let body =
                         parts.last == "keys"
                         ? #"["hers"]"# : parts.contains("key") ? #"{"value":1}"# : "{}"
-                    let reply = try caller.client.ask(
+                    let reply = try caller.client.request(
                         method.uppercased(), target, caller.credentials,
                         body: ["get", "delete"].contains(method) ? "" : body)
                     #expect(
@@ -172,13 +172,13 @@ import Wire
                     let counts = ["total_keys", "tables"].map { reply.json?[$0]?.int }
                     let size = reply.json?.elements?.count ?? reply.json?.names?.count
                     let shown: [String?] = [
-                        reply.errorSentence, reply.header("quota-keys-remaining"),
+                        reply.errorMessage, reply.header("quota-keys-remaining"),
                     ]
-                    answers.append(
+                    replies.append(
                         "\(method) \(target): \(reply.status) \(counts + [size]) \(shown)")
                 }
             }
         }
-        return answers
+        return replies
     }
 }

@@ -25,7 +25,7 @@ import Testing
         #expect(certificates.context !== first)
     }
 
-    private func read(_ words: [String]) throws -> Invocation {
-        try Invocation.parse(words, environment: { _ in nil })
+    private func read(_ arguments: [String]) throws -> Invocation {
+        try Invocation.parse(arguments, environment: { _ in nil })
     }
 }

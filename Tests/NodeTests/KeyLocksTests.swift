@@ -4,23 +4,23 @@ import Testing
 
 @Suite struct `Keys that are held` {
     /// What holds keys or waits for them, and in which order it came.
-    fileprivate struct Asked {
+    fileprivate struct LockRequest {
         let keys: Set<UInt64>
         let isAll: Bool
 
-        func meets(_ other: Asked) -> Bool {
+        func meets(_ other: LockRequest) -> Bool {
             isAll || other.isAll || !keys.isDisjoint(with: other.keys)
         }
     }
 
     private struct Model: ~Copyable {
         var locks = KeyLocks()
-        var asked: [UInt64: Asked] = [:]
+        var requests: [UInt64: LockRequest] = [:]
         var locking: Set<UInt64> = []
         var waiting: Set<UInt64> = []
 
-        mutating func ask(_ number: UInt64, _ keys: [UInt64]) {
-            asked[number] = Asked(keys: Set(keys), isAll: keys.isEmpty)
+        mutating func requestLock(_ number: UInt64, _ keys: [UInt64]) {
+            requests[number] = LockRequest(keys: Set(keys), isAll: keys.isEmpty)
             let lockSet = KeyLocks.LockSet(keys: keys, isAll: keys.isEmpty)
             guard locks.mustWait(for: lockSet) else { return begin(number, lockSet) }
             waiting.insert(number)
@@ -30,14 +30,14 @@ import Testing
         }
 
         mutating func begin(_ number: UInt64, _ lockSet: KeyLocks.LockSet) {
-            guard let one = asked[number] else { return }
+            guard let one = requests[number] else { return }
             for other in locking {
-                let meets = asked[other]?.meets(one) ?? false
+                let meets = requests[other]?.meets(one) ?? false
                 #expect(!meets, "\(number) does not wait for \(other)")
             }
-            // Only what wants the whole shard may be passed by.
-            for other in waiting where other < number && asked[other]?.isAll == false {
-                let meets = asked[other]?.meets(one) ?? false
+            // Only what wants the whole shard may be overtaken.
+            for other in waiting where other < number && requests[other]?.isAll == false {
+                let meets = requests[other]?.meets(one) ?? false
                 #expect(!meets, "\(number) overtakes \(other)")
             }
             locking.insert(number)
@@ -64,7 +64,7 @@ import Testing
             var model = Model()
             for number in 1...200 as ClosedRange<UInt64> {
                 let isAll = random(12) == 0
-                model.ask(
+                model.requestLock(
                     number, isAll ? [] : (0...random(4)).map { _ in UInt64(2 * random(8) + 100) })
                 if random(3) == 0, let one = model.locking.min() { model.release(one) }
             }

@@ -6,7 +6,7 @@ import Testing
 @Suite("Pacing") struct PacerTests {
     /// A connection that always has more to send.
     private struct Client {
-        var payer = Tenant.user(1)
+        var tenant = Tenant.user(1)
         var shard = 0
         var sendBytes = 65536
     }
@@ -31,7 +31,7 @@ import Testing
                 }
                 for (connection, client) in clients.enumerated() where client.shard == shard {
                     while let count = pacer.admittedBytes(
-                        requested: client.sendBytes, of: UInt32(connection), for: client.payer,
+                        requested: client.sendBytes, of: UInt32(connection), for: client.tenant,
                         atNs: nowNs)
                     {
                         pacer.countSend(count)
@@ -50,13 +50,13 @@ import Testing
     }
 
     @Test func `a payer gains nothing from more connections`() {
-        let parts = percentages([Client(payer: .user(2))] + Array(repeating: Client(), count: 20))
+        let parts = percentages([Client(tenant: .user(2))] + Array(repeating: Client(), count: 20))
         #expect((40...56).contains(parts[0]))
     }
 
     @Test func `backends get as much as all users together`() {
-        let users = (1...20).map { Client(payer: .user($0)) }
-        #expect((40...56).contains(percentages([Client(payer: .backend)] + users)[0]))
+        let users = (1...20).map { Client(tenant: .user($0)) }
+        #expect((40...56).contains(percentages([Client(tenant: .backend)] + users)[0]))
     }
 
     @Test func `a shard with many turns does not starve one with few`() {

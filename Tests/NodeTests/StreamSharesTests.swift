@@ -10,11 +10,11 @@ import Testing
         var shares = StreamShares()
 
         /// The verdicts for all streams of one tenant.
-        mutating func visit(_ count: Int, of payer: Tenant = .user(1), atMs nowMs: UInt64 = 300)
+        mutating func visit(_ count: Int, of tenant: Tenant = .user(1), atMs nowMs: UInt64 = 300)
             -> [StreamShares.Verdict]
         {
             (0..<count).map { _ in
-                shares.verdict(forStreamOf: payer, queuedMs: 0, nowMs: nowMs) { count }
+                shares.verdict(forStreamOf: tenant, queuedMs: 0, nowMs: nowMs) { count }
             }
         }
 

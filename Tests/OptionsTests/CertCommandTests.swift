@@ -2,8 +2,8 @@ import Options
 import Testing
 
 @Suite("The cert subcommand") struct CertCommandTests {
-    private func invocation(_ words: [String]) throws(OptionsError) -> Invocation {
-        try Invocation.parse(words) { _ in nil }
+    private func invocation(_ arguments: [String]) throws(OptionsError) -> Invocation {
+        try Invocation.parse(arguments) { _ in nil }
     }
 
     @Test(
@@ -14,10 +14,10 @@ import Testing
             (["cert", "--out", "x", "*.home"], ["*.home"], "x", false),
         ] as [([String], [String], String, Bool)])
     func `cert takes names, and where the files go`(
-        _ words: [String], _ names: [String], _ directory: String, _ withP12: Bool
+        _ arguments: [String], _ names: [String], _ directory: String, _ withP12: Bool
     ) throws {
-        guard case .cert(let request) = try invocation(words) else {
-            Issue.record("\(words) asks for no certificate")
+        guard case .cert(let request) = try invocation(arguments) else {
+            Issue.record("\(arguments) asks for no certificate")
             return
         }
         #expect(request.names == names)
@@ -33,8 +33,8 @@ import Testing
             (["cert", "--key"], "no such flag"),
         ] as [([String], String)])
     func `a certificate asked for wrongly is answered with how to ask`(
-        _ words: [String], _ part: String
+        _ arguments: [String], _ part: String
     ) {
-        #expect { try invocation(words) } throws: { "\($0)".contains(part) }
+        #expect { try invocation(arguments) } throws: { "\($0)".contains(part) }
     }
 }

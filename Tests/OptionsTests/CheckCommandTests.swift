@@ -3,13 +3,13 @@ import Testing
 @testable import Options
 
 @Suite("The check subcommand") struct CheckCommandTests {
-    private func invocation(_ words: [String]) throws -> Invocation {
-        try Invocation.parse(words, environment: { _ in nil })
+    private func invocation(_ arguments: [String]) throws -> Invocation {
+        try Invocation.parse(arguments, environment: { _ in nil })
     }
 
-    private func complaint(_ words: [String]) -> String? {
+    private func complaint(_ arguments: [String]) -> String? {
         do throws(OptionsError) {
-            _ = try Invocation.parse(words, environment: { _ in nil })
+            _ = try Invocation.parse(arguments, environment: { _ in nil })
             return nil
         } catch {
             return error.message
@@ -23,10 +23,10 @@ import Testing
         (["check", "--", "--odd"], "--odd", nil),
     ])
     func `check takes a directory, and another one to repair into`(
-        _ words: [String], _ directory: String, _ target: String?
+        _ arguments: [String], _ directory: String, _ target: String?
     ) throws {
-        guard case .check(let request) = try invocation(words) else {
-            Issue.record("\(words) is no check")
+        guard case .check(let request) = try invocation(arguments) else {
+            Issue.record("\(arguments) is no check")
             return
         }
         #expect(request == CheckRequest(directory: directory, repairInto: target))
@@ -41,8 +41,10 @@ import Testing
         (["check", "a", "--fix"], "no such flag"),
         (["check", "a", "--repair", "a"], "nothing is repaired in place"),
     ])
-    func `a check asked for wrongly is answered with how to ask`(_ words: [String], _ part: String)
-    {
-        #expect(complaint(words)?.contains(part) == true, "\(complaint(words) ?? "accepted")")
+    func `a check asked for wrongly is answered with how to ask`(
+        _ arguments: [String], _ part: String
+    ) {
+        #expect(
+            complaint(arguments)?.contains(part) == true, "\(complaint(arguments) ?? "accepted")")
     }
 }

@@ -3,8 +3,8 @@ import Testing
 @testable import Options
 
 @Suite("Help") struct HelpTests {
-    private func printed(_ words: String...) throws(OptionsError) -> String {
-        guard case .print(let text) = try Invocation.parse(words, environment: { _ in nil })
+    private func printed(_ arguments: String...) throws(OptionsError) -> String {
+        guard case .print(let text) = try Invocation.parse(arguments, environment: { _ in nil })
         else { return "" }
         return text
     }
@@ -27,10 +27,10 @@ import Testing
             .prefix { $0.hasPrefix(" ") }.map { $0.split(separator: "  ")[0].split(separator: " ") }
             .filter { $0.contains("needletail") }
         #expect(examples.count == 4)
-        for words in examples {
-            let arguments = words.drop { $0 != "needletail" }.dropFirst().map(String.init)
+        for example in examples {
+            let arguments = example.drop { $0 != "needletail" }.dropFirst().map(String.init)
             _ = try Invocation.parse(arguments) { name in
-                words[0] == "\(name)=…" ? "sixteen bytes or more" : nil
+                example[0] == "\(name)=…" ? "sixteen bytes or more" : nil
             }
         }
     }

@@ -56,10 +56,10 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         ([], "--table-read friends", "does not know"),
     ])
     func `a conflict with the cluster names the option`(
-        _ flags: [String], _ rule: String, _ words: String
+        _ flags: [String], _ rule: String, _ fragment: String
     ) throws {
         var node = try configuration(flags)
-        #expect(node.applyClusterRules([rule])?.contains(words) == true)
+        #expect(node.applyClusterRules([rule])?.contains(fragment) == true)
     }
 
     @Test func `a cluster that was saved without a rule for eviction keeps its flags`() throws {
@@ -238,8 +238,10 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
     }
 
     @Test func `help and version are words too, as people try them first`() throws {
-        for (word, flag) in [("help", "--help"), ("version", "--version")] {
-            guard case .print(let text) = try Invocation.parse([word], environment: { _ in nil }),
+        for (subcommand, flag) in [("help", "--help"), ("version", "--version")] {
+            guard
+                case .print(let text) = try Invocation.parse(
+                    [subcommand], environment: { _ in nil }),
                 case .print(let same) = try Invocation.parse([flag], environment: { _ in nil })
             else { throw NotServing() }
             #expect(text == same)
@@ -332,9 +334,10 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
     }
 
     @Test(arguments: ["backup", "restore"])
-    func `backup and restore need a source and a destination`(_ word: String) {
+    func `backup and restore need a source and a destination`(_ subcommand: String) {
         #expect(
-            complaint([word, "http://127.0.0.1:6660"])?.contains("usage: needletail \(word) ")
+            complaint([subcommand, "http://127.0.0.1:6660"])?.contains(
+                "usage: needletail \(subcommand) ")
                 == true)
     }
 

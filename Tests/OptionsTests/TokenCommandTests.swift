@@ -4,10 +4,10 @@ import Testing
 
 @Suite("The token subcommand") struct TokenCommandTests {
     private func read(
-        _ words: [String], _ environment: [String: String] = [:]
+        _ arguments: [String], _ environment: [String: String] = [:]
     ) -> (request: TokenRequest?, complaint: String?) {
         do throws(OptionsError) {
-            let invocation = try Invocation.parse(["token"] + words) { environment[$0] }
+            let invocation = try Invocation.parse(["token"] + arguments) { environment[$0] }
             guard case .token(let request) = invocation else { return (nil, nil) }
             return (request, nil)
         } catch {
@@ -40,9 +40,10 @@ import Testing
         (["device-7"], "no such flag"), (["--sub", "a", "--for", "soon"], "is not a duration"),
         (["--sub", "a", "--for", "0"], "is not a duration"), (["--name", "a"], "no such flag"),
     ])
-    func `what it can't carry out is refused with the right way`(_ words: [String], _ part: String)
-    {
-        #expect(read(words).complaint?.contains(part) == true)
+    func `what it can't carry out is refused with the right way`(
+        _ arguments: [String], _ part: String
+    ) {
+        #expect(read(arguments).complaint?.contains(part) == true)
     }
 
     @Test func `a secret that no node takes is refused`() {

@@ -2,14 +2,14 @@ import Testing
 
 @testable import Outbox
 
-/// Each call is "VERB TOPIC", and its number is its place, from 1.
+/// Each call is "VERB TOPIC", and its number is its position, from 1.
 private func batch(_ calls: String...) -> Batch {
     Batch(
-        calls.enumerated().map { place, call in
-            let words = call.split(separator: " ")
+        calls.enumerated().map { index, call in
+            let parts = call.split(separator: " ")
             return OutboxRow(
-                number: UInt64(place + 1), verb: String(words[0]), topic: Array(words[1].utf8),
-                value: words[0] == "delete" ? [] : Array("1".utf8))
+                number: UInt64(index + 1), verb: String(parts[0]), topic: Array(parts[1].utf8),
+                value: parts[0] == "delete" ? [] : Array("1".utf8))
         })
 }
 

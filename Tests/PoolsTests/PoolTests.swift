@@ -3,8 +3,8 @@ import Testing
 
 /// The counters belong to the process, so a test that reads them has a pool name of its own.
 @Suite("Pool") struct PoolTests {
-    private func fill(_ pool: inout Pool, for payer: Tenant) {
-        while pool.tryAcquire(1, for: payer) {}
+    private func fill(_ pool: inout Pool, for tenant: Tenant) {
+        while pool.tryAcquire(1, for: tenant) {}
     }
 
     @Test func `one payer gets less than half, and the next still gets something`() {

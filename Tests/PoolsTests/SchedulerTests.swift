@@ -12,27 +12,27 @@ import Testing
     private var servedNs: [Tenant: UInt64] = [:]
 
     private func add(
-        _ count: Int, ofNs ns: UInt64, as kind: Scheduler.Kind = .request, for payer: Tenant
+        _ count: Int, ofNs ns: UInt64, as kind: Scheduler.Kind = .request, for tenant: Tenant
     ) {
-        for _ in 0..<count { scheduler.enqueue(UInt32(ns), as: kind, for: payer) }
+        for _ in 0..<count { scheduler.enqueue(UInt32(ns), as: kind, for: tenant) }
     }
 
-    private func work(ns: UInt64, for payer: Tenant) {
+    private func work(ns: UInt64, for tenant: Tenant) {
         nowNs += ns
-        servedNs[payer, default: 0] += ns
-        scheduler.charge(ns, to: payer, atNs: nowNs)
+        servedNs[tenant, default: 0] += ns
+        scheduler.charge(ns, to: tenant, atNs: nowNs)
     }
 
     /// Runs the waiting work of the turn that has begun, and returns whose it was.
     @discardableResult
     private func resume(isIdle: Bool = true) -> [Tenant] {
-        var payers: [Tenant] = []
-        while let (ns, payer) = scheduler.grantNext(isIdle: isIdle) {
-            work(ns: UInt64(ns), for: payer)
+        var tenants: [Tenant] = []
+        while let (ns, tenant) = scheduler.grantNext(isIdle: isIdle) {
+            work(ns: UInt64(ns), for: tenant)
             scheduler.finishGrant()
-            payers.append(payer)
+            tenants.append(tenant)
         }
-        return payers
+        return tenants
     }
 
     @discardableResult
@@ -41,8 +41,8 @@ import Testing
         return resume(isIdle: isIdle)
     }
 
-    private func ratio(of payer: Tenant, to other: Tenant) -> Double {
-        Double(servedNs[payer, default: 0]) / Double(servedNs[other, default: 0])
+    private func ratio(of tenant: Tenant, to other: Tenant) -> Double {
+        Double(servedNs[tenant, default: 0]) / Double(servedNs[other, default: 0])
     }
 
     @Test func `a payer who has used its budget waits, and nobody else`() {

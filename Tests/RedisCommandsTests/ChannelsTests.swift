@@ -8,14 +8,14 @@ import Testing
 @Suite struct `Channels and patterns` {
     private static let hashing = KeyHash(seed: 3)
 
-    /// Connections that hear of a channel, and by which pattern.
-    private func heard(_ channels: borrowing Channels, _ channel: String) -> [String] {
+    /// Connections that receive a channel's messages, and by which pattern.
+    private func recipients(_ channels: borrowing Channels, _ channel: String) -> [String] {
         var found: [String] = []
-        func add(_ first: Channels.SubscriptionID, _ word: String) {
+        func add(_ first: Channels.SubscriptionID, _ label: String) {
             var next = first
             while next != .null {
                 if let connection = channels.connection(of: next) {
-                    found.append("\(connection)\(word)")
+                    found.append("\(connection)\(label)")
                 }
                 next = channels.subscription(after: next)
             }
@@ -68,9 +68,11 @@ import Testing
             #expect(subscribe(&channels, patterns, pattern, isPattern: true) != nil)
         }
         #expect(
-            heard(channels, "news") == ["1", "2", "3 *", "3 \\news", "3 n*", "3 new?", "3 news"])
-        #expect(heard(channels, long + "y") == ["3 *", "3 \\news", "3 \(long)*"])
-        #expect(heard(channels, "") == ["3 *", "3 \\news"])
+            recipients(channels, "news") == [
+                "1", "2", "3 *", "3 \\news", "3 n*", "3 new?", "3 news",
+            ])
+        #expect(recipients(channels, long + "y") == ["3 *", "3 \\news", "3 \(long)*"])
+        #expect(recipients(channels, "") == ["3 *", "3 \\news"])
         #expect(channels.patternCount == 7)
         #expect(channels.firstName(of: one) == Array("news".utf8))
     }
@@ -101,12 +103,13 @@ import Testing
         }
         for name in 0..<150 {
             let expected = model.filter { $0[1] == name && $0[2] == 0 }.map { "\($0[0])" }
-            #expect(heard(channels, "c\(name)").filter { !$0.contains(" ") } == expected.sorted())
+            #expect(
+                recipients(channels, "c\(name)").filter { !$0.contains(" ") } == expected.sorted())
         }
         let left = model.map { $0[2] == 1 ? "p\($0[1] % 7)*\($0[1])" : "c\($0[1])" }
         #expect(taken == left.count * Channels.subscriptionBytes + left.joined().count)
         for subscriber in subscribers { channels.detachSubscriber(subscriber) }
-        #expect(heard(channels, "c1").isEmpty)
+        #expect(recipients(channels, "c1").isEmpty)
         while channels.hasDetached { channels.purgeDetachedSubscriptions(limit: 10) }
         #expect(channels.isEmpty && channels.patternCount == 0)
     }

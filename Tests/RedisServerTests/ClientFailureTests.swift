@@ -8,9 +8,9 @@ import Testing
         let server = try Server.start()
         defer { withExtendedLifetime(server) {} }
         let redis = try RESPCaller(server)
-        #expect(try redis.ask("PING") == "PONG")
-        try redis.say("BLPOP", "empty", "0")
-        let (text, line) = (try failure { try redis.hear(withinMs: 50) }, #line)
+        #expect(try redis.call("PING") == "PONG")
+        try redis.send("BLPOP", "empty", "0")
+        let (text, line) = (try failure { try redis.receive(withinMs: 50) }, #line)
         #expect(text.hasPrefix("Late: the connection is open, and the client waited for a reply"))
         #expect(text.contains("for a reply for 50 ms."))
         #expect(text.contains("ClientFailureTests.swift:\(line)\n"))
@@ -23,8 +23,8 @@ import Testing
         let server = try Server.start()
         defer { withExtendedLifetime(server) {} }
         let redis = try RESPCaller(server)
-        #expect(try redis.ask("QUIT") == "OK")
-        let text = try failure { try redis.hear() }
+        #expect(try redis.call("QUIT") == "OK")
+        let text = try failure { try redis.receive() }
         #expect(text.hasPrefix("Closed: "))
         #expect(text.contains(" ms ago: QUIT\n"))
         #expect(text.contains("still runs"))
@@ -47,8 +47,8 @@ import Testing
         let server = try Server.start()
         defer { withExtendedLifetime(server) {} }
         let redis = try RESPCaller(server)
-        try redis.say("BLPOP", String(repeating: "k", count: 1000), "0")
-        let text = try failure { try redis.hear(withinMs: 0) }
+        try redis.send("BLPOP", String(repeating: "k", count: 1000), "0")
+        let text = try failure { try redis.receive(withinMs: 0) }
         #expect(text.contains("kkk…\n"))
         #expect(text.count < 600)
     }
@@ -57,9 +57,9 @@ import Testing
         let server = try Server.start()
         defer { withExtendedLifetime(server) {} }
         let socket = try server.socket("/ws")
-        _ = try socket.ask(#"{"op":"unknown"}"#)
+        _ = try socket.request(#"{"op":"unknown"}"#)
         server.crash()
-        let text = try failure { while true { _ = try socket.hear() } }
+        let text = try failure { while true { _ = try socket.receive() } }
         #expect(text.contains(#" ms ago: {"op":"unknown"}"#))
     }
 

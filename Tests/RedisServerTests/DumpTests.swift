@@ -4,7 +4,7 @@ import Testing
 
 /// Data on its way from redis-server into a node and back, through files.
 @Suite("Dumps of Redis", .needsRedis) struct DumpTests {
-    private func words(_ line: String) -> [[UInt8]] {
+    private func arguments(_ line: String) -> [[UInt8]] {
         line.split(separator: " ").map { Array($0.utf8) }
     }
 
@@ -16,12 +16,12 @@ import Testing
             "SET long y PXAT 4000000000000", "SADD set a b", "XADD log * a 1", "SELECT 5",
             "SET elsewhere z",
             "RPUSH other 1 2 3", "PEXPIREAT other 4000000000001",
-        ].map(words)
-        commands.append(words("SET bytes") + [[0, 255, 10, 34]])
-        commands.append(words("SET large") + [[UInt8](repeating: 0x61, count: 100_000)])
-        commands += (0..<500).map { words("SET key:\($0) value:\($0)") }
-        commands.append(words("SAVE"))
-        for reply in try redis.ask(all: commands) {
+        ].map(arguments)
+        commands.append(arguments("SET bytes") + [[0, 255, 10, 34]])
+        commands.append(arguments("SET large") + [[UInt8](repeating: 0x61, count: 100_000)])
+        commands += (0..<500).map { arguments("SET key:\($0) value:\($0)") }
+        commands.append(arguments("SAVE"))
+        for reply in try redis.call(all: commands) {
             if case .error(let text) = reply { Issue.record("\(text)") }
         }
         return try #require(fileBytes(redis.dumpFile))
@@ -36,9 +36,9 @@ import Testing
             "PEXPIRETIME long", "XRANGE log - +", "SELECT 5", "DBSIZE", "GET elsewhere",
             "LRANGE other 0 -1",
             "PEXPIRETIME other", "GET bytes", "GET large",
-        ] { commands.append(words(line)) }
-        commands += (0..<500).map { words("GET key:\($0)") }
-        return try redis.ask(all: commands)
+        ] { commands.append(arguments(line)) }
+        commands += (0..<500).map { arguments("GET key:\($0)") }
+        return try redis.call(all: commands)
     }
 
     @Test func `a dump is imported and exported again, and Redis finds the same in it`() throws {
@@ -74,10 +74,10 @@ import Testing
         for round in 0..<2 {
             let server = try Server.start(io: io, ["--shards", "2"], directory: directory)
             #expect(server.log.contains("imported") == (round == 0))
-            let answer = try server.ask("GET", "/default/key/greeting")
-            #expect(answer.status == 200 && answer.text.contains("\"value\":\"hello\""))
-            #expect(try server.ask("GET", "/db5/key/elsewhere").status == 200)
-            #expect(try server.ask("GET", "/default/key/brief").status == 404)
+            let reply = try server.request("GET", "/default/key/greeting")
+            #expect(reply.status == 200 && reply.text.contains("\"value\":\"hello\""))
+            #expect(try server.request("GET", "/db5/key/elsewhere").status == 200)
+            #expect(try server.request("GET", "/default/key/brief").status == 404)
             server.signal(15)
             #expect(server.waitForExit() == .code(0))
         }
@@ -96,7 +96,7 @@ import Testing
         // Moved away, the node starts empty.
         #expect(rename(directory + "/dump.rdb", directory + "/broken.rdb") == 0)
         let server = try Server.start(directory: directory)
-        #expect(try server.ask("GET", "/default/key/greeting").status == 404)
+        #expect(try server.request("GET", "/default/key/greeting").status == 404)
     }
 
     /// A thousand in the long form.
@@ -111,7 +111,7 @@ import Testing
             var file = good
             if round % 2 == 0 {
                 // Without its checksum, so that the damage has to be seen where it is.
-                for place in file.count - 8..<file.count { file[place] = 0 }
+                for offset in file.count - 8..<file.count { file[offset] = 0 }
             }
             switch round % 3 {
             case 0:
@@ -122,8 +122,8 @@ import Testing
                 }
             case 1: file.removeLast(1 + dice.roll(file.count - 1))
             default:
-                let place = 9 + dice.roll(file.count - 9)
-                file[place] ^= 1 << UInt8(dice.roll(8))
+                let offset = 9 + dice.roll(file.count - 9)
+                file[offset] ^= 1 << UInt8(dice.roll(8))
             }
             try write(file, to: directory + "/in.rdb")
             let run = try Server.run(

@@ -8,12 +8,12 @@ import Testing
 
     private func fill(_ redis: RESPCaller, _ key: String, _ count: Int) throws -> [String] {
         let names = (0..<count).map { "field\($0)" }
-        _ = try redis.ask(["HSET", key] + names.flatMap { [$0, "1"] })
+        _ = try redis.call(["HSET", key] + names.flatMap { [$0, "1"] })
         return names
     }
 
     @Test func `a field keeps its time through HINCRBY and RENAME, and loses it by HSET`() throws {
-        let server = try NodeShape(io: .uring, shards: 2).start()
+        let server = try NodeConfig(io: .uring, shards: 2).start()
         defer { withExtendedLifetime(server) {} }
         let redis = try RESPCaller(server)
         for (line, reply) in [
@@ -29,76 +29,76 @@ import Testing
                 "-ERR invalid expire time in 'hexpire' command"
             ),
         ] {
-            #expect(try redis.ask(line.split(separator: " ").map(String.init)) == reply, "\(line)")
+            #expect(try redis.call(line.split(separator: " ").map(String.init)) == reply, "\(line)")
         }
     }
 
     @Test func `subscribers hear of a field that expires while nobody asks`() throws {
-        let server = try NodeShape(io: .uring, shards: 2).start(["--notify-keyspace-events", "KA"])
+        let server = try NodeConfig(io: .uring, shards: 2).start(["--notify-keyspace-events", "KA"])
         defer { withExtendedLifetime(server) {} }
-        let (redis, listener) = (try RESPCaller(server), try RESPCaller(server))
-        _ = try redis.ask("HSET", "h", "a", "1", "b", "2")
-        _ = try listener.ask("SUBSCRIBE", "__keyspace@0__:h")
+        let (redis, subscriber) = (try RESPCaller(server), try RESPCaller(server))
+        _ = try redis.call("HSET", "h", "a", "1", "b", "2")
+        _ = try subscriber.call("SUBSCRIBE", "__keyspace@0__:h")
         func next() throws -> String {
-            let name = RESPCaller.text(try listener.hear()).split(separator: " ")[2].dropLast()
+            let name = RESPCaller.text(try subscriber.receive()).split(separator: " ")[2].dropLast()
             // Another shard may announce the first write after the subscription.
             return name == "hset" ? try next() : String(name)
         }
-        _ = try redis.ask("HPEXPIRE", "h", "5", "FIELDS", "1", "a")
+        _ = try redis.call("HPEXPIRE", "h", "5", "FIELDS", "1", "a")
         #expect(try [next(), next()] == ["hexpire", "hexpired"])
         let text = expect(200, try Caller(try server.connect(), nil).get("/key/h")).text
         #expect(text.contains(#""value":{"b":"2"},"version":3"#))
-        _ = try redis.ask("HPEXPIRE", "h", "5", "FIELDS", "1", "b")
+        _ = try redis.call("HPEXPIRE", "h", "5", "FIELDS", "1", "b")
         #expect(try [next(), next(), next()] == ["hexpire", "hexpired", "del"])
-        #expect(try redis.ask("DBSIZE") == "0")
+        #expect(try redis.call("DBSIZE") == "0")
     }
 
     @Test func `no command shows a field while thousands expire at once`() throws {
-        let server = try NodeShape(io: .uring, shards: 1).start()
+        let server = try NodeConfig(io: .uring, shards: 1).start()
         defer { withExtendedLifetime(server) {} }
         let redis = try RESPCaller(server)
         let names = try fill(redis, "h", 5000)
-        _ = try redis.ask(["HPEXPIRE", "h", "1", "FIELDS", "4999"] + names.dropFirst())
-        try eventually { try redis.ask("HGET", "h", "field1") == "nil" }
-        #expect(try redis.ask("HMGET", "h", "field0", "field77", "field4000") == "[1 nil nil]")
-        #expect(try redis.ask("HINCRBY", "h", "field9", "5") == "5")
-        #expect(try redis.ask("HDEL", "h", "field9", "field10") == "1")
-        #expect(try redis.ask("HSCAN", "h", "0", "COUNT", "9000") == "[0 [field0 1]]")
-        #expect(try redis.ask("HGETALL", "h") == "[field0 1]")
+        _ = try redis.call(["HPEXPIRE", "h", "1", "FIELDS", "4999"] + names.dropFirst())
+        try eventually { try redis.call("HGET", "h", "field1") == "nil" }
+        #expect(try redis.call("HMGET", "h", "field0", "field77", "field4000") == "[1 nil nil]")
+        #expect(try redis.call("HINCRBY", "h", "field9", "5") == "5")
+        #expect(try redis.call("HDEL", "h", "field9", "field10") == "1")
+        #expect(try redis.call("HSCAN", "h", "0", "COUNT", "9000") == "[0 [field0 1]]")
+        #expect(try redis.call("HGETALL", "h") == "[field0 1]")
     }
 
     @Test(arguments: ["redis", "valkey"])
     func `fields and functions outlive a kill, a snapshot and a dump`(_ form: String) throws {
         let path = try Server.temporaryDirectory()
         defer { Server.removeTree(path) }
-        var server = try NodeShape(io: .uring, shards: 3).start(
+        var server = try NodeConfig(io: .uring, shards: 3).start(
             ["--dump-for", form], directory: path + "/data")
         var redis = try RESPCaller(server)
         for (key, count) in [("small", 3), ("large", 300)] {
             _ = try fill(redis, key, count)
-            _ = try redis.ask("HPEXPIREAT", key, Self.far, "FIELDS", "1", "field0")
-            _ = try redis.ask("HPEXPIRE", key, "200", "FIELDS", "1", "field1")
+            _ = try redis.call("HPEXPIREAT", key, Self.far, "FIELDS", "1", "field0")
+            _ = try redis.call("HPEXPIRE", key, "200", "FIELDS", "1", "field1")
         }
         for name in ["kept", "gone"] {
             let text =
                 "#!lua name=\(name)\nredis.register_function('\(name)', function() return 7 end)"
             let pipeline = [["FUNCTION", "LOAD", text], ["FCALL", name, "0"]]
             try redis.client.send(pipeline.flatMap { RESPCaller.bytes($0.map { Array($0.utf8) }) })
-            #expect(try [redis.hear(), redis.hear()].map(RESPCaller.text) == [name, "7"])
+            #expect(try [redis.receive(), redis.receive()].map(RESPCaller.text) == [name, "7"])
         }
-        #expect(try redis.ask("FUNCTION", "DELETE", "gone") == "OK")
-        #expect(try redis.ask("SAVE") == "OK")
+        #expect(try redis.call("FUNCTION", "DELETE", "gone") == "OK")
+        #expect(try redis.call("SAVE") == "OK")
         _ = try Server.run(["import", path + "/data/dump.rdb"], directory: path + "/imported")
         for (signal, folder) in [(SIGKILL, "/data"), (SIGTERM, "/data"), (SIGKILL, "/imported")] {
             server.signal(signal)
             _ = server.waitForExit()
-            server = try NodeShape(io: .uring, shards: 2).start([], directory: path + folder)
+            server = try NodeConfig(io: .uring, shards: 2).start([], directory: path + folder)
             redis = try RESPCaller(server)
-            #expect(try redis.ask("FCALL", "kept", "0") == "7")
-            #expect(try redis.ask("FCALL", "gone", "0") == "-ERR Function not found")
+            #expect(try redis.call("FCALL", "kept", "0") == "7")
+            #expect(try redis.call("FCALL", "gone", "0") == "-ERR Function not found")
             for key in ["small", "large"] {
                 try eventually {
-                    try redis.ask("HPEXPIRETIME", key, "FIELDS", "3", "field0", "field1", "field2")
+                    try redis.call("HPEXPIRETIME", key, "FIELDS", "3", "field0", "field1", "field2")
                         == "[\(Self.far) -2 -1]"
                 }
             }
@@ -108,25 +108,26 @@ import Testing
     @Test func `a large session whose time was extended is there after a kill`() throws {
         let path = try Server.temporaryDirectory()
         defer { Server.removeTree(path) }
-        let shape = NodeShape(io: .uring, shards: 1)
-        var server = try shape.start([], directory: path + "/data")
+        let config = NodeConfig(io: .uring, shards: 1)
+        var server = try config.start([], directory: path + "/data")
         var redis = try RESPCaller(server)
         let names = try fill(redis, "session", 500)
-        _ = try redis.ask(["RPUSH", "history"] + names)
+        _ = try redis.call(["RPUSH", "history"] + names)
         _ = try fill(redis, "ended", 500)
         // One transaction has one time, however busy the machine is.
-        _ = try redis.ask("MULTI")
-        for key in ["session", "history", "ended"] { _ = try redis.ask("PEXPIRE", key, "5") }
-        _ = try redis.ask("EXPIRE", "session", "100000")
-        _ = try redis.ask("PERSIST", "history")
-        #expect(try redis.ask("EXEC") == "[1 1 1 1 1]")
-        try eventually { try redis.ask("EXISTS", "ended") == "0" }
+        _ = try redis.call("MULTI")
+        for key in ["session", "history", "ended"] { _ = try redis.call("PEXPIRE", key, "5") }
+        _ = try redis.call("EXPIRE", "session", "100000")
+        _ = try redis.call("PERSIST", "history")
+        #expect(try redis.call("EXEC") == "[1 1 1 1 1]")
+        try eventually { try redis.call("EXISTS", "ended") == "0" }
         server.signal(SIGKILL)
         _ = server.waitForExit()
-        server = try shape.start([], directory: path + "/data")
+        server = try config.start([], directory: path + "/data")
         redis = try RESPCaller(server)
-        #expect(try redis.ask("HLEN", "session") == "500" && redis.ask("LLEN", "history") == "500")
-        #expect(try redis.ask("EXISTS", "ended") == "0")
-        try eventually { try redis.ask("DBSIZE") == "2" }
+        #expect(
+            try redis.call("HLEN", "session") == "500" && redis.call("LLEN", "history") == "500")
+        #expect(try redis.call("EXISTS", "ended") == "0")
+        try eventually { try redis.call("DBSIZE") == "2" }
     }
 }

@@ -15,7 +15,7 @@ import Wire
     static func fill(_ redis: RESPCaller, _ list: String, _ elements: [String]) throws {
         for start in stride(from: 0, to: elements.count, by: 20_000) {
             let some = elements[start..<min(start + 20_000, elements.count)]
-            _ = try redis.ask(["RPUSH", list] + some)
+            _ = try redis.call(["RPUSH", list] + some)
         }
     }
 
@@ -26,88 +26,88 @@ import Wire
 
     @Test(.alsoMeasures, arguments: Work.allCases)
     func `others are answered while one client asks for something long`(_ work: Work) throws {
-        let server = try NodeShape(io: .uring, shards: 1).start()
+        let server = try NodeConfig(io: .uring, shards: 1).start()
         let (one, other) = (try RESPCaller(server), try RESPCaller(server))
-        _ = try other.ask("SET", "other", "value")
-        var asked: [[String]]
+        _ = try other.call("SET", "other", "value")
+        var commands: [[String]]
         switch work {
         case .transaction, .pipeline:
             try Self.fill(one, "list", Array(repeating: "a", count: 4 * Self.length))
-            asked = Array(repeating: ["LPOS", "list", "none"], count: 60)
-            if work == .transaction { asked = [["MULTI"]] + asked + [["EXEC"]] }
+            commands = Array(repeating: ["LPOS", "list", "none"], count: 60)
+            if work == .transaction { commands = [["MULTI"]] + commands + [["EXEC"]] }
         case .keys, .manyKeys:
             let names = (0..<40_000).map { "a\($0)" }
-            _ = try one.ask(["MSET"] + names.flatMap { [$0, "v"] })
-            asked = Array(
+            _ = try one.call(["MSET"] + names.flatMap { [$0, "v"] })
+            commands = Array(
                 repeating: work == .keys ? ["KEYS", "*9*9*9*"] : ["EXISTS"] + names,
                 count: work == .keys ? 100 : 10)
         }
         // In front of it something whose reply tells that the node has begun.
-        asked.insert(["ECHO", "begun"], at: 0)
-        let words = asked.flatMap { RESPCaller.bytes($0.map { Array($0.utf8) }) }
+        commands.insert(["ECHO", "begun"], at: 0)
+        let bytes = commands.flatMap { RESPCaller.bytes($0.map { Array($0.utf8) }) }
         let stepsBefore = try LongMemberTests.steps(server)
-        try one.client.send(words)
-        #expect(RESPCaller.text(try one.hear()) == "begun")
-        #expect(try other.ask("GET", "other") == "value")
+        try one.client.send(bytes)
+        #expect(RESPCaller.text(try one.receive()) == "begun")
+        #expect(try other.call("GET", "other") == "value")
         // The last of the replies has not come.
-        var replies = asked.count - 1
-        while try one.isHeardNow() { replies -= 1 }
+        var replies = commands.count - 1
+        while try one.pollReply() { replies -= 1 }
         if isMeasuring { #expect(replies > 0) }
-        for _ in 0..<replies { _ = try one.hear() }
+        for _ in 0..<replies { _ = try one.receive() }
         // Others are served between two steps. EXISTS has no steps: it only arrives in pieces.
         if work == .manyKeys { return }
         try eventually { try LongMemberTests.steps(server) - stepsBefore >= 50 }
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `keys can be written while MULTI goes through all of them again and again`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let server = try shape.start()
+        let server = try config.start()
         let (one, other) = (try RESPCaller(server), try RESPCaller(server))
         // This transaction would take many seconds. The test does not wait for its end.
-        _ = try one.ask(["MSET"] + (0..<60_000).flatMap { ["key\($0)", "v"] })
-        #expect(try one.ask("MULTI") == "OK")
-        for _ in 0..<10_000 { #expect(try one.ask("KEYS", "*9*9*9*") == "QUEUED") }
-        try one.say("EXEC")
-        for key in Self.keys[..<20] { #expect(try other.ask("SET", key, "w") == "OK") }
-        #expect(try !one.isHeardNow())
+        _ = try one.call(["MSET"] + (0..<60_000).flatMap { ["key\($0)", "v"] })
+        #expect(try one.call("MULTI") == "OK")
+        for _ in 0..<10_000 { #expect(try one.call("KEYS", "*9*9*9*") == "QUEUED") }
+        try one.send("EXEC")
+        for key in Self.keys[..<20] { #expect(try other.call("SET", key, "w") == "OK") }
+        #expect(try !one.pollReply())
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `a key is free again when the client is gone whose MULTI reads it`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let server = try shape.start()
+        let server = try config.start()
         let other = try RESPCaller(server)
         try Self.fill(other, "list", Array(repeating: "a", count: 4 * Self.length))
         do {
             let one = try RESPCaller(server)
-            #expect(try one.ask("MULTI") == "OK")
-            #expect(try one.ask("GET", "key") == "QUEUED")
-            for _ in 0..<20_000 { #expect(try one.ask("LPOS", "list", "none") == "QUEUED") }
-            try one.say("EXEC")
+            #expect(try one.call("MULTI") == "OK")
+            #expect(try one.call("GET", "key") == "QUEUED")
+            for _ in 0..<20_000 { #expect(try one.call("LPOS", "list", "none") == "QUEUED") }
+            try one.send("EXEC")
         }
-        #expect(try other.ask("SET", "key", "value") == "OK")
+        #expect(try other.call("SET", "key", "value") == "OK")
     }
 
-    @Test(.alsoMeasures, arguments: NodeShape.few)
-    func `what a client asked for ends when the client is gone`(_ shape: NodeShape) throws {
-        let server = try shape.start()
+    @Test(.alsoMeasures, arguments: NodeConfig.few)
+    func `what a client asked for ends when the client is gone`(_ config: NodeConfig) throws {
+        let server = try config.start()
         let other = try RESPCaller(server)
         try Self.fill(other, "list", Array(repeating: "a", count: 4 * Self.length))
         // As many as are taken in at once.
         let count = 60
         for _ in 0..<2 {
             let one = try RESPCaller(server)
-            let words = RESPCaller.bytes(["LPOS", "list", "none"].map { Array($0.utf8) })
-            try one.client.send(Array(repeatElement(words, count: count).joined()))
-            _ = try one.hear()
+            let bytes = RESPCaller.bytes(["LPOS", "list", "none"].map { Array($0.utf8) })
+            try one.client.send(Array(repeatElement(bytes, count: count).joined()))
+            _ = try one.receive()
             one.client.reset()
         }
         // It waits for those that were to be carried out before it.
-        #expect(try other.ask("RPUSH", "list", "b") == "\(4 * Self.length + 1)")
-        let figures = try other.ask("INFO", "commandstats")
+        #expect(try other.call("RPUSH", "list", "b") == "\(4 * Self.length + 1)")
+        let figures = try other.call("INFO", "commandstats")
         let line = try #require(
             figures.split(whereSeparator: \.isNewline).first { $0.hasPrefix("cmdstat_lpos") })
         let calls = try #require(
@@ -117,83 +117,83 @@ import Wire
         #expect(try #require(Int(calls)) <= callsMax, "\(line)")
     }
 
-    @Test(arguments: NodeShape.few)
-    func `EXEC of many reads is refused what the node may not hold`(_ shape: NodeShape) throws {
-        let server = try shape.start(["--client-memory", "16MiB", "--max-value", "2MiB"])
+    @Test(arguments: NodeConfig.few)
+    func `EXEC of many reads is refused what the node may not hold`(_ config: NodeConfig) throws {
+        let server = try config.start(["--client-memory", "16MiB", "--max-value", "2MiB"])
         let redis = try RESPCaller(server)
         let value = String(repeating: "x", count: 12_000)
-        _ = try redis.ask("SET", "key", value)
-        #expect(try redis.ask("MULTI") == "OK")
-        for _ in 0..<3000 { #expect(try redis.ask("GET", "key") == "QUEUED") }
-        try redis.say("EXEC")
-        guard case .array(let replies) = try redis.hear() else {
+        _ = try redis.call("SET", "key", value)
+        #expect(try redis.call("MULTI") == "OK")
+        for _ in 0..<3000 { #expect(try redis.call("GET", "key") == "QUEUED") }
+        try redis.send("EXEC")
+        guard case .array(let replies) = try redis.receive() else {
             Issue.record("EXEC has no array")
             return
         }
         #expect(replies.count == 3000)
         #expect(replies.first.map(RESPCaller.text) == value)
         #expect(replies.contains { RESPCaller.text($0).hasPrefix("-OOM") })
-        #expect(try redis.ask("GET", "key") == value)
+        #expect(try redis.call("GET", "key") == value)
     }
 
-    @Test(arguments: NodeShape.few)
-    func `a long list answers and changes as a short one does`(_ shape: NodeShape) throws {
-        let server = try shape.start()
+    @Test(arguments: NodeConfig.few)
+    func `a long list answers and changes as a short one does`(_ config: NodeConfig) throws {
+        let server = try config.start()
         let redis = try RESPCaller(server)
         var model = (0..<Self.length).map { "\($0 % 1000)" }
         try Self.fill(redis, "list", model)
         let middle = Self.length / 2
-        #expect(try redis.ask("LINDEX", "list", "\(middle)") == model[middle])
-        #expect(try redis.ask("LINDEX", "list", "-\(middle - 5)") == model[middle + 5])
-        #expect(try redis.ask("LPOS", "list", "none") == "nil")
-        #expect(try redis.ask("LPOS", "list", "7", "RANK", "-1") == "\(Self.length - 993)")
-        #expect(try redis.ask("LPOS", "list", "7", "RANK", "40") == "39007")
+        #expect(try redis.call("LINDEX", "list", "\(middle)") == model[middle])
+        #expect(try redis.call("LINDEX", "list", "-\(middle - 5)") == model[middle + 5])
+        #expect(try redis.call("LPOS", "list", "none") == "nil")
+        #expect(try redis.call("LPOS", "list", "7", "RANK", "-1") == "\(Self.length - 993)")
+        #expect(try redis.call("LPOS", "list", "7", "RANK", "40") == "39007")
         #expect(
-            try redis.ask("LPOS", "list", "999", "RANK", "58", "COUNT", "2") == "[57999 58999]")
+            try redis.call("LPOS", "list", "999", "RANK", "58", "COUNT", "2") == "[57999 58999]")
         #expect(
-            try redis.ask("LPOS", "list", "999", "COUNT", "0", "MAXLEN", "2500") == "[999 1999]")
+            try redis.call("LPOS", "list", "999", "COUNT", "0", "MAXLEN", "2500") == "[999 1999]")
         let everywhere = (0..<60).map { "\($0 * 1000)" }.joined(separator: " ")
-        #expect(try redis.ask("LPOS", "list", "0", "COUNT", "0") == "[\(everywhere)]")
+        #expect(try redis.call("LPOS", "list", "0", "COUNT", "0") == "[\(everywhere)]")
 
-        #expect(try redis.ask("LSET", "list", "\(middle)", "mark") == "OK")
+        #expect(try redis.call("LSET", "list", "\(middle)", "mark") == "OK")
         model[middle] = "mark"
-        #expect(try redis.ask("LINSERT", "list", "AFTER", "mark", "new") == "\(Self.length + 1)")
+        #expect(try redis.call("LINSERT", "list", "AFTER", "mark", "new") == "\(Self.length + 1)")
         model.insert("new", at: middle + 1)
-        #expect(try redis.ask("LINSERT", "list", "BEFORE", "none", "new") == "-1")
-        #expect(try redis.ask("LREM", "list", "-3", "5") == "3")
+        #expect(try redis.call("LINSERT", "list", "BEFORE", "none", "new") == "-1")
+        #expect(try redis.call("LREM", "list", "-3", "5") == "3")
         for _ in 0..<3 { model.remove(at: model.lastIndex(of: "5") ?? 0) }
-        #expect(try redis.ask("LREM", "list", "2", "6") == "2")
+        #expect(try redis.call("LREM", "list", "2", "6") == "2")
         for _ in 0..<2 { model.remove(at: model.firstIndex(of: "6") ?? 0) }
-        #expect(try redis.ask("LREM", "list", "0", "0") == "59")
+        #expect(try redis.call("LREM", "list", "0", "0") == "59")
         model.removeAll { $0 == "0" }
-        #expect(try redis.ask("LREM", "list", "0", "none") == "0")
-        #expect(try redis.ask("LTRIM", "list", "100", "-101") == "OK")
+        #expect(try redis.call("LREM", "list", "0", "none") == "0")
+        #expect(try redis.call("LTRIM", "list", "100", "-101") == "OK")
         model = Array(model[100..<(model.count - 100)])
-        #expect(try redis.ask("LRANGE", "list", "0", "-1") == "[\(model.joined(separator: " "))]")
+        #expect(try redis.call("LRANGE", "list", "0", "-1") == "[\(model.joined(separator: " "))]")
     }
 
-    @Test(arguments: NodeShape.few)
-    func `a long list that is trimmed at both ends is the same after a kill`(_ shape: NodeShape)
+    @Test(arguments: NodeConfig.few)
+    func `a long list that is trimmed at both ends is the same after a kill`(_ config: NodeConfig)
         throws
     {
-        let first = try shape.start()
+        let first = try config.start()
         defer { withExtendedLifetime(first) {} }
         let elements = (0..<Self.length).map { "element \($0)" }
         let redis = try RESPCaller(first)
         try Self.fill(redis, "list", elements)
-        #expect(try redis.ask("LTRIM", "list", "1", "-3") == "OK")
-        #expect(try redis.ask("LTRIM", "list", "20000", "29999") == "OK")
+        #expect(try redis.call("LTRIM", "list", "1", "-3") == "OK")
+        #expect(try redis.call("LTRIM", "list", "20000", "29999") == "OK")
         first.crash()
-        let second = try shape.start(directory: first.directory)
+        let second = try config.start(directory: first.directory)
         let kept = elements[20_001...30_000].joined(separator: " ")
-        #expect(try RESPCaller(second).ask("LRANGE", "list", "0", "-1") == "[\(kept)]")
+        #expect(try RESPCaller(second).call("LRANGE", "list", "0", "-1") == "[\(kept)]")
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `what is pushed while a long list is searched is neither lost nor removed twice`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let server = try shape.start()
+        let server = try config.start()
         let port = server.port
         try Self.fill(try RESPCaller(server), "list", Array(repeating: "a", count: Self.length))
         let rounds = 40
@@ -203,38 +203,38 @@ import Wire
             for round in 0..<rounds {
                 switch number {
                 case 0, 1:
-                    _ = try redis.ask(round % 2 == 0 ? "RPUSH" : "LPUSH", "list", "b")
-                case 2: removed += Int(try redis.ask("LREM", "list", "0", "b")) ?? 0
+                    _ = try redis.call(round % 2 == 0 ? "RPUSH" : "LPUSH", "list", "b")
+                case 2: removed += Int(try redis.call("LREM", "list", "0", "b")) ?? 0
                 default:
                     // In one transaction nothing comes between.
-                    _ = try redis.ask("MULTI")
-                    _ = try redis.ask("LREM", "list", "0", "b")
-                    _ = try redis.ask("LPOS", "list", "b")
-                    let words = try redis.ask("EXEC").dropFirst().dropLast().split(separator: " ")
-                    #expect(words.last == "nil")
-                    removed += words.first.flatMap { Int($0) } ?? 0
+                    _ = try redis.call("MULTI")
+                    _ = try redis.call("LREM", "list", "0", "b")
+                    _ = try redis.call("LPOS", "list", "b")
+                    let parts = try redis.call("EXEC").dropFirst().dropLast().split(separator: " ")
+                    #expect(parts.last == "nil")
+                    removed += parts.first.flatMap { Int($0) } ?? 0
                 }
             }
             return removed
         }
-        let last = Int(try RESPCaller(server).ask("LREM", "list", "0", "b")) ?? 0
+        let last = Int(try RESPCaller(server).call("LREM", "list", "0", "b")) ?? 0
         #expect(removed.reduce(0, +) + last == 2 * rounds)
-        #expect(try RESPCaller(server).ask("LLEN", "list") == "\(Self.length)")
+        #expect(try RESPCaller(server).call("LLEN", "list") == "\(Self.length)")
     }
 
-    @Test(arguments: NodeShape.few)
-    func `thousands of keys are set and read at once or not at all`(_ shape: NodeShape) throws {
-        let server = try shape.start()
+    @Test(arguments: NodeConfig.few)
+    func `thousands of keys are set and read at once or not at all`(_ config: NodeConfig) throws {
+        let server = try config.start()
         let port = server.port
-        _ = try RESPCaller(server).ask(["MSET"] + Self.keys.flatMap { [$0, "first"] })
+        _ = try RESPCaller(server).call(["MSET"] + Self.keys.flatMap { [$0, "first"] })
         _ = try atOnce(4) { number in
             let redis = try RESPCaller(port: port)
             for round in 0..<5 {
                 if number < 2 {
-                    let words = ["MSET"] + Self.keys.flatMap { [$0, "\(number)-\(round)"] }
-                    guard (try? redis.ask(words)) == "OK" else { throw Refused() }
+                    let command = ["MSET"] + Self.keys.flatMap { [$0, "\(number)-\(round)"] }
+                    guard (try? redis.call(command)) == "OK" else { throw Refused() }
                 } else {
-                    guard let seen = try? redis.ask(["MGET"] + Self.keys) else { throw Refused() }
+                    guard let seen = try? redis.call(["MGET"] + Self.keys) else { throw Refused() }
                     let values = seen.dropFirst().dropLast().split(separator: " ")
                     #expect(values.count == Self.keys.count)
                     #expect(Set(values).count == 1)
@@ -243,135 +243,135 @@ import Wire
         }
         let redis = try RESPCaller(server)
         let pairs = Self.keys.flatMap { [$0, "new"] }
-        #expect(try redis.ask(["MSETNX", "free", "x"] + pairs) == "0")
-        #expect(try redis.ask("EXISTS", "free") == "0")
-        #expect(try redis.ask(["EXISTS", "none"] + Self.keys) == "\(Self.keys.count)")
-        #expect(try redis.ask(["DEL", "none"] + Self.keys + Self.keys) == "\(Self.keys.count)")
-        #expect(try redis.ask(["MSETNX", "free", "x"] + pairs + pairs) == "1")
-        #expect(try redis.ask("DBSIZE") == "\(Self.keys.count + 1)")
+        #expect(try redis.call(["MSETNX", "free", "x"] + pairs) == "0")
+        #expect(try redis.call("EXISTS", "free") == "0")
+        #expect(try redis.call(["EXISTS", "none"] + Self.keys) == "\(Self.keys.count)")
+        #expect(try redis.call(["DEL", "none"] + Self.keys + Self.keys) == "\(Self.keys.count)")
+        #expect(try redis.call(["MSETNX", "free", "x"] + pairs + pairs) == "1")
+        #expect(try redis.call("DBSIZE") == "\(Self.keys.count + 1)")
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `a transaction of long and short commands runs them whole and in order`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let server = try shape.start()
+        let server = try config.start()
         let redis = try RESPCaller(server)
         let values = [10, 300_000, 100_000, 2_000_000, 20, 200_000].enumerated().map {
             String(repeating: "\($0.offset)", count: $0.element)
         }
-        var asked = [["MULTI"]]
+        var commands = [["MULTI"]]
         for (number, value) in values.enumerated() {
-            asked += [["SET", "key\(number)", value], ["APPEND", "all", value]]
+            commands += [["SET", "key\(number)", value], ["APPEND", "all", value]]
         }
-        try redis.client.send(asked.flatMap { RESPCaller.bytes($0.map { Array($0.utf8) }) })
-        for _ in asked { _ = try redis.hear() }
-        #expect(try redis.ask("EXEC").hasSuffix("OK \(values.joined().count)]"))
+        try redis.client.send(commands.flatMap { RESPCaller.bytes($0.map { Array($0.utf8) }) })
+        for _ in commands { _ = try redis.receive() }
+        #expect(try redis.call("EXEC").hasSuffix("OK \(values.joined().count)]"))
         for (number, value) in values.enumerated() {
-            #expect(try redis.ask("GET", "key\(number)") == value)
+            #expect(try redis.call("GET", "key\(number)") == value)
         }
-        #expect(try redis.ask("GET", "all") == values.joined())
+        #expect(try redis.call("GET", "all") == values.joined())
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `a client that leaves in the middle of something long leaves no key locked`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let server = try shape.start()
+        let server = try config.start()
         let redis = try RESPCaller(server)
         try Self.fill(redis, "list", Array(repeating: "a", count: Self.length))
         for _ in 0..<5 {
             let leaving = try RESPCaller(server)
-            try leaving.say("MULTI")
-            for _ in 0..<5 { try leaving.say("LREM", "list", "0", "b") }
-            try leaving.say("EXEC")
-            try leaving.say("LPOS", "list", "b")
+            try leaving.send("MULTI")
+            for _ in 0..<5 { try leaving.send("LREM", "list", "0", "b") }
+            try leaving.send("EXEC")
+            try leaving.send("LPOS", "list", "b")
             leaving.client.close()
-            #expect(try redis.ask("LSET", "list", "0", "a") == "OK")
+            #expect(try redis.call("LSET", "list", "0", "a") == "OK")
         }
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `KEYS names every key that is there all the time, whatever others write`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let server = try shape.start()
+        let server = try config.start()
         let port = server.port
-        _ = try RESPCaller(server).ask(["MSET"] + Self.keys.flatMap { [$0, "v"] })
+        _ = try RESPCaller(server).call(["MSET"] + Self.keys.flatMap { [$0, "v"] })
         _ = try atOnce(2) { number in
             let redis = try RESPCaller(port: port)
             for round in 0..<(number == 0 ? 300 : 10) {
                 if number == 0 {
-                    _ = try redis.ask("SET", "key\(round * 7)-", "v")
-                    _ = try redis.ask("DEL", "key\(round * 7 - 70)-")
+                    _ = try redis.call("SET", "key\(round * 7)-", "v")
+                    _ = try redis.call("DEL", "key\(round * 7 - 70)-")
                 } else {
-                    let seen = try redis.ask("KEYS", "key*[0-9]").dropFirst().dropLast()
+                    let seen = try redis.call("KEYS", "key*[0-9]").dropFirst().dropLast()
                         .split(separator: " ")
                     #expect(seen.count == Self.keys.count)
                     #expect(Set(seen).count == Self.keys.count)
                 }
             }
         }
-        #expect(try RESPCaller(server).ask("KEYS", "key12") == "[key12]")
-        let one = try RESPCaller(server).ask("RANDOMKEY")
+        #expect(try RESPCaller(server).call("KEYS", "key12") == "[key12]")
+        let one = try RESPCaller(server).call("RANDOMKEY")
         #expect(one.hasPrefix("key"))
     }
 
     @Test func `KEYS is counted while it waits and while it writes`() throws {
-        let server = try NodeShape(io: .uring, shards: 1).start(["--client-memory", "16MiB"])
+        let server = try NodeConfig(io: .uring, shards: 1).start(["--client-memory", "16MiB"])
         let redis = try RESPCaller(server)
         let filler = String(repeating: "k", count: 600)
         let names = (0..<30_000).map { "\($0 % 10)-\($0)-\(filler)" }
         for from in stride(from: 0, to: names.count, by: 3000) {
-            _ = try redis.ask(["MSET"] + names[from..<from + 3000].flatMap { [$0, "v"] })
+            _ = try redis.call(["MSET"] + names[from..<from + 3000].flatMap { [$0, "v"] })
         }
         // Several pieces of counted memory are one reply.
-        let some = try redis.ask("KEYS", "7-*").dropFirst().dropLast().split(separator: " ")
+        let some = try redis.call("KEYS", "7-*").dropFirst().dropLast().split(separator: " ")
         #expect(Set(some.map { String($0) }) == Set(names.filter { $0.hasPrefix("7-") }))
         #expect(some.count == 3000)
-        let before = server.figures.resetPeakKiB()
+        let before = server.stats.resetPeakKiB()
         let callers = try (0..<4).map { _ in try RESPCaller(server) }
-        for caller in callers { try caller.say("KEYS", "*") }
-        for caller in callers { #expect(RESPCaller.text(try caller.hear()).hasPrefix("-OOM ")) }
+        for caller in callers { try caller.send("KEYS", "*") }
+        for caller in callers { #expect(RESPCaller.text(try caller.receive()).hasPrefix("-OOM ")) }
         // Most of these wait for the first ones.
         let pattern = "none*" + String(repeating: "x", count: 1 << 20)
         let command = RESPCaller.bytes([Array("KEYS".utf8), Array(pattern.utf8)])
         for _ in 0..<60 { try redis.client.send(command) }
-        for _ in 0..<60 { _ = try redis.hear() }
-        let grown = server.figures.residentPeakKiB - before
-        #expect(server.figures.isSanitized || grown < 40 << 10, "\(grown) KiB")
-        #expect(try redis.ask("PING") == "PONG")
+        for _ in 0..<60 { _ = try redis.receive() }
+        let grown = server.stats.residentPeakKiB - before
+        #expect(server.stats.isSanitized || grown < 40 << 10, "\(grown) KiB")
+        #expect(try redis.call("PING") == "PONG")
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `what FLUSHALL has deleted stays deleted, also if the node is killed at once`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
         let home = try Server.temporaryDirectory()
         defer { Server.removeTree(home) }
-        let first = try shape.start(directory: home + "/data")
+        let first = try config.start(directory: home + "/data")
         let redis = try RESPCaller(first)
         let many = (0..<20_000).map { "old\($0)" }
-        _ = try redis.ask(["MSET"] + many.flatMap { [$0, "v"] })
-        #expect(try redis.ask("WATCH", "old5") == "OK")
-        #expect(try RESPCaller(first).ask("FLUSHALL") == "OK")
-        #expect(try redis.ask("DBSIZE") == "0")
-        #expect(try redis.ask("SET", "old7", "new") == "OK")
-        #expect(try redis.ask("EXISTS", "old7", "old8") == "1")
-        #expect(try redis.ask("KEYS", "*") == "[old7]")
-        _ = try redis.ask("MULTI")
-        _ = try redis.ask("SET", "old5", "v")
-        #expect(try redis.ask("EXEC") == "nil")
+        _ = try redis.call(["MSET"] + many.flatMap { [$0, "v"] })
+        #expect(try redis.call("WATCH", "old5") == "OK")
+        #expect(try RESPCaller(first).call("FLUSHALL") == "OK")
+        #expect(try redis.call("DBSIZE") == "0")
+        #expect(try redis.call("SET", "old7", "new") == "OK")
+        #expect(try redis.call("EXISTS", "old7", "old8") == "1")
+        #expect(try redis.call("KEYS", "*") == "[old7]")
+        _ = try redis.call("MULTI")
+        _ = try redis.call("SET", "old5", "v")
+        #expect(try redis.call("EXEC") == "nil")
         first.signal(SIGKILL)
         _ = first.waitForExit()
 
         // The keys are dealt out anew.
-        let next = NodeShape(io: shape.io, shards: 3 - shape.shards)
+        let next = NodeConfig(io: config.io, shards: 3 - config.shards)
         for _ in 0..<2 {
             let second = try next.start(directory: home + "/data")
             let again = try RESPCaller(second)
-            #expect(try again.ask("DBSIZE") == "1")
-            #expect(try again.ask("GET", "old7") == "new")
+            #expect(try again.call("DBSIZE") == "1")
+            #expect(try again.call("GET", "old7") == "new")
             second.signal(SIGTERM)
             _ = second.waitForExit()
         }

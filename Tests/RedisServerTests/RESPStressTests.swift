@@ -3,9 +3,9 @@ import Testing
 
 /// Clients that do everything at once, and leave in the middle of it.
 @Suite("Transactions under stress") struct RESPStressTests {
-    static let shapes = [
-        NodeShape(io: .uring, shards: 4), NodeShape(io: .epoll, shards: 3),
-        NodeShape(io: .uring, shards: 1),
+    static let configs = [
+        NodeConfig(io: .uring, shards: 4), NodeConfig(io: .epoll, shards: 3),
+        NodeConfig(io: .uring, shards: 1),
     ]
     static var rounds: Int { isSoak ? 4000 : 100 }
 
@@ -67,11 +67,11 @@ import Testing
     }
 
     /// Seen once: a reply never came, and FLUSHALL of another client hung, too.
-    @Test(arguments: shapes, ["everysec", "always"])
+    @Test(arguments: configs, ["everysec", "always"])
     func `whatever clients do at once, and wherever they leave, every reply comes`(
-        _ shape: NodeShape, _ policy: String
+        _ config: NodeConfig, _ policy: String
     ) throws {
-        let server = try shape.start(["--fsync", policy])
+        let server = try config.start(["--fsync", policy])
         let port = server.port
         let rounds = policy == "always" ? Self.rounds / 4 : Self.rounds
         let token = try server.token("alice", "alice's secret")
@@ -98,37 +98,37 @@ import Testing
                     continue
                 }
                 try redis.client.send(bytes)
-                for _ in burst { _ = try redis.hear() }
+                for _ in burst { _ = try redis.receive() }
             }
         }
         let last = try RESPCaller(server)
-        #expect(try last.ask("FLUSHALL") == "OK")
-        #expect(try last.ask("DBSIZE") == "0")
-        #expect(server.answers)
+        #expect(try last.call("FLUSHALL") == "OK")
+        #expect(try last.call("DBSIZE") == "0")
+        #expect(server.isHealthy)
     }
 
-    @Test(arguments: [NodeShape(io: .uring, shards: 2), NodeShape(io: .epoll, shards: 2)])
+    @Test(arguments: [NodeConfig(io: .uring, shards: 2), NodeConfig(io: .epoll, shards: 2)])
     func `more commands for other shards than can be awaited wait, and end nothing`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let server = try shape.start(["--fsync", "always"])
+        let server = try config.start(["--fsync", "always"])
         let port = server.port
         // 64 connections, a thousand writes and transactions of each on their way at a time. All that
         // they say is made before, and replies are compared as they come: the node is to be the slow one.
         let count = 1000
-        let commands = (0..<count).map { place in
-            place % 50 == 0
-                ? "*5\r\n$4\r\nMSET\r\n$3\r\n\(place % 900 + 100)\r\n$1\r\n1\r\n$5\r\nother\r\n$1\r\n2\r\n"
-                : "*3\r\n$3\r\nSET\r\n$3\r\n\(place % 900 + 100)\r\n$1\r\n1\r\n"
+        let commands = (0..<count).map { index in
+            index % 50 == 0
+                ? "*5\r\n$4\r\nMSET\r\n$3\r\n\(index % 900 + 100)\r\n$1\r\n1\r\n$5\r\nother\r\n$1\r\n2\r\n"
+                : "*3\r\n$3\r\nSET\r\n$3\r\n\(index % 900 + 100)\r\n$1\r\n1\r\n"
         }
         let bytes = Array(commands.joined().utf8)
         let replies = Array(String(repeating: "+OK\r\n", count: count).utf8)
-        let heard = try atOnce(64) { _ in
+        let received = try atOnce(64) { _ in
             let client = try Client(port: port)
             background { try? client.send(bytes, withinMs: 60_000) }
-            return try client.take(replies.count, withinMs: 60_000)
+            return try client.readBytes(replies.count, withinMs: 60_000)
         }
-        #expect(heard.allSatisfy { $0 == replies })
-        #expect(server.answers)
+        #expect(received.allSatisfy { $0 == replies })
+        #expect(server.isHealthy)
     }
 }

@@ -7,7 +7,7 @@ import Wire
 @Suite("Saving for Redis") struct SaveTests {
     /// What `INFO` says under a name.
     private func figure(_ name: String, _ section: String, _ redis: RESPCaller) throws -> String? {
-        let text = try redis.ask("INFO", section)
+        let text = try redis.call("INFO", section)
         let line = text.split(whereSeparator: \.isNewline).first { $0.hasPrefix(name + ":") }
         return line.map { String($0.dropFirst(name.count + 1)) }
     }
@@ -19,26 +19,26 @@ import Wire
     {
         let data = try Server.temporaryDirectory()
         defer { Server.removeTree(data) }
-        let server = try NodeShape(io: .epoll, shards: 2).start(directory: data)
+        let server = try NodeConfig(io: .epoll, shards: 2).start(directory: data)
         let redis = try RESPCaller(server)
         for number in 0..<5 {
-            _ = try redis.ask(["SADD", "{t}s\(number)"] + (0..<1000).map { "\($0)" })
+            _ = try redis.call(["SADD", "{t}s\(number)"] + (0..<1000).map { "\($0)" })
         }
         let readers = try (0..<4).map { _ in try RESPCaller(server) }
         for (number, reader) in readers.enumerated() {
-            try reader.say(["ZUNION", "200"] + Array(repeating: "{t}s\(number)", count: 200))
+            try reader.send(["ZUNION", "200"] + Array(repeating: "{t}s\(number)", count: 200))
         }
         _ = try LongMemberTests.steps(server, awaiting: 8)
         let (storer, setter) = (try RESPCaller(server), try RESPCaller(server))
-        try storer.say("SUNIONSTORE", "{t}d", "{t}s4")
+        try storer.send("SUNIONSTORE", "{t}d", "{t}s4")
         _ = try LongMemberTests.steps(server, awaiting: 16)
-        try setter.say(["MSET", "{t}d", "1"] + (0..<8).flatMap { ["k\($0)", "1"] })
-        #expect(try redis.ask("BGREWRITEAOF").contains("started"))
+        try setter.send(["MSET", "{t}d", "1"] + (0..<8).flatMap { ["k\($0)", "1"] })
+        #expect(try redis.call("BGREWRITEAOF").contains("started"))
         // A debug build would need many seconds for the unions, so their clients give up.
         _ = try becomes(withinMs: 500) { try figure("aof_rewrites", "persistence", redis) == "1" }
         for reader in readers { reader.client.reset() }
-        #expect(RESPCaller.text(try storer.hear()) == "1000")
-        #expect(RESPCaller.text(try setter.hear()) == "OK")
+        #expect(RESPCaller.text(try storer.receive()) == "1000")
+        #expect(RESPCaller.text(try setter.receive()) == "OK")
         #expect(try becomes { try figure("aof_rewrites", "persistence", redis) == "1" })
         #expect(
             try becomes { try figure("aof_rewrite_in_progress", "persistence", redis) == "0" })
@@ -49,18 +49,18 @@ import Wire
         try inOneOfSeveralTries {
             let data = try Server.temporaryDirectory()
             defer { Server.removeTree(data) }
-            let server = try NodeShape(io: .epoll, shards: 1).start(directory: data)
+            let server = try NodeConfig(io: .epoll, shards: 1).start(directory: data)
             let (redis, storer) = (try RESPCaller(server), try RESPCaller(server))
-            _ = try redis.ask(["SADD", "s"] + (0..<4000).map { "\($0)" })
+            _ = try redis.call(["SADD", "s"] + (0..<4000).map { "\($0)" })
             // 80 sources take two seconds of a processor, which a busy machine may not have in time.
             let sources = Array(repeating: "s", count: isMeasuring ? 80 : 30)
-            try storer.say(["ZUNIONSTORE", "d", "\(sources.count)"] + sources)
+            try storer.send(["ZUNIONSTORE", "d", "\(sources.count)"] + sources)
             _ = try LongMemberTests.steps(server, awaiting: 2)
-            #expect(try redis.ask("BGREWRITEAOF").contains("started"))
+            #expect(try redis.call("BGREWRITEAOF").contains("started"))
             try eventually { try figure("aof_rewrites", "persistence", redis) == "1" }
             // The union has not ended.
-            try requireInTime((try? storer.client.hears(withinMs: 0)) == nil)
-            #expect(RESPCaller.text(try storer.hear()) == "4000")
+            try requireInTime((try? storer.client.waitForData(withinMs: 0)) == nil)
+            #expect(RESPCaller.text(try storer.receive()) == "4000")
         }
     }
 
@@ -79,40 +79,40 @@ import Wire
         let data = home + "/data"
         #expect(mkdir(data, 0o700) == 0)
         try write(original, to: data + "/dump.rdb")
-        let server = try NodeShape(io: .uring, shards: 2).start(directory: data)
+        let server = try NodeConfig(io: .uring, shards: 2).start(directory: data)
         #expect(server.log.contains("dump.rdb.imported"))
         let redis = try RESPCaller(server)
-        #expect(try redis.ask("GET", "greeting") == "hello")
-        #expect(try redis.ask("SAVE") == "OK")
+        #expect(try redis.call("GET", "greeting") == "hello")
+        #expect(try redis.call("SAVE") == "OK")
         #expect(fileBytes(data + "/dump.rdb") != original)
         #expect(fileBytes(data + "/dump.rdb.imported") == original)
     }
 
-    @Test(arguments: NodeShape.few)
-    func `replies are Redis' own`(_ shape: NodeShape) throws {
-        let server = try shape.start()
+    @Test(arguments: NodeConfig.few)
+    func `replies are Redis' own`(_ config: NodeConfig) throws {
+        let server = try config.start()
         let redis = try RESPCaller(server)
-        #expect(try redis.ask("SET", "a", "1") == "OK")
-        #expect(try redis.ask("BGSAVE", "NOW") == "-ERR syntax error")
-        #expect(try redis.ask("BGSAVE", "SCHEDULE", "NOW") == "-ERR syntax error")
+        #expect(try redis.call("SET", "a", "1") == "OK")
+        #expect(try redis.call("BGSAVE", "NOW") == "-ERR syntax error")
+        #expect(try redis.call("BGSAVE", "SCHEDULE", "NOW") == "-ERR syntax error")
         #expect(
-            try redis.ask("SAVE", "x") == "-ERR wrong number of arguments for 'save' command")
+            try redis.call("SAVE", "x") == "-ERR wrong number of arguments for 'save' command")
         // One after the other in one piece: the first is not done before the others are read.
         let inProgress = "-ERR Background save already in progress"
-        try redis.say("BGSAVE")
-        #expect(RESPCaller.text(try redis.hear()) == "Background saving started")
+        try redis.send("BGSAVE")
+        #expect(RESPCaller.text(try redis.receive()) == "Background saving started")
         let isDone = try becomes {
             try figure("rdb_bgsave_in_progress", "persistence", redis) == "0"
         }
         #expect(isDone)
         let together = [["BGSAVE"], ["SAVE"], ["BGSAVE", "SCHEDULE"], ["BGREWRITEAOF"]]
         try redis.client.send(
-            together.flatMap { words in RESPCaller.bytes(words.map { Array($0.utf8) }) })
-        #expect(RESPCaller.text(try redis.hear()) == "Background saving started")
-        #expect(RESPCaller.text(try redis.hear()) == inProgress)
-        #expect(RESPCaller.text(try redis.hear()) == inProgress)
+            together.flatMap { command in RESPCaller.bytes(command.map { Array($0.utf8) }) })
+        #expect(RESPCaller.text(try redis.receive()) == "Background saving started")
+        #expect(RESPCaller.text(try redis.receive()) == inProgress)
+        #expect(RESPCaller.text(try redis.receive()) == inProgress)
         #expect(
-            RESPCaller.text(try redis.hear()) == "Background append only file rewriting started")
+            RESPCaller.text(try redis.receive()) == "Background append only file rewriting started")
         let isOver = try becomes {
             try figure("rdb_bgsave_in_progress", "persistence", redis) == "0"
                 && figure("aof_rewrite_in_progress", "persistence", redis) == "0"
@@ -120,28 +120,28 @@ import Wire
         #expect(isOver)
         #expect(try figure("aof_rewrites", "persistence", redis) == "1")
 
-        #expect(try redis.ask("MULTI") == "OK")
-        #expect(try redis.ask("BGSAVE") == "QUEUED")
-        #expect(try redis.ask("BGREWRITEAOF") == "QUEUED")
+        #expect(try redis.call("MULTI") == "OK")
+        #expect(try redis.call("BGSAVE") == "QUEUED")
+        #expect(try redis.call("BGREWRITEAOF") == "QUEUED")
         #expect(
-            try redis.ask("EXEC")
+            try redis.call("EXEC")
                 == "[Background saving scheduled Background append only file rewriting scheduled]")
-        #expect(try redis.ask("MULTI") == "OK")
+        #expect(try redis.call("MULTI") == "OK")
         #expect(
-            try redis.ask("SAVE") == "-ERR Command not allowed inside a transaction")
+            try redis.call("SAVE") == "-ERR Command not allowed inside a transaction")
         #expect(
-            try redis.ask("EXEC")
+            try redis.call("EXEC")
                 == "-EXECABORT Transaction discarded because of previous errors.")
-        #expect(server.answers)
+        #expect(server.isHealthy)
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `others are served while one waits for SAVE, and its next command waits`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let server = try shape.start()
+        let server = try config.start()
         let redis = try RESPCaller(server)
-        #expect(try redis.ask("SET", "a", "1") == "OK")
+        #expect(try redis.call("SET", "a", "1") == "OK")
         // A file that can't be opened before somebody reads it takes as long as we like.
         let file = server.directory + "/dump.rdb.new"
         try #require(mkfifo(file, 0o600) == 0)
@@ -153,33 +153,33 @@ import Wire
             try figure("rdb_bgsave_in_progress", "persistence", other) == "1"
         }
         #expect(isSaving)
-        #expect(try other.ask("SAVE") == "-ERR Background save already in progress")
-        #expect(try other.ask("BGSAVE") == "-ERR Background save already in progress")
-        #expect(try other.ask("SET", "a", "2") == "OK")
+        #expect(try other.call("SAVE") == "-ERR Background save already in progress")
+        #expect(try other.call("BGSAVE") == "-ERR Background save already in progress")
+        #expect(try other.call("SET", "a", "2") == "OK")
         var waiting = pollfd(fd: redis.client.fd, events: Int16(POLLIN), revents: 0)
         #expect(poll(&waiting, 1, 0) == 0)
 
         // What is no file can't be synced, which is an error like any of the disk's.
         let bytes = try #require(fileBytes(file))
         #expect(bytes.starts(with: Array("REDIS0010".utf8)))
-        #expect(RESPCaller.text(try redis.hear()) == "-ERR")
-        #expect(RESPCaller.text(try redis.hear()) == "PONG")
+        #expect(RESPCaller.text(try redis.receive()) == "-ERR")
+        #expect(RESPCaller.text(try redis.receive()) == "PONG")
         #expect(try figure("rdb_last_bgsave_status", "persistence", other) == "err")
         #expect(server.log.contains("save failed"))
         #expect(!entries(of: server.directory).contains("dump.rdb"))
-        #expect(try redis.ask("SAVE") == "OK")
+        #expect(try redis.call("SAVE") == "OK")
         #expect(try figure("rdb_last_bgsave_status", "persistence", other) == "ok")
         #expect(permissions(server.directory + "/dump.rdb") == 0o600)
         #expect(!entries(of: server.directory).contains("dump.rdb.new"))
     }
 
-    @Test(arguments: NodeShape.few)
-    func `a drain waits for a SAVE that is under way`(_ shape: NodeShape) throws {
-        let server = try shape.start()
+    @Test(arguments: NodeConfig.few)
+    func `a drain waits for a SAVE that is under way`(_ config: NodeConfig) throws {
+        let server = try config.start()
         let redis = try RESPCaller(server)
         let file = server.directory + "/dump.rdb.new"
         try #require(mkfifo(file, 0o600) == 0)
-        try redis.say("SAVE")
+        try redis.send("SAVE")
         let other = try RESPCaller(server)
         let isSaving = try becomes {
             try figure("rdb_bgsave_in_progress", "persistence", other) == "1"
@@ -188,46 +188,46 @@ import Wire
         server.signal(SIGTERM)
         #expect(becomes { server.log.contains("draining") })
         #expect(fileBytes(file) != nil)
-        #expect(RESPCaller.text(try redis.hear()) == "-ERR")
+        #expect(RESPCaller.text(try redis.receive()) == "-ERR")
         #expect(server.waitForExit() == .code(0))
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `LASTSAVE and INFO tell what was saved, when, and what has changed since`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
         let before = wallClockMs() / 1000
-        let server = try shape.start()
+        let server = try config.start()
         let redis = try RESPCaller(server)
         #expect(try figure("loading", "persistence", redis) == "0")
-        let started = try #require(Int(try redis.ask("LASTSAVE")))
+        let started = try #require(Int(try redis.call("LASTSAVE")))
         #expect(started >= before - 1)
         #expect(try figure("rdb_last_save_time", "persistence", redis) == "\(started)")
         #expect(try figure("rdb_last_bgsave_time_sec", "persistence", redis) == "-1")
         for number in 0..<100 {
             let life = number < 10 ? ["PX", "99999999"] : []
-            #expect(try redis.ask(["SET", "k\(number)", "v"] + life) == "OK")
+            #expect(try redis.call(["SET", "k\(number)", "v"] + life) == "OK")
         }
-        #expect(try redis.ask("SELECT", "3") == "OK")
-        #expect(try redis.ask("SET", "elsewhere", "v") == "OK")
+        #expect(try redis.call("SELECT", "3") == "OK")
+        #expect(try redis.call("SET", "elsewhere", "v") == "OK")
         #expect(try figure("rdb_changes_since_last_save", "persistence", redis) == "101")
         let first = try #require(try figure("db0", "keyspace", redis))
         #expect(first.hasPrefix("keys=100,expires=10,avg_ttl=99"))
         #expect(try figure("db3", "keyspace", redis) == "keys=1,expires=0,avg_ttl=0")
-        #expect(try redis.ask("SAVE") == "OK")
+        #expect(try redis.call("SAVE") == "OK")
         #expect(try figure("rdb_changes_since_last_save", "persistence", redis) == "0")
         #expect(try figure("rdb_saves", "persistence", redis) == "1")
-        let saved = try #require(Int(try redis.ask("LASTSAVE")))
+        let saved = try #require(Int(try redis.call("LASTSAVE")))
         #expect(saved >= started && saved <= wallClockMs() / 1000)
-        #expect(try redis.ask("DEL", "elsewhere") == "1")
+        #expect(try redis.call("DEL", "elsewhere") == "1")
         #expect(try figure("rdb_changes_since_last_save", "persistence", redis) == "1")
         #expect(try figure("db3", "keyspace", redis) == nil)
         // Records that are overwritten, persisted and expired are counted out.
-        #expect(try redis.ask("SELECT", "0") == "OK")
-        #expect(try redis.ask("PERSIST", "k0") == "1")
-        #expect(try redis.ask("SET", "k1", "v") == "OK")
-        #expect(try redis.ask("DEL", "k2") == "1")
-        #expect(try redis.ask("PEXPIRE", "k3", "1") == "1")
+        #expect(try redis.call("SELECT", "0") == "OK")
+        #expect(try redis.call("PERSIST", "k0") == "1")
+        #expect(try redis.call("SET", "k1", "v") == "OK")
+        #expect(try redis.call("DEL", "k2") == "1")
+        #expect(try redis.call("PEXPIRE", "k3", "1") == "1")
         let isGone = try becomes {
             try figure("db0", "keyspace", redis)?.hasPrefix("keys=98,expires=6,") == true
         }
@@ -235,14 +235,14 @@ import Wire
         #expect(try figure("expired_keys", "stats", redis) == "1")
         // A new start has lost nothing, so it owes no save.
         server.drain()
-        let restarted = try shape.start(directory: server.directory)
+        let restarted = try config.start(directory: server.directory)
         let again = try RESPCaller(restarted)
         let isBack = try becomes {
             try figure("db0", "keyspace", again)?.hasPrefix("keys=98,expires=6,") == true
         }
         #expect(isBack)
         #expect(try figure("rdb_changes_since_last_save", "persistence", again) == "0")
-        #expect(restarted.answers)
+        #expect(restarted.isHealthy)
     }
 
     @Test func `CONFIG tells what the node was started with`() throws {
@@ -260,33 +260,33 @@ import Wire
             ("maxmemory-policy", "allkeys-lru"), ("proto-max-bulk-len", "1048576"),
             ("dir", String(cString: directory)), ("databases", "16"), ("port", "\(server.port)"),
         ] {
-            #expect(try redis.ask("CONFIG", "GET", name) == "[\(name) \(value)]")
+            #expect(try redis.call("CONFIG", "GET", name) == "[\(name) \(value)]")
         }
         #expect(try figure("aof_enabled", "persistence", redis) == "1")
         #expect(try figure("maxmemory_human", "memory", redis) == "64.00M")
         #expect(
-            try redis.ask("CONFIG", "SET", "dir", "/tmp")
+            try redis.call("CONFIG", "SET", "dir", "/tmp")
                 == "-ERR CONFIG SET failed (possibly related to argument 'dir') - can't set protected config"
         )
-        #expect(try redis.ask("SAVE") == "OK")
+        #expect(try redis.call("SAVE") == "OK")
         #expect(entries(of: server.directory).contains("kept.rdb"))
     }
 
-    @Test(arguments: NodeShape.few)
-    func `the admin alone saves, where there is one`(_ shape: NodeShape) throws {
-        let server = try shape.start(environment: ["ADMIN_PASSWORD=the operator's"])
+    @Test(arguments: NodeConfig.few)
+    func `the admin alone saves, where there is one`(_ config: NodeConfig) throws {
+        let server = try config.start(environment: ["ADMIN_PASSWORD=the operator's"])
         let redis = try RESPCaller(server)
         let saving = [
             ["SAVE"], ["BGSAVE"], ["BGREWRITEAOF"],
             ["CONFIG", "SET", "notify-keyspace-events", "KEA"],
         ]
-        for words in saving { #expect(try redis.ask(words).hasPrefix("-NOPERM ")) }
-        #expect(try Int(redis.ask("LASTSAVE")) != nil)
+        for command in saving { #expect(try redis.call(command).hasPrefix("-NOPERM ")) }
+        #expect(try Int(redis.call("LASTSAVE")) != nil)
         #expect(!entries(of: server.directory).contains("dump.rdb"))
-        #expect(try redis.ask("AUTH", "admin", "the operator's") == "OK")
-        for words in saving {
-            let reply = try redis.ask(words)
-            #expect(!reply.hasPrefix("-"), "\(words): \(reply)")
+        #expect(try redis.call("AUTH", "admin", "the operator's") == "OK")
+        for command in saving {
+            let reply = try redis.call(command)
+            #expect(!reply.hasPrefix("-"), "\(command): \(reply)")
             let isDone = try becomes {
                 try figure("rdb_bgsave_in_progress", "persistence", redis) == "0"
             }
@@ -298,7 +298,7 @@ import Wire
 /// The same data on both sides of a file that a serving node wrote.
 @Suite("What a serving node saves, in Redis", .needsRedis)
 struct SavedInRedisTests {
-    private func words(_ text: [String]) -> [[UInt8]] { text.map { Array($0.utf8) } }
+    private func arguments(_ text: [String]) -> [[UInt8]] { text.map { Array($0.utf8) } }
 
     /// Asks a node many things and takes the replies as redis-server would give them.
     private func replies(_ redis: RESPCaller, _ commands: [[[UInt8]]]) throws -> [RedisReply] {
@@ -315,42 +315,42 @@ struct SavedInRedisTests {
         for start in stride(from: 0, to: commands.count, by: 100) {
             let some = commands[start..<min(start + 100, commands.count)]
             try redis.client.send(some.flatMap { RESPCaller.bytes($0) })
-            for _ in some { all.append(plain(try redis.hear())) }
+            for _ in some { all.append(plain(try redis.receive())) }
         }
         return all
     }
 
     /// What is asked of every key of every database on either side.
     private func questions(_ redis: RESPCaller) throws -> [[[UInt8]]] {
-        var asked: [[[UInt8]]] = []
+        var queries: [[[UInt8]]] = []
         for database in 0..<16 {
-            asked.append(words(["SELECT", "\(database)"]))
-            asked.append(words(["DBSIZE"]))
-            guard try redis.ask("SELECT", "\(database)") == "OK",
-                case .list(let keys) = try replies(redis, [words(["KEYS", "*"])])[0]
+            queries.append(arguments(["SELECT", "\(database)"]))
+            queries.append(arguments(["DBSIZE"]))
+            guard try redis.call("SELECT", "\(database)") == "OK",
+                case .list(let keys) = try replies(redis, [arguments(["KEYS", "*"])])[0]
             else { continue }
             for case .text(let key) in keys {
                 let name = [Array("TYPE".utf8), key]
                 guard case .text(let type) = try replies(redis, [name])[0] else { continue }
-                asked.append(name)
-                asked.append([Array("PEXPIRETIME".utf8), key])
-                asked.append(
+                queries.append(name)
+                queries.append([Array("PEXPIRETIME".utf8), key])
+                queries.append(
                     type == Array("list".utf8)
-                        ? [Array("LRANGE".utf8), key] + words(["0", "-1"])
+                        ? [Array("LRANGE".utf8), key] + arguments(["0", "-1"])
                         : [Array("GET".utf8), key])
             }
         }
-        return asked
+        return queries
     }
 
     @Test(arguments: [
-        NodeShape(io: .uring, shards: 1), NodeShape(io: .epoll, shards: 2),
-        NodeShape(io: .uring, shards: 4),
+        NodeConfig(io: .uring, shards: 1), NodeConfig(io: .epoll, shards: 2),
+        NodeConfig(io: .uring, shards: 4),
     ])
     func `redis-server holds what SAVE wrote, key by key, and a node what redis-server saves`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let server = try shape.start()
+        let server = try config.start()
         let redis = try RESPCaller(server)
         var dice = SeededRandom()
         func bytes(_ count: Int) -> [UInt8] {
@@ -358,7 +358,7 @@ struct SavedInRedisTests {
         }
         var commands: [[[UInt8]]] = []
         for database in [0, 1, 15] {
-            commands.append(words(["SELECT", "\(database)"]))
+            commands.append(arguments(["SELECT", "\(database)"]))
             for number in 0..<(isSoak ? 400 : 100) {
                 // The second colon keeps a chance byte from making one key another.
                 let key = Array("key:\(number):".utf8) + bytes(number % 7)
@@ -377,7 +377,7 @@ struct SavedInRedisTests {
                 }
                 guard number % 4 == 0 else { continue }
                 commands.append(
-                    [Array("PEXPIREAT".utf8), key] + words(["\(4_000_000_000_000 + number)"]))
+                    [Array("PEXPIREAT".utf8), key] + arguments(["\(4_000_000_000_000 + number)"]))
             }
         }
         for reply in try replies(redis, commands) {
@@ -389,25 +389,25 @@ struct SavedInRedisTests {
         #expect(try web.put("/key/object", #"{"a":[1,2]}"#).status == 201)
         #expect(try web.put("/notes/key/left", "1").status == 201)
         #expect(try web.put("/db16/key/left", "1").status == 201)
-        #expect(try redis.ask("SAVE") == "OK")
+        #expect(try redis.call("SAVE") == "OK")
         #expect(becomes { server.log.contains("not saved records=2") })
 
-        let asked = try questions(redis)
-        let expected = try replies(redis, asked)
+        let queries = try questions(redis)
+        let expected = try replies(redis, queries)
         let dump = try #require(fileBytes(server.directory + "/dump.rdb"))
         let other = try RedisServer.start(
             ["--sanitize-dump-payload", "yes"], dump: dump)
-        let isSame = try other.ask(all: asked) == expected
+        let isSame = try other.call(all: queries) == expected
         #expect(isSame)
-        #expect(asked.count > 3 * 300)
+        #expect(queries.count > 3 * 300)
 
         // And back: what redis-server makes of it is what a new node takes in.
-        #expect(try other.ask("SAVE").string == "OK")
+        #expect(try other.call("SAVE").string == "OK")
         let directory = try Server.temporaryDirectory()
         defer { Server.removeTree(directory) }
         try write(try #require(fileBytes(other.dumpFile)), to: directory + "/dump.rdb")
-        let again = try shape.start(directory: directory)
-        let isBack = try replies(try RESPCaller(again), asked) == expected
+        let again = try config.start(directory: directory)
+        let isBack = try replies(try RESPCaller(again), queries) == expected
         #expect(isBack)
     }
 
@@ -418,35 +418,36 @@ struct SavedInRedisTests {
     private func change(round: Int, _ caller: RESPCaller) throws {
         var commands: [[[UInt8]]] = []
         for key in 0..<keys {
-            commands.append(words(["SET", "k\(key)", "\(round) \(padding)"]))
+            commands.append(arguments(["SET", "k\(key)", "\(round) \(padding)"]))
             // Keys that come and go, a thousand at a time.
-            let passing = "passing\(key % 1000)"
+            let temporary = "passing\(key % 1000)"
             commands.append(
-                words(round % 2 == 0 ? ["SET", passing, "\(round) "] : ["DEL", passing]))
+                arguments(round % 2 == 0 ? ["SET", temporary, "\(round) "] : ["DEL", temporary]))
         }
-        commands.append(words(["RPUSH", "list", "\(round)"]))
+        commands.append(arguments(["RPUSH", "list", "\(round)"]))
         for reply in try replies(caller, commands) {
             if case .error(let text) = reply { throw Refused(text: text) }
         }
     }
 
     @Test(arguments: [
-        NodeShape(io: .uring, shards: 1), NodeShape(io: .epoll, shards: 2),
-        NodeShape(io: .uring, shards: 4),
+        NodeConfig(io: .uring, shards: 1), NodeConfig(io: .epoll, shards: 2),
+        NodeConfig(io: .uring, shards: 4),
     ])
     func `a dump written amid writes has each key once, as it was at some moment meanwhile`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let server = try shape.start()
+        let server = try config.start()
         let redis = try RESPCaller(server)
         try change(round: 1, redis)
         let port = server.port
         for _ in 0..<(isSoak ? 20 : 3) {
-            let first = try #require(Int(try redis.ask("GET", "k\(keys - 1)").prefix { $0 != " " }))
+            let first = try #require(
+                Int(try redis.call("GET", "k\(keys - 1)").prefix { $0 != " " }))
             let rounds = try atOnce(2) { thread in
                 let caller = try RESPCaller(port: port)
                 if thread == 1 {
-                    _ = try caller.ask("SAVE")
+                    _ = try caller.call("SAVE")
                     return 0
                 }
                 var round = first
@@ -459,7 +460,7 @@ struct SavedInRedisTests {
             let dump = try #require(fileBytes(server.directory + "/dump.rdb"))
             let other = try RedisServer.start(
                 ["--sanitize-dump-payload", "yes"], dump: dump)
-            let held = try other.ask(all: (0..<keys).map { words(["GET", "k\($0)"]) })
+            let held = try other.call(all: (0..<keys).map { arguments(["GET", "k\($0)"]) })
             for (key, reply) in held.enumerated() {
                 let round = reply.string.flatMap { Int($0.prefix { $0 != " " }) } ?? 0
                 let isWhole = reply.string?.hasSuffix(padding) == true
@@ -467,7 +468,7 @@ struct SavedInRedisTests {
                 Issue.record("k\(key) is \(reply), of rounds \(first) to \(rounds[0])")
                 return
             }
-            let list = try other.ask("LRANGE", "list", "0", "-1").items ?? []
+            let list = try other.call("LRANGE", "list", "0", "-1").items ?? []
             #expect(list.map(\.string) == (1...max(1, list.count)).map { "\($0)" })
             #expect(list.count >= first && list.count <= rounds[0])
         }

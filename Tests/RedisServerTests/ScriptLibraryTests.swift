@@ -155,18 +155,18 @@ import Testing
 
     @Test(arguments: [1, 3])
     func `each call answers what Redis answers`(shards: Int) throws {
-        let server = try NodeShape(io: .uring, shards: shards).start()
+        let server = try NodeConfig(io: .uring, shards: shards).start()
         let redis = try RESPCaller(server)
         for (script, reply) in Self.calls {
-            let heard = try redis.ask("EVAL", script, "0")
-            #expect(heard == reply || heard.hasPrefix(reply), "\(script)\n\(heard)")
+            let received = try redis.call("EVAL", script, "0")
+            #expect(received == reply || received.hasPrefix(reply), "\(script)\n\(received)")
         }
     }
 
     @Test func `a client of RESP3 gets maps, sets and doubles`() throws {
         let server = try Server.start()
         let redis = try RESPCaller(server)
-        _ = try redis.ask("HELLO", "3")
+        _ = try redis.call("HELLO", "3")
         for (script, raw) in [
             ("return {map = {a = 1}}", "%1\r\n$1\r\na\r\n:1\r\n"),
             ("return {set = {a = true}}", "~1\r\n$1\r\na\r\n"),
@@ -176,12 +176,12 @@ import Testing
             ("return {verbatim_string = {format = 'txt', string = 'x'}}", "=5\r\ntxt:x\r\n"),
             ("return {big_number = '12345678901234567890'}", "(12345678901234567890\r\n"),
         ] {
-            try redis.say("EVAL", script, "0")
-            var heard: [UInt8] = []
-            while heard.count < raw.utf8.count {
-                heard += try redis.client.heard(withinMs: patienceMs)
+            try redis.send("EVAL", script, "0")
+            var received: [UInt8] = []
+            while received.count < raw.utf8.count {
+                received += try redis.client.readAvailable(withinMs: waitMsMax)
             }
-            #expect(String(decoding: heard, as: UTF8.self) == raw, "\(script)")
+            #expect(String(decoding: received, as: UTF8.self) == raw, "\(script)")
         }
     }
 }

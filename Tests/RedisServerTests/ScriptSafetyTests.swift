@@ -169,11 +169,11 @@ import Testing
         let server = try Server.start()
         let redis = try RESPCaller(server)
         for (script, reply) in Self.attempts {
-            let heard = try redis.ask("EVAL", script, "0")
-            #expect(heard.hasPrefix(reply), "\(script)\n\(heard.prefix(200))")
-            #expect(try redis.ask("EVAL", "return string.upper('fine')", "0") == "FINE")
+            let received = try redis.call("EVAL", script, "0")
+            #expect(received.hasPrefix(reply), "\(script)\n\(received.prefix(200))")
+            #expect(try redis.call("EVAL", "return string.upper('fine')", "0") == "FINE")
         }
-        #expect(server.answers)
+        #expect(server.isHealthy)
     }
 
     /// ThreadSanitizer delays signals, so the timer interrupts nothing under it.
@@ -197,22 +197,22 @@ import Testing
     {
         let server = try Server.start()
         let (caller, admin) = (try RESPCaller(server), try RESPCaller(server))
-        #expect(try admin.ask("SETRANGE", "big", "4000000", "x") == "4000001")
-        let before = server.figures.ticks
-        try caller.say("EVAL", script, "1", "big")
+        #expect(try admin.call("SETRANGE", "big", "4000000", "x") == "4000001")
+        let before = server.stats.ticks
+        try caller.send("EVAL", script, "1", "big")
         // Half a second of processor time takes the script past its preparations.
-        #expect(becomes(withinMs: 60_000, everyMs: 5) { server.figures.ticks > before + 50 })
-        #expect(try admin.ask("SCRIPT", "KILL") == "OK")
-        #expect(RESPCaller.text(try caller.hear()).contains("killed by user"))
-        #expect(try caller.ask("EVAL", "return 1", "0") == "1")
+        #expect(becomes(withinMs: 60_000, everyMs: 5) { server.stats.ticks > before + 50 })
+        #expect(try admin.call("SCRIPT", "KILL") == "OK")
+        #expect(RESPCaller.text(try caller.receive()).contains("killed by user"))
+        #expect(try caller.call("EVAL", "return 1", "0") == "1")
     }
 
     @Test(.disabled(if: Server.binary.contains("sanitize-thread")))
     func `SCRIPT LOAD refuses a text that takes long to compile`() throws {
         let server = try Server.start()
         let text = "local a return " + String(repeating: "a and ", count: 60_000) + "a"
-        #expect(try RESPCaller(server).ask("SCRIPT", "LOAD", text).hasSuffix("200 ms to compile"))
-        #expect(server.answers)
+        #expect(try RESPCaller(server).call("SCRIPT", "LOAD", text).hasSuffix("200 ms to compile"))
+        #expect(server.isHealthy)
     }
 
     @Test func `without a timer the node warns, and only the admin runs scripts`() throws {
@@ -221,8 +221,8 @@ import Testing
             environment: ["LEASH_NO_TIMERS=1", "ADMIN_PASSWORD=open sesame"])
         #expect(server.log.contains("only the admin may run scripts"))
         let redis = try RESPCaller(server)
-        #expect(try redis.ask("EVAL", "return 1", "0").hasPrefix("-NOPERM"))
-        #expect(try redis.ask("AUTH", "open sesame") == "OK")
-        #expect(try redis.ask("EVAL", "return 1", "0") == "1")
+        #expect(try redis.call("EVAL", "return 1", "0").hasPrefix("-NOPERM"))
+        #expect(try redis.call("AUTH", "open sesame") == "OK")
+        #expect(try redis.call("EVAL", "return 1", "0") == "1")
     }
 }

@@ -4,19 +4,19 @@ import Wire
 
 /// Lua scripts, as a client of Redis sends them.
 @Suite("Scripts") struct ScriptTests {
-    static let shapes = [
-        NodeShape(io: .uring, shards: 1), NodeShape(io: .uring, shards: 4),
-        NodeShape(io: .epoll, shards: 3),
+    static let configs = [
+        NodeConfig(io: .uring, shards: 1), NodeConfig(io: .uring, shards: 4),
+        NodeConfig(io: .epoll, shards: 3),
     ]
 
-    @Test(arguments: shapes)
-    func `a script reads and writes keys wherever they are`(_ shape: NodeShape) throws {
-        let server = try shape.start()
+    @Test(arguments: configs)
+    func `a script reads and writes keys wherever they are`(_ config: NodeConfig) throws {
+        let server = try config.start()
         let redis = try RESPCaller(server)
         #expect(
-            try redis.ask("EVAL", "return redis.call('SET', KEYS[1], ARGV[1])", "1", "k", "v")
+            try redis.call("EVAL", "return redis.call('SET', KEYS[1], ARGV[1])", "1", "k", "v")
                 == "OK")
-        #expect(try redis.ask("GET", "k") == "v")
+        #expect(try redis.call("GET", "k") == "v")
         let many = """
             local sum = 0
             for i = 1, 50 do
@@ -26,12 +26,12 @@ import Wire
             redis.call('MSET', 'a', 1, 'b', 2, 'c', 3, 'd', 4)
             return {sum, redis.call('MGET', 'a', 'b', 'c', 'd', 'e'), redis.call('EXISTS', 'n1', 'n50')}
             """
-        #expect(try redis.ask("EVAL", many, "0") == "[1275 [1 2 3 4 nil] 2]")
-        #expect(try redis.ask("GET", "n50") == "50")
+        #expect(try redis.call("EVAL", many, "0") == "[1275 [1 2 3 4 nil] 2]")
+        #expect(try redis.call("GET", "n50") == "50")
     }
 
-    @Test(arguments: shapes)
-    func `a lock is released only by its owner`(_ shape: NodeShape) throws {
+    @Test(arguments: configs)
+    func `a lock is released only by its owner`(_ config: NodeConfig) throws {
         let release = """
             if redis.call("get",KEYS[1]) == ARGV[1] then
                 return redis.call("del",KEYS[1])
@@ -39,21 +39,21 @@ import Wire
                 return 0
             end
             """
-        let server = try shape.start()
+        let server = try config.start()
         let redis = try RESPCaller(server)
-        _ = try redis.ask("SET", "lock", "mine", "NX", "PX", "30000")
-        #expect(try redis.ask("EVAL", release, "1", "lock", "theirs") == "0")
-        let name = try redis.ask("SCRIPT", "LOAD", release)
-        #expect(try redis.ask("EVALSHA", name, "1", "lock", "mine") == "1")
-        #expect(try redis.ask("EXISTS", "lock") == "0")
+        _ = try redis.call("SET", "lock", "mine", "NX", "PX", "30000")
+        #expect(try redis.call("EVAL", release, "1", "lock", "theirs") == "0")
+        let name = try redis.call("SCRIPT", "LOAD", release)
+        #expect(try redis.call("EVALSHA", name, "1", "lock", "mine") == "1")
+        #expect(try redis.call("EXISTS", "lock") == "0")
     }
 
-    @Test(arguments: shapes)
-    func `nobody sees half of a script's changes`(_ shape: NodeShape) throws {
-        let server = try shape.start()
+    @Test(arguments: configs)
+    func `nobody sees half of a script's changes`(_ config: NodeConfig) throws {
+        let server = try config.start()
         let port = server.port
         let accounts = (0..<6).map { "account\($0)" }
-        _ = try RESPCaller(server).ask(["MSET"] + accounts.flatMap { [$0, "1000"] })
+        _ = try RESPCaller(server).call(["MSET"] + accounts.flatMap { [$0, "1000"] })
         let transfer = """
             redis.call('DECRBY', 'account' .. ARGV[1], 7)
             redis.call('INCRBY', 'account' .. ARGV[2], 7)
@@ -64,58 +64,58 @@ import Wire
             for round in 0..<100 {
                 if number < 3 {
                     let (from, to) = ((round + number) % 6, (round * 5 + 1) % 6)
-                    #expect(try redis.ask("EVAL", transfer, "0", "\(from)", "\(to)") == "1")
+                    #expect(try redis.call("EVAL", transfer, "0", "\(from)", "\(to)") == "1")
                 } else {
-                    let seen = try redis.ask(["MGET"] + accounts)
+                    let seen = try redis.call(["MGET"] + accounts)
                     let sum = seen.dropFirst().dropLast().split(separator: " ")
                         .reduce(0) { $0 + (Int($1) ?? 0) }
                     #expect(sum == 6000, "\(seen)")
                 }
             }
         }
-        #expect(server.answers)
+        #expect(server.isHealthy)
     }
 
     @Test func `errors have Redis' words`() throws {
         let server = try Server.start()
         let redis = try RESPCaller(server)
-        let name = try redis.ask("SCRIPT", "LOAD", "return foo")
+        let name = try redis.call("SCRIPT", "LOAD", "return foo")
         #expect(
-            try redis.ask("EVAL", "return foo", "0")
+            try redis.call("EVAL", "return foo", "0")
                 == "-ERR user_script:1: Script attempted to access nonexistent global variable 'foo' "
                 + "script: \(name), on @user_script:1.")
         #expect(
-            try redis.ask("EVAL", "x = 1", "0").hasPrefix(
+            try redis.call("EVAL", "x = 1", "0").hasPrefix(
                 "-ERR user_script:1: Attempt to modify a readonly table"))
         #expect(
-            try redis.ask("EVAL", "return redis.call('SUBSCRIBE', 'c')", "0").hasPrefix(
+            try redis.call("EVAL", "return redis.call('SUBSCRIBE', 'c')", "0").hasPrefix(
                 "-ERR This Redis command is not allowed from script script: "))
         #expect(
-            try redis.ask("EVAL", "return redis.call('NOPE')", "0").hasPrefix(
+            try redis.call("EVAL", "return redis.call('NOPE')", "0").hasPrefix(
                 "-ERR Unknown Redis command called from script"))
         #expect(
-            try redis.ask("EVAL_RO", "return redis.call('SET', 'a', 1)", "0").hasPrefix(
+            try redis.call("EVAL_RO", "return redis.call('SET', 'a', 1)", "0").hasPrefix(
                 "-ERR Write commands are not allowed from read-only scripts."))
         #expect(
-            try redis.ask("EVALSHA", String(repeating: "a", count: 40), "0")
+            try redis.call("EVALSHA", String(repeating: "a", count: 40), "0")
                 == "-NOSCRIPT No matching script. Please use EVAL.")
         #expect(
-            try redis.ask("EVAL", "return 1", "2", "k")
+            try redis.call("EVAL", "return 1", "2", "k")
                 == "-ERR Number of keys can't be greater than number of args")
-        _ = try redis.ask("SET", "text", "x")
+        _ = try redis.call("SET", "text", "x")
         #expect(
-            try redis.ask("EVAL", "return redis.call('LPUSH', 'text', 1)", "0").hasPrefix(
+            try redis.call("EVAL", "return redis.call('LPUSH', 'text', 1)", "0").hasPrefix(
                 "-WRONGTYPE Operation against a key holding the wrong kind of value script: "))
         #expect(
-            try redis.ask("EVAL", "return redis.pcall('LPUSH', 'text', 1)['err']", "0")
+            try redis.call("EVAL", "return redis.pcall('LPUSH', 'text', 1)['err']", "0")
                 == "WRONGTYPE Operation against a key holding the wrong kind of value")
     }
 
-    @Test(arguments: shapes)
+    @Test(arguments: configs)
     func `functions are loaded, called, listed and carried to another node`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let server = try shape.start()
+        let server = try config.start()
         let redis = try RESPCaller(server)
         let library = """
             #!lua name=counters
@@ -125,77 +125,77 @@ import Wire
                 return redis.call('GET', keys[1])
             end, flags = {'no-writes'}, description = 'the number'}
             """
-        #expect(try redis.ask("FUNCTION", "LOAD", library) == "counters")
+        #expect(try redis.call("FUNCTION", "LOAD", library) == "counters")
         #expect(
-            try redis.ask("FUNCTION", "LOAD", library) == "-ERR Library 'counters' already exists")
-        #expect(try redis.ask("FCALL", "add", "1", "n", "5") == "5")
-        #expect(try redis.ask("FCALL_RO", "look", "1", "n") == "5")
+            try redis.call("FUNCTION", "LOAD", library) == "-ERR Library 'counters' already exists")
+        #expect(try redis.call("FCALL", "add", "1", "n", "5") == "5")
+        #expect(try redis.call("FCALL_RO", "look", "1", "n") == "5")
         #expect(
-            try redis.ask("FCALL_RO", "add", "1", "n", "5")
+            try redis.call("FCALL_RO", "add", "1", "n", "5")
                 == "-ERR Can not execute a script with write flag using *_ro command.")
-        #expect(try redis.ask("FCALL", "none", "0") == "-ERR Function not found")
-        #expect(try redis.ask("FUNCTION", "LIST").contains("the number"))
-        try redis.say("FUNCTION", "DUMP")
-        guard case .bulk(let dump) = try redis.hear() else {
+        #expect(try redis.call("FCALL", "none", "0") == "-ERR Function not found")
+        #expect(try redis.call("FUNCTION", "LIST").contains("the number"))
+        try redis.send("FUNCTION", "DUMP")
+        guard case .bulk(let dump) = try redis.receive() else {
             throw ClientError.malformed("a dump that is no bulk string")
         }
-        #expect(try redis.ask("FUNCTION", "FLUSH") == "OK")
-        #expect(try redis.ask("FCALL", "add", "1", "n", "5") == "-ERR Function not found")
+        #expect(try redis.call("FUNCTION", "FLUSH") == "OK")
+        #expect(try redis.call("FCALL", "add", "1", "n", "5") == "-ERR Function not found")
         try redis.client.send(
             RESPCaller.bytes([Array("FUNCTION".utf8), Array("RESTORE".utf8), dump]))
-        #expect(RESPCaller.text(try redis.hear()) == "OK")
-        #expect(try redis.ask("FCALL", "add", "1", "n", "5") == "10")
+        #expect(RESPCaller.text(try redis.receive()) == "OK")
+        #expect(try redis.call("FCALL", "add", "1", "n", "5") == "10")
         #expect(
-            try redis.ask("FUNCTION", "LOAD", "#!lua name=bad\nredis.call('PING')")
+            try redis.call("FUNCTION", "LOAD", "#!lua name=bad\nredis.call('PING')")
                 == "-ERR Error registering functions: redis.call/pcall can only be called inside a script invocation"
         )
     }
 
-    @Test(arguments: shapes)
+    @Test(arguments: configs)
     func `a script that loops is killed, and others are served meanwhile`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let server = try shape.start()
+        let server = try config.start()
         let (looping, other) = (try RESPCaller(server), try RESPCaller(server))
         // After this time, others get BUSY.
-        #expect(try other.ask("CONFIG", "SET", "busy-reply-threshold", "600000") == "OK")
+        #expect(try other.call("CONFIG", "SET", "busy-reply-threshold", "600000") == "OK")
         #expect(
-            try other.ask("SCRIPT", "KILL") == "-NOTBUSY No scripts in execution right now.")
+            try other.call("SCRIPT", "KILL") == "-NOTBUSY No scripts in execution right now.")
         for body in ["while true do end", "while true do redis.pcall('GET', KEYS[1]) end"] {
-            try looping.say("EVAL", body, "1", "k")
-            #expect(try other.ask("PING") == "PONG")
-            #expect(try other.ask("SET", "another", "1") == "OK")
-            while try other.ask("SCRIPT", "KILL") != "OK" {}
+            try looping.send("EVAL", body, "1", "k")
+            #expect(try other.call("PING") == "PONG")
+            #expect(try other.call("SET", "another", "1") == "OK")
+            while try other.call("SCRIPT", "KILL") != "OK" {}
             #expect(
-                RESPCaller.text(try looping.hear())
+                RESPCaller.text(try looping.receive())
                     == "-ERR Script killed by user with SCRIPT KILL...")
         }
-        try looping.say("EVAL", "redis.call('SET', KEYS[1], 1) while true do end", "1", "k")
+        try looping.send("EVAL", "redis.call('SET', KEYS[1], 1) while true do end", "1", "k")
         while true {
-            let reply = try other.ask("SCRIPT", "KILL")
+            let reply = try other.call("SCRIPT", "KILL")
             if reply.hasPrefix("-UNKILLABLE ") { break }
             #expect(reply.hasPrefix("-NOTBUSY "))
         }
     }
 
-    @Test(arguments: shapes)
-    func `a script in MULTI is a command like others`(_ shape: NodeShape) throws {
-        let server = try shape.start()
+    @Test(arguments: configs)
+    func `a script in MULTI is a command like others`(_ config: NodeConfig) throws {
+        let server = try config.start()
         let redis = try RESPCaller(server)
-        #expect(try redis.ask("MULTI") == "OK")
-        #expect(try redis.ask("SET", "a", "1") == "QUEUED")
+        #expect(try redis.call("MULTI") == "OK")
+        #expect(try redis.call("SET", "a", "1") == "QUEUED")
         #expect(
-            try redis.ask("EVAL", "return redis.call('INCR', 'a') + redis.call('INCR', 'b')", "0")
+            try redis.call("EVAL", "return redis.call('INCR', 'a') + redis.call('INCR', 'b')", "0")
                 == "QUEUED")
-        #expect(try redis.ask("INCR", "b") == "QUEUED")
-        #expect(try redis.ask("EXEC") == "[OK 3 2]")
+        #expect(try redis.call("INCR", "b") == "QUEUED")
+        #expect(try redis.call("EXEC") == "[OK 3 2]")
     }
 
     @Test(arguments: ["for i = 1, 3000000 do end", "redis.call('PUBLISH', 'c', 'm')", ""])
     func `pipelined scripts stay atomic and in order, whatever they do between two writes`(
         _ between: String
     ) throws {
-        let server = try NodeShape(io: .epoll, shards: 1).start()
+        let server = try NodeConfig(io: .epoll, shards: 1).start()
         let script = "redis.call('INCR', KEYS[1]) \(between) return redis.call('INCR', KEYS[1])"
         let pair = [["EVAL", script, "1", "n"], ["GET", "n"]].flatMap {
             RESPCaller.bytes($0.map { Array($0.utf8) })
@@ -203,27 +203,27 @@ import Wire
         let callers = try (0..<3).map { _ in try RESPCaller(server) }
         for caller in callers { try caller.client.send((0..<5).flatMap { _ in pair }) }
         for caller in callers {
-            let seen = try (0..<10).map { _ in Int(RESPCaller.text(try caller.hear())) ?? 1 }
+            let seen = try (0..<10).map { _ in Int(RESPCaller.text(try caller.receive())) ?? 1 }
             #expect(seen == seen.sorted() && seen.allSatisfy { $0 % 2 == 0 })
         }
-        #expect(try callers[0].ask("GET", "n") == "30")
+        #expect(try callers[0].call("GET", "n") == "30")
     }
 
     @Test func `a script reads and returns a long value`() throws {
-        let server = try NodeShape(io: .epoll, shards: 1).start()
+        let server = try NodeConfig(io: .epoll, shards: 1).start()
         let redis = try RESPCaller(server)
         let long = String(repeating: "x", count: 100_000)
-        _ = try redis.ask("SET", "k", long)
-        #expect(try redis.ask("EVAL", "return redis.call('GET', KEYS[1])", "1", "k") == long)
-        #expect(server.answers)
+        _ = try redis.call("SET", "k", long)
+        #expect(try redis.call("EVAL", "return redis.call('GET', KEYS[1])", "1", "k") == long)
+        #expect(server.isHealthy)
     }
 
     @Test func `a script that repeats a refused command can be killed`() throws {
-        let server = try NodeShape(io: .epoll, shards: 1).start()
+        let server = try NodeConfig(io: .epoll, shards: 1).start()
         let (looper, other) = (try RESPCaller(server), try RESPCaller(server))
-        try looper.say("EVAL", "while true do redis.pcall('nothing') end", "0")
-        #expect(becomes { (try? other.ask("SCRIPT", "KILL")) == "OK" })
-        #expect(RESPCaller.text(try looper.hear()).contains("killed"))
-        #expect(server.answers)
+        try looper.send("EVAL", "while true do redis.pcall('nothing') end", "0")
+        #expect(becomes { (try? other.call("SCRIPT", "KILL")) == "OK" })
+        #expect(RESPCaller.text(try looper.receive()).contains("killed"))
+        #expect(server.isHealthy)
     }
 }

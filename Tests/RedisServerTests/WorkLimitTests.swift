@@ -6,7 +6,7 @@ import Testing
     private func login(_ name: String, _ server: Server) throws -> RESPCaller {
         _ = try server.token(name, "a secret")
         let redis = try RESPCaller(server)
-        #expect(try redis.ask("AUTH", name, "a secret") == "OK")
+        #expect(try redis.call("AUTH", name, "a secret") == "OK")
         return redis
     }
 
@@ -16,53 +16,55 @@ import Testing
 
     /// Sends the lines as one MULTI, and returns the reply to EXEC.
     private func exec(_ redis: RESPCaller, _ lines: [String]) throws -> String {
-        for line in ["MULTI"] + lines { try redis.say(line.split(separator: " ").map(String.init)) }
-        for _ in 0...lines.count { _ = try redis.hear() }
-        return try redis.ask("EXEC")
+        for line in ["MULTI"] + lines {
+            try redis.send(line.split(separator: " ").map(String.init))
+        }
+        for _ in 0...lines.count { _ = try redis.receive() }
+        return try redis.call("EXEC")
     }
 
     /// Starts a script that holds a key, and counts as a writer, until it is killed.
     private func hold(_ key: String, _ runner: RESPCaller, _ other: RESPCaller) throws -> RESPCaller
     {
-        #expect(try other.ask("CONFIG", "SET", "busy-reply-threshold", "0") == "OK")
-        try runner.say("EVAL", "redis.call('strlen', KEYS[1]) while 1 do end", "1", key)
-        #expect(becomes { (try? other.ask("INFO", "commandstats"))?.contains("strlen") == true })
+        #expect(try other.call("CONFIG", "SET", "busy-reply-threshold", "0") == "OK")
+        try runner.send("EVAL", "redis.call('strlen', KEYS[1]) while 1 do end", "1", key)
+        #expect(becomes { (try? other.call("INFO", "commandstats"))?.contains("strlen") == true })
         return runner
     }
 
-    @Test(arguments: NodeShape.few)
-    func `a command that would stop its shard is refused`(_ shape: NodeShape) throws {
-        let server = try shape.start()
+    @Test(arguments: NodeConfig.few)
+    func `a command that would stop its shard is refused`(_ config: NodeConfig) throws {
+        let server = try config.start()
         let (alice, admin) = (try login("alice", server), try RESPCaller(server))
-        let places = (0..<11_000).flatMap { ["1", "1", "\($0)"] }
-        #expect(try alice.ask(["GEOADD", "g"] + places).contains("at most 32768 arguments"))
-        #expect(try alice.ask(["GEOADD", "g"] + places.dropLast(300)) == "10900")
-        #expect(try alice.ask(["RPUSH", "l"] + many(20_000, "1")) == "20000")
-        for name in ["DUMP", "SORT"] { #expect(try !alice.ask(name, "l").hasPrefix("-")) }
-        #expect(try alice.ask("SADD", "s", "m") == "1")
+        let locations = (0..<11_000).flatMap { ["1", "1", "\($0)"] }
+        #expect(try alice.call(["GEOADD", "g"] + locations).contains("at most 32768 arguments"))
+        #expect(try alice.call(["GEOADD", "g"] + locations.dropLast(300)) == "10900")
+        #expect(try alice.call(["RPUSH", "l"] + many(20_000, "1")) == "20000")
+        for name in ["DUMP", "SORT"] { #expect(try !alice.call(name, "l").hasPrefix("-")) }
+        #expect(try alice.call("SADD", "s", "m") == "1")
         let search = ["GEOSEARCH", "g", "FROMLONLAT", "1", "1", "BYRADIUS", "1", "km", "WITHDIST"]
         #expect(
-            try alice.ask(["GEOADD", "g"] + (0..<2000).flatMap { ["1", "1", "n\($0)"] }) == "2000")
-        for words in [
+            try alice.call(["GEOADD", "g"] + (0..<2000).flatMap { ["1", "1", "n\($0)"] }) == "2000")
+        for command in [
             ["GEOPOS", "g"] + many(20_000, "m"), search, ["SRANDMEMBER", "s", "-40000"],
             ["SORT_RO", "l", "BY", "no*", "LIMIT", "0", "1"], ["CONFIG", "GET"] + many(1024, "x"),
         ] {
-            #expect(try alice.ask(words).contains("at most"), "\(words[0])")
-            #expect(try !admin.ask(words).hasPrefix("-"), "\(words[0])")
+            #expect(try alice.call(command).contains("at most"), "\(command[0])")
+            #expect(try !admin.call(command).hasPrefix("-"), "\(command[0])")
         }
-        #expect(try !alice.ask(search + ["COUNT", "1"]).hasPrefix("-"))
+        #expect(try !alice.call(search + ["COUNT", "1"]).hasPrefix("-"))
         let dumpOfSet = "\u{2}" + String(repeating: "x", count: 400_000)
-        #expect(try alice.ask("RESTORE", "r", "0", dumpOfSet).contains("at most 70 ms"))
+        #expect(try alice.call("RESTORE", "r", "0", dumpOfSet).contains("at most 70 ms"))
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(arguments: NodeConfig.few)
     func `a transaction that would take long is refused before it changes anything`(
-        _ shape: NodeShape
+        _ config: NodeConfig
     ) throws {
-        let server = try shape.start(["--scripts", "everyone"])
+        let server = try config.start(["--scripts", "everyone"])
         let alice = try login("alice", server)
-        #expect(try alice.ask("SETRANGE", "big", "4000000", "x") == "4000001")
-        #expect(try alice.ask("SADD", "s", "m") == "1")
+        #expect(try alice.call("SETRANGE", "big", "4000000", "x") == "4000001")
+        #expect(try alice.call("SADD", "s", "m") == "1")
         let push = "RPUSH new " + many(1000, "1").joined(separator: " ")
         for lines in [
             many(100, "BITOP NOT big big"), many(30, "SRANDMEMBER s -30000"),
@@ -77,7 +79,7 @@ import Testing
             let reply = try exec(alice, ["SET first 1"] + lines)
             #expect(reply.hasPrefix("-EXECABORT") && reply.contains("500 ms"), "\(lines[1])")
         }
-        #expect(try alice.ask("EXISTS", "first", "new", "other") == "0")
+        #expect(try alice.call("EXISTS", "first", "new", "other") == "0")
         #expect(try exec(try RESPCaller(server), many(9, "SRANDMEMBER s -40000")).hasPrefix("[[m"))
         let bob = try login("bob", server)
         #expect(try exec(bob, many(100, "BITCOUNT big")).contains("other owners"))
@@ -86,14 +88,14 @@ import Testing
         }
         #expect(try exec(bob, ["SCARD s"] + small).hasPrefix("[1 0 1 OK 1"))
         // The stored elements and the new ones each fit into a step, but their sum does not.
-        #expect(try alice.ask(["RPUSH", "new"] + many(40_000, "1")) == "40000")
+        #expect(try alice.call(["RPUSH", "new"] + many(40_000, "1")) == "40000")
         #expect(
             try exec(alice, many(40, push) + ["SORT new STORE other"]).hasSuffix("80000 80000]"))
     }
 
-    @Test(arguments: NodeShape.few)
-    func `thousands of small commands are one transaction`(_ shape: NodeShape) throws {
-        let server = try shape.start()
+    @Test(arguments: NodeConfig.few)
+    func `thousands of small commands are one transaction`(_ config: NodeConfig) throws {
+        let server = try config.start()
         let lines = (0..<1000).flatMap {
             [
                 "SET k\($0) v", "LPUSH l \($0)", "LTRIM l 0 99", "ZADD z \($0) \($0)",
@@ -110,77 +112,77 @@ import Testing
         let alice = try login("alice", server)
         let reply = try exec(alice, ["SETRANGE k 4000000 x"] + many(3000, "BITCOUNT k"))
         #expect(reply.hasPrefix("-EXECABORT"), "\(reply.prefix(100))")
-        #expect(try alice.ask("EXISTS", "k") == "0")
+        #expect(try alice.call("EXISTS", "k") == "0")
         withExtendedLifetime(server) {}
     }
 
     @Test func `a user does not lock a key that the user may not use`() throws {
-        let node = try TableNode(NodeShape(io: .epoll, shards: 1))
+        let node = try TableNode(NodeConfig(io: .epoll, shards: 1))
         let (admin, first) = (try node.asAdminOverRESP(), try node.asAliceOverRESP())
         let (second, narrow) = (try node.asAliceOverRESP(), try node.asAliceOverRESP())
-        #expect(try node.asBobOverRESP().ask("SET", "secret", "1") == "OK")
+        #expect(try node.asBobOverRESP().call("SET", "secret", "1") == "OK")
         try node.setRule("owner", "default")
         let rules = #"{"read":"admin","write":"admin"}"#
-        expect([200, 201], try node.asAdmin().say("PUT", "/shut", rules))
+        expect([200, 201], try node.asAdmin().request("PUT", "/shut", rules))
         let runner = try hold("busy", try node.asAdminOverRESP(), admin)
         for (redis, table) in [(first, "0"), (narrow, "shut")] {
-            for words in [["MULTI"], ["GET", "busy"], ["SELECT", table], ["GET", "secret"]] {
-                _ = try redis.ask(words)
+            for command in [["MULTI"], ["GET", "busy"], ["SELECT", table], ["GET", "secret"]] {
+                _ = try redis.call(command)
             }
-            try redis.say("EXEC")
+            try redis.send("EXEC")
         }
-        #expect(try second.ask("SUNION", "busy", "secret").hasPrefix("-NOPERM"))
-        #expect(try admin.ask("GET", "secret") == "1")
-        #expect(try admin.ask("SELECT", "shut") == "OK")
-        #expect(try admin.ask("GET", "secret") == "nil")
-        #expect(try !runner.isHeardNow())
-        #expect(try admin.ask("SCRIPT", "KILL") == "OK")
+        #expect(try second.call("SUNION", "busy", "secret").hasPrefix("-NOPERM"))
+        #expect(try admin.call("GET", "secret") == "1")
+        #expect(try admin.call("SELECT", "shut") == "OK")
+        #expect(try admin.call("GET", "secret") == "nil")
+        #expect(try !runner.pollReply())
+        #expect(try admin.call("SCRIPT", "KILL") == "OK")
         for redis in [first, narrow] {
-            #expect(RESPCaller.text(try redis.hear()).hasPrefix("[nil OK -NOPERM"))
+            #expect(RESPCaller.text(try redis.receive()).hasPrefix("[nil OK -NOPERM"))
         }
     }
 
     @Test func `while a snapshot waits for a long writer, only the user who floods the log waits`()
         throws
     {
-        let server = try NodeShape(io: .epoll, shards: 2).start(["--snapshot-after", "1MiB"])
+        let server = try NodeConfig(io: .epoll, shards: 2).start(["--snapshot-after", "1MiB"])
         let (alice, bob) = (try login("alice", server), try login("bob", server))
         let runner = try hold("busy", try RESPCaller(server), try RESPCaller(server))
         let value = String(repeating: "v", count: 1 << 20)
-        let written = try (0..<200).first { _ in try alice.ask("SET", "k", value) != "OK" }
+        let written = try (0..<200).first { _ in try alice.call("SET", "k", value) != "OK" }
         #expect(try #require(written) > 32)
-        #expect(try alice.ask("COPY", "k", "k2").hasPrefix("-TRYAGAIN"))
+        #expect(try alice.call("COPY", "k", "k2").hasPrefix("-TRYAGAIN"))
         #expect(try exec(alice, ["SET a 1"]).contains("TRYAGAIN"))
         let caller = Caller(try server.connect(), try server.token("alice", "a secret"))
         expect(503, try caller.put("/default/key/k", "1"))
-        #expect(try bob.ask(["MSET"] + "abcdefgh".flatMap { ["bob \($0)", "1"] }) == "OK")
-        #expect(try !runner.isHeardNow() && !server.log.contains("info snapshot"))
-        #expect(try RESPCaller(server).ask("SCRIPT", "KILL") == "OK")
-        #expect(becomes { (try? alice.ask("SET", "k", "v")) == "OK" })
+        #expect(try bob.call(["MSET"] + "abcdefgh".flatMap { ["bob \($0)", "1"] }) == "OK")
+        #expect(try !runner.pollReply() && !server.log.contains("info snapshot"))
+        #expect(try RESPCaller(server).call("SCRIPT", "KILL") == "OK")
+        #expect(becomes { (try? alice.call("SET", "k", "v")) == "OK" })
     }
 
     @Test func `a user's patterns are limited over all connections`() throws {
-        let server = try NodeShape(io: .epoll, shards: 1).start()
+        let server = try NodeConfig(io: .epoll, shards: 1).start()
         let pattern = String(repeating: "?", count: 1000)
         let (one, other) = (try login("alice", server), try login("alice", server))
         for number in 0..<256 {
-            #expect(try one.ask("PSUBSCRIBE", pattern + "\(number)").hasPrefix("[psubscribe"))
+            #expect(try one.call("PSUBSCRIBE", pattern + "\(number)").hasPrefix("[psubscribe"))
         }
-        #expect(try other.ask("PSUBSCRIBE", "*x").hasPrefix("-ERR Too many patterns"))
+        #expect(try other.call("PSUBSCRIBE", "*x").hasPrefix("-ERR Too many patterns"))
         for (redis, free) in [
             (other, "x*"), (other, pattern + "0"), (try login("bob", server), "*x"),
         ] {
-            #expect(try redis.ask("PSUBSCRIBE", free).hasPrefix("[psubscribe"))
+            #expect(try redis.call("PSUBSCRIBE", free).hasPrefix("[psubscribe"))
         }
-        _ = try one.ask("PUNSUBSCRIBE", pattern + "1")
-        #expect(try other.ask("PSUBSCRIBE", "*y").hasPrefix("[psubscribe"))
+        _ = try one.call("PUNSUBSCRIBE", pattern + "1")
+        #expect(try other.call("PSUBSCRIBE", "*y").hasPrefix("[psubscribe"))
     }
 
     @Test func `a list at its greatest size says so`() throws {
-        let server = try NodeShape(io: .epoll, shards: 1).start(["--max-memory", "2GiB"])
+        let server = try NodeConfig(io: .epoll, shards: 1).start(["--max-memory", "2GiB"])
         let redis = try RESPCaller(server)
         let element = String(repeating: "v", count: 8 << 20)
-        let replies = try (0..<32).map { _ in try redis.ask("RPUSH", "l", element) }
+        let replies = try (0..<32).map { _ in try redis.call("RPUSH", "l", element) }
         #expect(
             replies.suffix(2) == [
                 "31", "-ERR a list must be at most 256 MiB, and a string 512 MiB",

@@ -42,7 +42,7 @@ final class RecordStore {
 }
 
 @Suite("Record texts") struct TablesRecordTextTests {
-    /// What is written, into exactly as much room as was announced.
+    /// What is written, into exactly as much space as was announced.
     private func shown(_ record: Record, owner: [UInt8] = []) -> String {
         withExact(owner) { owner in
             let count = RecordText.byteCount(record, owner: owner.bytes)

@@ -90,11 +90,11 @@ final class MemoryClient {
     /// Plain bytes that have arrived, and how the last read ended.
     func read() -> (bytes: [UInt8], end: Int32) {
         var all: [UInt8] = []
-        var room = [UInt8](repeating: 0, count: 16_384)
+        var buffer = [UInt8](repeating: 0, count: 16_384)
         while true {
-            let count = SSL_read(handle, &room, Int32(room.count))
+            let count = SSL_read(handle, &buffer, Int32(buffer.count))
             if count <= 0 { return (all, SSL_get_error(handle, count)) }
-            all += room.prefix(Int(count))
+            all += buffer.prefix(Int(count))
         }
     }
 
@@ -110,7 +110,7 @@ final class MemoryClient {
 final class Pair {
     let client: MemoryClient
     let server: TLSSession
-    private(set) var heard: [UInt8] = []
+    private(set) var received: [UInt8] = []
     private(set) var replied: [UInt8] = []
     private(set) var clientEnd: Int32 = 0
     /// The most bytes at a time.
@@ -141,7 +141,7 @@ final class Pair {
             replied += bytes
             clientEnd = end
             let up = client.output()
-            for part in up.pieces(of: piece) { heard += server.taking(part) }
+            for part in up.pieces(of: piece) { received += server.taking(part) }
             let down = server.givenOut()
             for part in down.pieces(of: piece) {
                 client.receive(part)
@@ -160,11 +160,11 @@ extension TLSSession {
         var all: [UInt8] = []
         cipher.withUnsafeBytes { bytes in
             feedCiphertext(bytes)
-            var room = [UInt8](repeating: 0, count: 4096)
+            var buffer = [UInt8](repeating: 0, count: 4096)
             while true {
-                let count = room.withUnsafeMutableBytes { decrypt(into: $0) }
+                let count = buffer.withUnsafeMutableBytes { decrypt(into: $0) }
                 if count == 0 { break }
-                all += room.prefix(count)
+                all += buffer.prefix(count)
             }
         }
         return all

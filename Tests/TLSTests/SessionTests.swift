@@ -32,7 +32,7 @@ private func context(
         #expect(pair.server.phase == .open, "\(pair.server.failure)")
         pair.say(Array("more".utf8))
         #expect(pair.reply(Array("HTTP/1.1 200 OK\r\n\r\n".utf8)))
-        #expect(String(decoding: pair.heard, as: UTF8.self) == "GET / HTTP/1.1\r\n\r\nmore")
+        #expect(String(decoding: pair.received, as: UTF8.self) == "GET / HTTP/1.1\r\n\r\nmore")
         #expect(pair.replied == Array("HTTP/1.1 200 OK\r\n\r\n".utf8))
     }
 
@@ -43,7 +43,7 @@ private func context(
         let value = (0..<300_000).map { UInt8(truncatingIfNeeded: $0 &* 31) }
         pair.say(value)
         #expect(pair.reply(value))
-        #expect(pair.heard == value)
+        #expect(pair.received == value)
         #expect(pair.replied == value)
     }
 
@@ -109,18 +109,18 @@ private func context(
     @Test func `output stays where it is until it was sent`() throws {
         let pair = try Pair(context())
         pair.exchange()
-        let words = Array("first".utf8)
-        _ = words.withUnsafeBytes { pair.server.encrypt($0) }
+        let message = Array("first".utf8)
+        _ = message.withUnsafeBytes { pair.server.encrypt($0) }
         let first = try #require(pair.server.takeOutput())
         let copy = Array(first)
-        _ = words.withUnsafeBytes { pair.server.encrypt($0) }
+        _ = message.withUnsafeBytes { pair.server.encrypt($0) }
         #expect(pair.server.takeOutput() == nil)
         #expect(Array(first) == copy)
         pair.server.didSendOutput()
         let second = pair.server.givenOut()
         #expect(!second.isEmpty && second != copy)
         pair.client.receive(copy + second)
-        #expect(pair.client.read().bytes == words + words)
+        #expect(pair.client.read().bytes == message + message)
     }
 
     @Test(arguments: [TLS1_2_VERSION, TLS1_3_VERSION])
@@ -143,26 +143,26 @@ private func context(
             let pair = try Pair(
                 context(tickets: tickets), .init(version: version, session: copy))
             pair.say([1])
-            #expect(pair.heard == [1])
+            #expect(pair.received == [1])
             #expect(pair.server.isResumed == isResumed)
         }
     }
 
     @Test func `a client without a certificate is refused where one is asked for`() throws {
-        let asking = try context(clientAuthorities: authority.certificatePEM)
-        let stranger = try Pair(asking)
-        stranger.say([1])
-        #expect(stranger.server.phase == .failed)
+        let mutualContext = try context(clientAuthorities: authority.certificatePEM)
+        let withoutCertificate = try Pair(mutualContext)
+        withoutCertificate.say([1])
+        #expect(withoutCertificate.server.phase == .failed)
         let own = try authority.issueCertificate(
             names: ["alice"], nowS: Int64(time(nil)), serial: 9)
-        let known = try Pair(asking, .init(certificate: own))
+        let known = try Pair(mutualContext, .init(certificate: own))
         known.say([1])
-        #expect(known.heard == [1])
+        #expect(known.received == [1])
         let session = SSL_get1_session(known.client.handle)
         defer { SSL_SESSION_free(session) }
-        let back = try Pair(asking, .init(certificate: own, session: session))
+        let back = try Pair(mutualContext, .init(certificate: own, session: session))
         back.say([1])
-        #expect(back.heard == [1])
+        #expect(back.received == [1])
     }
 
     @Test(arguments: [TLS1_2_VERSION, TLS1_3_VERSION])
@@ -175,14 +175,14 @@ private func context(
         let both = try context(clientAuthorities: authority.certificatePEM + other.certificatePEM)
         let before = try Pair(both, .init(version: version, certificate: own))
         before.say([1])
-        #expect(before.heard == [1])
+        #expect(before.received == [1])
         let session = SSL_get1_session(before.client.handle)
         defer { SSL_SESSION_free(session) }
         let after = try Pair(
             context(clientAuthorities: other.certificatePEM),
             .init(version: version, certificate: own, session: session))
         after.say([1])
-        #expect(after.heard.isEmpty)
+        #expect(after.received.isEmpty)
         #expect(after.server.phase == .failed)
     }
 
@@ -240,11 +240,11 @@ private func context(
             pair.client.receive(pair.server.givenOut())
             pair.say(Array("hello".utf8))
             pair.exchange()
-            #expect(pair.heard == Array("hello".utf8))
+            #expect(pair.received == Array("hello".utf8))
         }
     }
 
-    /// OpenSSL passes over a warning, and over records of early data that it has declined.
+    /// OpenSSL skips a warning, and records of early data that it has declined.
     @Test(
         arguments: [[0x15, 3, 3, 0, 2, 1, 90], [0x17, 3, 3, 0, 0]] as [[UInt8]], [false, true])
     func `another record does not hide the length of a second ClientHello`(
@@ -262,8 +262,8 @@ private func context(
     func `a few bytes cannot announce a long chain of certificates`(
         _ lengthByte: UInt8, _ phase: TLSSession.Phase
     ) throws {
-        let asking = try context(clientAuthorities: authority.certificatePEM)
-        let pair = try Pair(asking, .init(version: TLS1_2_VERSION))
+        let mutualContext = try context(clientAuthorities: authority.certificatePEM)
+        let pair = try Pair(mutualContext, .init(version: TLS1_2_VERSION))
         _ = pair.client.read()
         _ = pair.server.taking(pair.client.output() + [0x16, 3, 3, 0, 4, 11, 0, lengthByte, 0])
         #expect(pair.server.phase == phase)
@@ -306,22 +306,22 @@ private func context(
         let greeting = MemoryClient()
         _ = greeting.read()
         let hello = greeting.output()
-        for place in hello.indices {
+        for index in hello.indices {
             var damaged = hello
-            damaged[place] ^= 0x41
+            damaged[index] ^= 0x41
             let session = try #require(TLSSession(context))
             #expect(session.taking(damaged).isEmpty)
             #expect(session.phase != .open)
         }
-        for place in 0..<30 {
+        for index in 0..<30 {
             let pair = try Pair(context)
             pair.exchange()
             pair.client.write(Array("secret".utf8))
             var record = pair.client.output()
-            record[min(place, record.count - 1)] ^= 0x41
+            record[min(index, record.count - 1)] ^= 0x41
             #expect(pair.server.taking(record).isEmpty)
             #expect(pair.server.phase == .failed || pair.server.phase == .open)
-            #expect(pair.server.phase == .failed || place == 3 || place == 4)
+            #expect(pair.server.phase == .failed || index == 3 || index == 4)
         }
     }
 
@@ -348,11 +348,11 @@ private func context(
         let context = try TLSContext(identity, tickets: TicketKeys(random: keys(1)))
         let pair = try Pair(context, .init(authority: authority.certificatePEM, host: host))
         pair.say([1])
-        #expect(pair.heard == [1])
+        #expect(pair.received == [1])
         let wrong = try Pair(
             context, .init(authority: authority.certificatePEM, host: "other.test"))
         wrong.say([1])
-        #expect(wrong.heard.isEmpty)
+        #expect(wrong.received.isEmpty)
     }
 
     @Test func `the authority signs on after it was read from its files`() throws {
@@ -366,7 +366,7 @@ private func context(
         let pair = try Pair(
             context, .init(authority: authority.certificatePEM, host: "localhost"))
         pair.say([1])
-        #expect(pair.heard == [1])
+        #expect(pair.received == [1])
     }
 
     @Test func `PKCS#12 carries the same, and wants its password`() throws {

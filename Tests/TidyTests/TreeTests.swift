@@ -62,11 +62,11 @@ import Testing
 
     /// A path of somebody's machine works nowhere else. A file with a NUL was built, not written.
     @Test func `no file names a path of one machine`() {
-        let places = ["/wo" + "rk/", "/ro" + "ot/", "/ho" + "me/", "/Us" + "ers/", "/tmp/" + "nt"]
+        let paths = ["/wo" + "rk/", "/ro" + "ot/", "/ho" + "me/", "/Us" + "ers/", "/tmp/" + "nt"]
         for path in Tree.files() {
             let text = Tree.text(path)
             guard strlen(text) == text.utf8.count else { continue }
-            #expect(places.filter { Tree.has(text, $0) } == [], "\(path)")
+            #expect(paths.filter { Tree.has(text, $0) } == [], "\(path)")
         }
     }
 

@@ -32,7 +32,7 @@ import Testing
         #expect(!Self.namesConnection("let journal: ShardJournal  // Shard"))
     }
 
-    /// A write that bypasses `Store.change` would reach neither the journal nor the subscribers.
+    /// A write that bypasses `Store.execute` would reach neither the journal nor the subscribers.
     @Test func `only the store runs a command on its keyspace`() {
         let running = Tree.files(below: "Sources", endingIn: [".swift"]).filter {
             Tree.has(Tree.text($0), "keyspace.run(")

@@ -9,8 +9,8 @@ import Testing
             let rows = CommandTable.rows.filter { $0.command == command }
             #expect(rows.count == 1, "\(command)")
             for name in [command.rawValue, command.rawValue.uppercased()] {
-                let facts = Array(name.utf8).withUnsafeBytes { lookup.find($0.bytes) }
-                #expect(facts?.command == command)
+                let metadata = Array(name.utf8).withUnsafeBytes { lookup.find($0.bytes) }
+                #expect(metadata?.command == command)
             }
         }
         for name in ["", "nothing", "gets", "ge", "averylongcommandname", "get\u{0}"] {
@@ -21,11 +21,13 @@ import Testing
     @Test func `the row of a command with several keys says how it runs across shards`() throws {
         let lookup = CommandLookup.make()
         for row in CommandTable.rows {
-            let facts = try #require(Array(row.name.utf8).withUnsafeBytes { lookup.find($0.bytes) })
+            let metadata = try #require(
+                Array(row.name.utf8).withUnsafeBytes { lookup.find($0.bytes) })
             #expect(
-                facts.acrossShards == row.acrossShards && facts.slices == row.slices, "\(row.name)")
+                metadata.acrossShards == row.acrossShards && metadata.slices == row.slices,
+                "\(row.name)")
             // Scripts and WATCH have a coordinator of their own, and channels are not keys.
-            guard facts.hasKeys, !facts.hasOneKey, row.keys != .secondIfAny,
+            guard metadata.hasKeys, !metadata.hasOneKey, row.keys != .secondIfAny,
                 ![.scripting, .transactions, .pubsub].contains(row.group)
             else { continue }
             #expect(row.acrossShards != .none, "\(row.name)")

@@ -3,9 +3,9 @@ import Wire
 
 @Suite struct `Event streams` {
     private func written(_ capacity: Int = 4096, _ write: (inout ByteWriter) -> Void) -> String {
-        let room = UnsafeMutablePointer<UInt8>.allocate(capacity: capacity)
-        defer { room.deallocate() }
-        var writer = ByteWriter(room, capacity: capacity)
+        let buffer = UnsafeMutablePointer<UInt8>.allocate(capacity: capacity)
+        defer { buffer.deallocate() }
+        var writer = ByteWriter(buffer, capacity: capacity)
         write(&writer)
         return String(decoding: writer.written, as: UTF8.self)
     }
@@ -54,9 +54,9 @@ import Wire
         let origin: UInt64 = 0x0123_4567_89AB_CDEF
         let text = written {
             EventID.write(origin: origin, into: &$0)
-            for (place, position) in positions.enumerated() {
+            for (index, position) in positions.enumerated() {
                 EventID.writePosition(
-                    shard: position.0, seq: position.1, isFirst: place == 0, into: &$0)
+                    shard: position.0, seq: position.1, isFirst: index == 0, into: &$0)
             }
         }
         #expect(text.utf8.count <= EventID.bytesMax(positions: positions.count))

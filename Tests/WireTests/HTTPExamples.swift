@@ -1,7 +1,7 @@
 import Testing
 @testable import Wire
 
-/// A request as it is sent and what the parser has to make of it, in words: a head as
+/// A request as it is sent and what the parser has to make of it, as text: a head as
 /// `GET /path?query 1.1 stay none`, a violation as its status and name.
 struct HTTPExample: CustomTestStringConvertible, Sendable {
     var text: String
@@ -16,31 +16,31 @@ struct HTTPExample: CustomTestStringConvertible, Sendable {
     var testDescription: String { String(text.debugDescription.prefix(80)) }
 }
 
-func word(_ method: HTTPMethod) -> String { "\(method)".uppercased() }
+func methodName(_ method: HTTPMethod) -> String { "\(method)".uppercased() }
 
 func text(_ range: ByteRange, _ bytes: [UInt8]) -> String {
     String(decoding: bytes[Int(range.start)..<Int(range.end)], as: UTF8.self)
 }
 
-func words(_ head: HTTPRequestHead, _ bytes: [UInt8]) -> String {
-    var words = "\(word(head.method)) \(text(head.path, bytes))"
-    if head.hasQuery { words += "?\(text(head.query, bytes))" }
-    words += " 1.\(head.minorVersion) \(head.keepAlive ? "stay" : "close")"
+func describe(_ head: HTTPRequestHead, _ bytes: [UInt8]) -> String {
+    var summary = "\(methodName(head.method)) \(text(head.path, bytes))"
+    if head.hasQuery { summary += "?\(text(head.query, bytes))" }
+    summary += " 1.\(head.minorVersion) \(head.keepAlive ? "stay" : "close")"
     switch head.body {
-    case .none: words += " none"
-    case .length(let count): words += " \(count)"
-    case .chunked: words += " chunked"
+    case .none: summary += " none"
+    case .length(let count): summary += " \(count)"
+    case .chunked: summary += " chunked"
     }
-    if head.expectsContinue { words += " continue" }
-    if head.isUpgrade { words += " upgrade" }
-    if head.target != .origin { words += " \(head.target)" }
-    return words
+    if head.expectsContinue { summary += " continue" }
+    if head.isUpgrade { summary += " upgrade" }
+    if head.target != .origin { summary += " \(head.target)" }
+    return summary
 }
 
-func words(_ parsed: HTTPHeadParsed, _ bytes: [UInt8]) -> String {
+func describe(_ parsed: HTTPHeadParsed, _ bytes: [UInt8]) -> String {
     switch parsed {
     case .needMore: "more"
-    case .head(let head): words(head, bytes)
+    case .head(let head): describe(head, bytes)
     case .violation(let violation): "\(violation.status.rawValue) \(violation)"
     }
 }

@@ -20,7 +20,7 @@ private let sections = [
 
 @Suite("Fields met again") struct HTTPHeadMemoTests {
     /// Everything a head says.
-    private func words(_ head: HTTPRequestHead) -> String {
+    private func describeAll(_ head: HTTPRequestHead) -> String {
         let ranges = HTTPKnownField.allCases.map { field in
             head.valueRange(of: field).map {
                 "\(field) \($0.start)+\($0.count) \(head.isRepeated(field))"
@@ -60,7 +60,7 @@ private let sections = [
                 let bytes = Array((start + other + "GET /next").utf8)
                 guard let head = recall(&memo, bytes) else { continue }
                 recalled += 1
-                #expect(parse(bytes).map(words) == words(head), "\(start)\(other)")
+                #expect(parse(bytes).map(describeAll) == describeAll(head), "\(start)\(other)")
             }
         }
         #expect(recalled == (parse(first) == nil || section.utf8.count > 800 ? 0 : 5))
@@ -75,10 +75,12 @@ private let sections = [
         guard let head = parse(bytes) else { return }
         memo.store(bytes.span.bytes, connection: 7, head: head)
         for count in 0..<bytes.count { #expect(recall(&memo, Array(bytes[..<count])) == nil) }
-        for place in "GET /t/key/k".utf8.count..<bytes.count {
-            bytes[place] ^= 1
-            if let head = recall(&memo, bytes) { #expect(parse(bytes).map(words) == words(head)) }
-            bytes[place] ^= 1
+        for offset in "GET /t/key/k".utf8.count..<bytes.count {
+            bytes[offset] ^= 1
+            if let head = recall(&memo, bytes) {
+                #expect(parse(bytes).map(describeAll) == describeAll(head))
+            }
+            bytes[offset] ^= 1
         }
         var tight = HTTPLimits()
         tight.headBytesMax = bytes.count - 1

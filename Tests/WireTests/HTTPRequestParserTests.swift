@@ -6,7 +6,7 @@ import Testing
     @Test(arguments: HTTPExample.valid)
     func `reads a request and uses up exactly its head`(_ example: HTTPExample) {
         let bytes = example.bytes
-        #expect(words(parse(bytes), bytes) == example.verdict)
+        #expect(describe(parse(bytes), bytes) == example.verdict)
         #expect(parsedHead(bytes)?.headByteCount == UInt32(bytes.count))
     }
 
@@ -14,13 +14,13 @@ import Testing
     func `waits at every byte of a request that is not complete`(_ example: HTTPExample) {
         let bytes = example.bytes
         for count in 0..<bytes.count {
-            #expect(words(parse(bytes.prefix(count)), bytes) == "more", "after \(count) bytes")
+            #expect(describe(parse(bytes.prefix(count)), bytes) == "more", "after \(count) bytes")
         }
     }
 
     @Test(arguments: HTTPExample.violations)
     func `refuses what is wrong with the right status`(_ example: HTTPExample) {
-        #expect(words(parse(example.bytes), example.bytes) == example.verdict)
+        #expect(describe(parse(example.bytes), example.bytes) == example.verdict)
     }
 
     @Test(arguments: HTTPExample.violations)
@@ -28,7 +28,7 @@ import Testing
         let bytes = example.bytes
         var refused = false
         for count in 0...bytes.count {
-            let verdict = words(parse(bytes.prefix(count)), bytes)
+            let verdict = describe(parse(bytes.prefix(count)), bytes)
             if verdict != "more" { refused = true }
             #expect(verdict == (refused ? example.verdict : "more"), "after \(count) bytes")
         }
@@ -40,10 +40,10 @@ import Testing
         let next = Array("DELETE /next HTTP/1.1\r\nHost: b\r\n\r\n".utf8)
         let bytes = example.bytes + next
         let first = try #require(parsedHead(bytes))
-        #expect(words(first, bytes) == example.verdict)
+        #expect(describe(first, bytes) == example.verdict)
         let rest = Array(bytes[Int(first.headByteCount)...])
         #expect(rest == next)
-        #expect(words(parse(rest), rest) == "DELETE /next 1.1 stay none")
+        #expect(describe(parse(rest), rest) == "DELETE /next 1.1 stay none")
     }
 
     @Test(arguments: HTTPExample.violations)
@@ -51,9 +51,9 @@ import Testing
         let first = Array("GET /first HTTP/1.1\r\nHost: b\r\n\r\n".utf8)
         let bytes = first + example.bytes
         let head = try #require(parsedHead(bytes))
-        #expect(words(head, bytes) == "GET /first 1.1 stay none")
+        #expect(describe(head, bytes) == "GET /first 1.1 stay none")
         let rest = Array(bytes[Int(head.headByteCount)...])
-        #expect(words(parse(rest), rest) == example.verdict)
+        #expect(describe(parse(rest), rest) == example.verdict)
     }
 
     @Test func `tells every violation in a message that JSON need not escape`() {
@@ -220,7 +220,7 @@ import Testing
             let verdict = HTTPRequestParser.parse(
                 bare.span.bytes, limits: HTTPLimits(), into: &head)
             #expect(verdict == .head)
-            #expect(words(head, bare) == "GET /y 1.1 stay none")
+            #expect(describe(head, bare) == "GET /y 1.1 stay none")
             #expect(HTTPKnownField.allCases.filter(head.has) == [.host])
             #expect(!head.isRepeated(.accept))
             #expect(head.valueRange(of: .host).map { text($0, bare) } == "c")
@@ -231,35 +231,35 @@ import Testing
 
     @Test func `a head of exactly the largest size is read and one byte more is refused`() {
         let start = "GET / HTTP/1.1\r\nHost: a\r\nX: "
-        let room = 16 * 1024 - start.utf8.count - 4
-        let fits = Array((start + String(repeating: "x", count: room) + "\r\n\r\n").utf8)
+        let freeBytes = 16 * 1024 - start.utf8.count - 4
+        let fits = Array((start + String(repeating: "x", count: freeBytes) + "\r\n\r\n").utf8)
         #expect(fits.count == 16 * 1024)
-        #expect(words(parse(fits), fits) == "GET / 1.1 stay none")
-        let over = Array((start + String(repeating: "x", count: room + 1) + "\r\n\r\n").utf8)
-        #expect(words(parse(over), over) == "431 headTooLarge")
-        #expect(words(parse(over.prefix(16 * 1024)), over) == "431 headTooLarge")
-        #expect(words(parse(over.prefix(16 * 1024 - 1)), over) == "more")
+        #expect(describe(parse(fits), fits) == "GET / 1.1 stay none")
+        let over = Array((start + String(repeating: "x", count: freeBytes + 1) + "\r\n\r\n").utf8)
+        #expect(describe(parse(over), over) == "431 headTooLarge")
+        #expect(describe(parse(over.prefix(16 * 1024)), over) == "431 headTooLarge")
+        #expect(describe(parse(over.prefix(16 * 1024 - 1)), over) == "more")
     }
 
     @Test func `a hundred fields are read and one more is refused at its first byte`() {
         let line = "X: y\r\n"
         let full = "GET / HTTP/1.1\r\nHost: a\r\n" + String(repeating: line, count: 99)
         let fits = Array((full + "\r\n").utf8)
-        #expect(words(parse(fits), fits) == "GET / 1.1 stay none")
+        #expect(describe(parse(fits), fits) == "GET / 1.1 stay none")
         let over = Array((full + "X").utf8)
-        #expect(words(parse(over), over) == "431 tooManyFields")
+        #expect(describe(parse(over), over) == "431 tooManyFields")
     }
 
     @Test func `a target of exactly the largest size is read and one byte more is refused`() {
         for form in ["/", "/?", "http://a/"] {
-            let room = 8 * 1024 - form.utf8.count
-            let target = form + String(repeating: "x", count: room)
+            let freeBytes = 8 * 1024 - form.utf8.count
+            let target = form + String(repeating: "x", count: freeBytes)
             let fits = Array("GET \(target) HTTP/1.1\r\nHost: a\r\n\r\n".utf8)
-            #expect(words(parse(fits), fits).hasPrefix("GET /"))
+            #expect(describe(parse(fits), fits).hasPrefix("GET /"))
             let over = Array("GET \(target)x HTTP/1.1\r\nHost: a\r\n\r\n".utf8)
-            #expect(words(parse(over), over) == "414 targetTooLong")
-            #expect(words(parse(over.prefix(4 + 8 * 1024 + 1)), over) == "414 targetTooLong")
-            #expect(words(parse(over.prefix(4 + 8 * 1024)), over) == "more")
+            #expect(describe(parse(over), over) == "414 targetTooLong")
+            #expect(describe(parse(over.prefix(4 + 8 * 1024 + 1)), over) == "414 targetTooLong")
+            #expect(describe(parse(over.prefix(4 + 8 * 1024)), over) == "more")
         }
     }
 
@@ -267,25 +267,25 @@ import Testing
         var limits = HTTPLimits()
         limits.headBytesMax = 64
         let bytes = Array("GET /\(String(repeating: "x", count: 100))".utf8)
-        #expect(words(parse(bytes, limits), bytes) == "414 targetTooLong")
-        #expect(words(parse(bytes.prefix(63), limits), bytes) == "more")
+        #expect(describe(parse(bytes, limits), bytes) == "414 targetTooLong")
+        #expect(describe(parse(bytes.prefix(63), limits), bytes) == "more")
     }
 
     @Test func `a method of 32 characters is unknown and one of 33 is refused`() {
         let method = String(repeating: "M", count: 32)
         let fits = Array("\(method) / HTTP/1.1\r\nHost: a\r\n\r\n".utf8)
-        #expect(words(parse(fits), fits) == "OTHER / 1.1 stay none")
+        #expect(describe(parse(fits), fits) == "OTHER / 1.1 stay none")
         let over = Array("\(method)M".utf8)
-        #expect(words(parse(over), over) == "501 unknownLongMethod")
+        #expect(describe(parse(over), over) == "501 unknownLongMethod")
     }
 
     @Test func `a body of exactly the largest size is taken and one byte more is refused`() {
         var limits = HTTPLimits()
         limits.bodyBytesMax = 1000
         let fits = Array("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 1000\r\n\r\n".utf8)
-        #expect(words(parse(fits, limits), fits) == "PUT / 1.1 stay 1000")
+        #expect(describe(parse(fits, limits), fits) == "PUT / 1.1 stay 1000")
         let over = Array("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 1001\r\n\r\n".utf8)
-        #expect(words(parse(over, limits), over) == "413 bodyTooLarge")
+        #expect(describe(parse(over, limits), over) == "413 bodyTooLarge")
     }
 
     @Test func `a limit on the head never exceeds what a head's offsets can hold`() {

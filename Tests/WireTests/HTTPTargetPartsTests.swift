@@ -124,15 +124,15 @@ func encoded(_ bytes: [UInt8]) -> String {
     @Test func `compares bytes with words, with and without regard to case`() {
         let bytes = Array("GET Bearer x".utf8)
         let whole = bytes.span.bytes
-        let word = ByteRange(start: 4, count: 6)
-        let isBearer = whole.slice(word).equals("Bearer")
-        let isLower = whole.slice(word).equals("bearer")
-        let isAnyCase = whole.slice(word).equalsIgnoringCase("bearer")
-        let isLonger = whole.slice(word).equalsIgnoringCase("bearers")
+        let range = ByteRange(start: 4, count: 6)
+        let isBearer = whole.slice(range).equals("Bearer")
+        let isLower = whole.slice(range).equals("bearer")
+        let isAnyCase = whole.slice(range).equalsIgnoringCase("bearer")
+        let isLonger = whole.slice(range).equalsIgnoringCase("bearers")
         #expect(isBearer && !isLower && isAnyCase && !isLonger)
         let beginsGet = whole.begins(with: "GET ")
         let beginsLower = whole.begins(with: "get ")
-        let beginsBeyond = whole.slice(word).begins(with: "Bearer x")
+        let beginsBeyond = whole.slice(range).begins(with: "Bearer x")
         #expect(beginsGet && !beginsLower && !beginsBeyond)
         // Bytes that only a careless fold makes equal.
         let dash = Array("\u{0D}".utf8)

@@ -57,11 +57,11 @@ import Testing
 
     @Test(arguments: [Base64.Alphabet.standard, .urlSafe])
     func `knows exactly 64 characters`(_ alphabet: Base64.Alphabet) {
-        // The last place may hold padding.
-        for place in 0..<11 {
+        // The last position may hold padding.
+        for index in 0..<11 {
             let known = (0...255).filter { byte in
                 var text = [UInt8](repeating: 0x41, count: 12)
-                text[place] = UInt8(byte)
+                text[index] = UInt8(byte)
                 return text.withUnsafeBytes { text in
                     withUnsafeTemporaryAllocation(byteCount: 9, alignment: 1) {
                         Base64.decode(text.bytes, alphabet, into: $0) != nil
@@ -73,18 +73,18 @@ import Testing
     }
 
     @Test func `writes only into room enough`() {
-        #expect(encoded(Array("foob".utf8), .standard, room: 7) == nil)
-        #expect(encoded(Array("foob".utf8), .urlSafe, room: 5) == nil)
-        #expect(decoded("Zm9vYg==", .standard, room: 3) == nil)
-        #expect(decoded("Zm9vYg==", .standard, room: 4) == Array("foob".utf8))
+        #expect(encoded(Array("foob".utf8), .standard, capacity: 7) == nil)
+        #expect(encoded(Array("foob".utf8), .urlSafe, capacity: 5) == nil)
+        #expect(decoded("Zm9vYg==", .standard, capacity: 3) == nil)
+        #expect(decoded("Zm9vYg==", .standard, capacity: 4) == Array("foob".utf8))
     }
 
     private func encoded(
-        _ bytes: [UInt8], _ alphabet: Base64.Alphabet, room: Int? = nil
+        _ bytes: [UInt8], _ alphabet: Base64.Alphabet, capacity: Int? = nil
     ) -> String? {
         bytes.withUnsafeBytes { bytes in
-            let room = room ?? Base64.encodedCount(bytes.count, alphabet)
-            return withUnsafeTemporaryAllocation(byteCount: room, alignment: 1) { output in
+            let capacity = capacity ?? Base64.encodedCount(bytes.count, alphabet)
+            return withUnsafeTemporaryAllocation(byteCount: capacity, alignment: 1) { output in
                 Base64.encode(bytes.bytes, alphabet, into: output)
                     .map { String(decoding: output[..<$0], as: UTF8.self) }
             }
@@ -92,11 +92,11 @@ import Testing
     }
 
     private func decoded(
-        _ text: String, _ alphabet: Base64.Alphabet, room: Int? = nil
+        _ text: String, _ alphabet: Base64.Alphabet, capacity: Int? = nil
     ) -> [UInt8]? {
         Array(text.utf8).withUnsafeBytes { text in
-            let room = room ?? Base64.decodedCountMax(text.count)
-            return withUnsafeTemporaryAllocation(byteCount: room, alignment: 1) { output in
+            let capacity = capacity ?? Base64.decodedCountMax(text.count)
+            return withUnsafeTemporaryAllocation(byteCount: capacity, alignment: 1) { output in
                 Base64.decode(text.bytes, alphabet, into: output).map { Array(output[..<$0]) }
             }
         }

@@ -27,7 +27,7 @@ import Testing
     }
 
     @Test(arguments: [
-        // Untouched members keep their bytes, and all keep their places.
+        // Untouched members keep their bytes, and all keep their positions.
         (
             "{ \"a\" : 1.50 ,\"b\":[ 1, 2 ], \"\\u0063\":{ \"x\" : 1 }}", "{\"b\":2}",
             "{\"a\" : 1.50,\"b\":2,\"\\u0063\":{ \"x\" : 1 }}"
@@ -136,12 +136,12 @@ import Testing
             let target = Array(random.object(depth: 2).utf8)
             let patch = Array(random.object(depth: 2).utf8)
             let whole = apply(patch, target).result
-            for room in 0..<whole.count {
-                if apply(patch, target, room: room).outcome != .tooLarge {
-                    Issue.record("\(whole.count) bytes went into \(room)")
+            for capacity in 0..<whole.count {
+                if apply(patch, target, capacity: capacity).outcome != .tooLarge {
+                    Issue.record("\(whole.count) bytes went into \(capacity)")
                 }
             }
-            #expect(apply(patch, target, room: whole.count).result == whole)
+            #expect(apply(patch, target, capacity: whole.count).result == whole)
         }
     }
 
@@ -223,7 +223,7 @@ import Testing
     }
 
     private func apply(
-        _ patch: [UInt8], _ target: [UInt8], room: Int? = nil,
+        _ patch: [UInt8], _ target: [UInt8], capacity: Int? = nil,
         hash: JSONMergePatch.Hash = Self.hash
     ) -> (outcome: JSONMergePatch.Outcome, result: [UInt8]) {
         patch.withUnsafeBytes { patch in
@@ -231,7 +231,7 @@ import Testing
                 let countMax = JSONMergePatch.resultBytesMax(
                     patch: patch.bytes, target: target.bytes)
                 // A canary stands behind the output.
-                var output = [UInt8](repeating: 0xAA, count: (room ?? countMax) + 1)
+                var output = [UInt8](repeating: 0xAA, count: (capacity ?? countMax) + 1)
                 let outcome = output.withUnsafeMutableBytes {
                     JSONMergePatch.apply(
                         patch.bytes, to: target.bytes,

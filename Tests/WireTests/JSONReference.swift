@@ -53,8 +53,8 @@ private struct JSONTreeReader {
         return true
     }
 
-    mutating func take(word: String) -> Bool {
-        word.unicodeScalars.allSatisfy { take($0) }
+    mutating func consume(keyword: String) -> Bool {
+        keyword.unicodeScalars.allSatisfy { take($0) }
     }
 
     mutating func space() {
@@ -67,9 +67,9 @@ private struct JSONTreeReader {
         case "{": return object(depth: depth + 1)
         case "[": return array(depth: depth + 1)
         case "\"": return string().map { .string($0) }
-        case "t": return take(word: "true") ? .boolean(true) : nil
-        case "f": return take(word: "false") ? .boolean(false) : nil
-        case "n": return take(word: "null") ? .null : nil
+        case "t": return consume(keyword: "true") ? .boolean(true) : nil
+        case "f": return consume(keyword: "false") ? .boolean(false) : nil
+        case "n": return consume(keyword: "null") ? .null : nil
         default: return number()
         }
     }

@@ -36,8 +36,8 @@ import Testing
         ("{\"value\":[1 2]}", .invalid(offset: 12, reason: .missingComma)),
         ("{,}", .invalid(offset: 1, reason: .missingName)),
     ])
-    func `says why there is no one value`(_ body: String, _ answer: JSONFound) {
-        #expect(found("value", Array(body.utf8)) == answer)
+    func `says why there is no one value`(_ body: String, _ reply: JSONFound) {
+        #expect(found("value", Array(body.utf8)) == reply)
     }
 
     @Test func `lets a value be as deep in an envelope as it may be alone`() {

@@ -38,8 +38,8 @@ import Testing
         for raw in ["\"abc\"", "\"a\\u20AC\"", "\"\\ud83d\\ude00\"", "\"\\n\""] {
             let bytes = Array(raw.utf8)
             let whole = decoded(bytes)!
-            for room in 0..<whole.count { #expect(decoded(bytes, room: room) == nil) }
-            #expect(decoded(bytes, room: whole.count) == whole)
+            for capacity in 0..<whole.count { #expect(decoded(bytes, capacity: capacity) == nil) }
+            #expect(decoded(bytes, capacity: whole.count) == whole)
             bytes.withUnsafeBytes { #expect(JSONString.decodedCountMax($0.bytes) >= whole.count) }
         }
     }
@@ -95,9 +95,10 @@ import Testing
         Array(text.utf8).withUnsafeBytes { #expect(JSONNumber.parseInteger($0.bytes) == value) }
     }
 
-    private func decoded(_ raw: [UInt8], room: Int? = nil) -> [UInt8]? {
+    private func decoded(_ raw: [UInt8], capacity: Int? = nil) -> [UInt8]? {
         raw.withUnsafeBytes { raw in
-            withUnsafeTemporaryAllocation(byteCount: room ?? raw.count, alignment: 1) { output in
+            withUnsafeTemporaryAllocation(byteCount: capacity ?? raw.count, alignment: 1) {
+                output in
                 JSONString.decode(raw.bytes, into: output).map { Array(output[..<$0]) }
             }
         }

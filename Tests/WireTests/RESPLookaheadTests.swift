@@ -2,16 +2,18 @@ import Testing
 import Wire
 
 @Suite("A look ahead in a pipeline") struct RESPLookaheadTests {
-    /// A pipeline of commands of many shapes, and the first word after each name.
+    /// A pipeline of commands of many shapes, and the first argument after each name.
     private static func pipeline() -> (bytes: [UInt8], keys: [String]) {
         var bytes: [UInt8] = []
         var keys: [String] = []
         for length in [0, 1, 9, 10, 99, 100, 348, 999] {
-            for words in 2...12 {
+            for argumentCount in 2...12 {
                 let key = String(repeating: "k", count: length)
-                let all = ["SET", key] + Array(repeating: "value", count: words - 2)
-                bytes += Array("*\(words)\r\n".utf8)
-                for word in all { bytes += Array("$\(word.utf8.count)\r\n\(word)\r\n".utf8) }
+                let all = ["SET", key] + Array(repeating: "value", count: argumentCount - 2)
+                bytes += Array("*\(argumentCount)\r\n".utf8)
+                for argument in all {
+                    bytes += Array("$\(argument.utf8.count)\r\n\(argument)\r\n".utf8)
+                }
                 keys.append(key)
             }
         }

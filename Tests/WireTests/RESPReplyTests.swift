@@ -85,11 +85,11 @@ import Testing
     func `a reply reads the same however it is split`(_ number: Int) {
         let (text, value) = Self.replies[number]
         let bytes = Array(text.utf8)
-        for place in 0...bytes.count {
+        for offset in 0...bytes.count {
             var parser = RESPReplyParser()
-            parser.feed(Array(bytes[..<place]))
-            if place < bytes.count { #expect(parser.nextReply() == .needMore) }
-            parser.feed(Array(bytes[place...]) + Array("+NEXT\r\n".utf8))
+            parser.feed(Array(bytes[..<offset]))
+            if offset < bytes.count { #expect(parser.nextReply() == .needMore) }
+            parser.feed(Array(bytes[offset...]) + Array("+NEXT\r\n".utf8))
             #expect(parser.nextReply() == .reply(value))
             #expect(parser.nextReply() == .reply(.simple(Array("NEXT".utf8))))
             #expect(parser.nextReply() == .needMore)

@@ -2,7 +2,7 @@ import Testing
 
 @testable import Wire
 
-/// What a stream of commands was understood as: the words of each, and how it ended.
+/// What a stream of commands was understood as: the arguments of each, and how it ended.
 struct Understood: Equatable {
     var commands: [[String]] = []
     var end = "more"
@@ -26,14 +26,14 @@ func understand(
             case .needMore(let bytes):
                 #expect(bytes > 0)
             case .command(let bytes):
-                let words = unread.withUnsafeBytes { raw in
+                let arguments = unread.withUnsafeBytes { raw in
                     (0..<arguments.count).map {
                         String(
                             decoding: arguments.bytes(at: $0, base: raw.baseAddress!), as: UTF8.self
                         )
                     }
                 }
-                if !words.isEmpty { result.commands.append(words) }
+                if !arguments.isEmpty { result.commands.append(arguments) }
                 unread.removeFirst(bytes)
                 parser = RESPRequestParser()
                 continue
@@ -134,8 +134,8 @@ struct RequestExample: CustomTestStringConvertible, Sendable {
         let expected = Understood(commands: example.commands, end: example.end)
         for gathering in [false, true] {
             #expect(understand([bytes], limits, gathering: gathering) == expected)
-            for place in 0...bytes.count {
-                let pieces = [Array(bytes[..<place]), Array(bytes[place...])]
+            for offset in 0...bytes.count {
+                let pieces = [Array(bytes[..<offset]), Array(bytes[offset...])]
                 #expect(understand(pieces, limits, gathering: gathering) == expected)
             }
             let single = bytes.map { [$0] }

@@ -57,22 +57,22 @@ struct ClientFrame {
     }
 }
 
-/// What a client sends, and what the server hears of it in the end.
+/// What a client sends, and what the server reads of it in the end.
 struct WebSocketExample: CustomTestStringConvertible, Sendable {
     var name: String
     var bytes: [UInt8]
-    var heard: [String]
+    var received: [String]
 
-    init(_ name: String, _ frames: [ClientFrame], _ heard: [String]) {
+    init(_ name: String, _ frames: [ClientFrame], _ received: [String]) {
         self.name = name
         bytes = frames.flatMap(\.bytes)
-        self.heard = heard
+        self.received = received
     }
 
-    init(_ name: String, bytes: [UInt8], _ heard: [String]) {
+    init(_ name: String, bytes: [UInt8], _ received: [String]) {
         self.name = name
         self.bytes = bytes
-        self.heard = heard
+        self.received = received
     }
 
     var testDescription: String { name }
@@ -216,12 +216,12 @@ struct WebSocketExample: CustomTestStringConvertible, Sendable {
 
     static let texts: [WebSocketExample] = {
         // The word κόσμε, a smile, and where each may be cut.
-        let words = Array("Hello-µ@ßöäüàá-UTF-8!!κόσμε😀\u{10FFFF}".utf8)
-        let whole = "text " + String(decoding: words, as: UTF8.self)
-        var examples: [WebSocketExample] = [.init("6.2 text", [.raw(words)], [whole])]
-        for cut in 0...words.count {
-            let first = Array(words[..<cut])
-            let second = Array(words[cut...])
+        let sample = Array("Hello-µ@ßöäüàá-UTF-8!!κόσμε😀\u{10FFFF}".utf8)
+        let whole = "text " + String(decoding: sample, as: UTF8.self)
+        var examples: [WebSocketExample] = [.init("6.2 text", [.raw(sample)], [whole])]
+        for cut in 0...sample.count {
+            let first = Array(sample[..<cut])
+            let second = Array(sample[cut...])
             examples.append(
                 .init(
                     "6.2 text in two frames, cut at \(cut)",
@@ -230,7 +230,7 @@ struct WebSocketExample: CustomTestStringConvertible, Sendable {
         examples.append(
             .init(
                 "6.2 a byte a frame",
-                [.raw([], isFinal: false)] + words.map { .more([$0], isFinal: false) } + [
+                [.raw([], isFinal: false)] + sample.map { .more([$0], isFinal: false) } + [
                     .more("")
                 ],
                 [whole]))

@@ -2,7 +2,7 @@ import Testing
 
 @testable import Wire
 
-/// The verdict on a request, in words.
+/// The verdict on a request, as text.
 private func judge(_ request: String) -> String {
     let bytes = Array(request.replacing("\n", with: "\r\n").utf8)
     guard case .head(let head) = HTTPRequestParser.parse(bytes.span.bytes, limits: HTTPLimits())
@@ -101,9 +101,9 @@ struct OpeningExample: CustomTestStringConvertible, Sendable {
     }
 
     @Test func `answers the key of RFC 6455 1.3 as it says there`() {
-        let room = UnsafeMutablePointer<UInt8>.allocate(capacity: 256)
-        defer { room.deallocate() }
-        var writer = ByteWriter(room, capacity: 256)
+        let buffer = UnsafeMutablePointer<UInt8>.allocate(capacity: 256)
+        defer { buffer.deallocate() }
+        var writer = ByteWriter(buffer, capacity: 256)
         WebSocketHandshake.writeAcceptFields(key: Array(key.utf8).span.bytes, into: &writer)
         let text = String(decoding: writer.written, as: UTF8.self)
         #expect(
@@ -136,9 +136,9 @@ struct OpeningExample: CustomTestStringConvertible, Sendable {
 
 @Suite("WebSocket frames") struct WebSocketFrameTests {
     private func written(_ write: (inout ByteWriter) -> Void) -> [UInt8] {
-        let room = UnsafeMutablePointer<UInt8>.allocate(capacity: 256)
-        defer { room.deallocate() }
-        var writer = ByteWriter(room, capacity: 256)
+        let buffer = UnsafeMutablePointer<UInt8>.allocate(capacity: 256)
+        defer { buffer.deallocate() }
+        var writer = ByteWriter(buffer, capacity: 256)
         write(&writer)
         return Array(writer.written)
     }
@@ -172,8 +172,8 @@ struct OpeningExample: CustomTestStringConvertible, Sendable {
 @Suite("WebSocket ending") struct WebSocketEndingTests {
     @Test func `whoever is told Close says it too, and the connection ends`() {
         var ending = WebSocketCloseState()
-        let answers = [ending.handleClose(.normal), ending.handleClose(.normal)]
-        #expect(answers == [.echo(.normal), .nothing])
+        let replies = [ending.handleClose(.normal), ending.handleClose(.normal)]
+        #expect(replies == [.echo(.normal), .nothing])
         #expect(ending.stage == .closed)
         let began = ending.startClosing()
         #expect(!began)
@@ -181,8 +181,8 @@ struct OpeningExample: CustomTestStringConvertible, Sendable {
 
     @Test func `an empty Close is answered with an empty one`() {
         var ending = WebSocketCloseState()
-        let answer = ending.handleClose(nil)
-        #expect(answer == .echo(nil))
+        let reply = ending.handleClose(nil)
+        #expect(reply == .echo(nil))
     }
 
     @Test func `whoever said Close waits for the other's and sends no second one`() {
@@ -190,8 +190,8 @@ struct OpeningExample: CustomTestStringConvertible, Sendable {
         let began = [ending.startClosing(), ending.startClosing()]
         #expect(began == [true, false])
         #expect(ending.stage == .waiting)
-        let answer = ending.handleClose(.goingAway)
-        #expect(answer == .end)
+        let reply = ending.handleClose(.goingAway)
+        #expect(reply == .end)
         #expect(ending.stage == .closed)
     }
 

@@ -4,10 +4,11 @@ import Testing
 
 /// What a reader made of bytes that came in pieces, as a connection would feed it: what it could not
 /// use yet comes again with the next piece.
-func hear(_ pieces: [[UInt8]], messageBytesMax: Int = WebSocketExample.messageBytesMax) -> [String]
+func readMessages(_ pieces: [[UInt8]], messageBytesMax: Int = WebSocketExample.messageBytesMax)
+    -> [String]
 {
     var reader = WebSocketReader()
-    var heard: [String] = []
+    var received: [String] = []
     var message: [UInt8] = []
     var unread: [UInt8] = []
     for piece in pieces {
@@ -23,41 +24,41 @@ func hear(_ pieces: [[UInt8]], messageBytesMax: Int = WebSocketExample.messageBy
             }
             switch step {
             case .needMore:
-                if Array(unread[from...]) != bytes { heard.append("touched what it keeps") }
+                if Array(unread[from...]) != bytes { received.append("touched what it keeps") }
                 break reading
             case .part(let part):
-                if part.isFirst, !message.isEmpty { heard.append("first again") }
+                if part.isFirst, !message.isEmpty { received.append("first again") }
                 message += bytes[Int(part.payload.start)..<Int(part.payload.end)]
                 from += part.consumed
                 guard part.isLast else { continue }
-                heard.append(
+                received.append(
                     part.isText
                         ? "text \(String(decoding: message, as: UTF8.self))" : "bytes \(message)")
                 message = []
             case .ping(let payload, let consumed):
-                heard.append("ping \(text(payload))")
+                received.append("ping \(text(payload))")
                 from += consumed
             case .pong(let payload, let consumed):
-                heard.append("pong \(text(payload))")
+                received.append("pong \(text(payload))")
                 from += consumed
             case .close(let code, let reason, let consumed):
                 let number = code.map { "\($0.rawValue)" } ?? "none"
-                heard.append("close \(number) \(text(reason))")
+                received.append("close \(number) \(text(reason))")
                 from += consumed
             case .violation(let violation):
-                return heard + ["violation \(violation)"]
+                return received + ["violation \(violation)"]
             }
         }
         unread.removeFirst(from)
-        if unread.count >= WebSocketReader.unreadBytesMax { heard.append("keeps too much") }
+        if unread.count >= WebSocketReader.unreadBytesMax { received.append("keeps too much") }
     }
-    return heard
+    return received
 }
 
 @Suite("WebSocket reader") struct WebSocketReaderTests {
     @Test(arguments: WebSocketExample.all)
     func `hears what a client says`(_ example: WebSocketExample) {
-        #expect(hear([example.bytes]) == example.heard)
+        #expect(readMessages([example.bytes]) == example.received)
     }
 
     @Test(arguments: WebSocketExample.all)
@@ -66,14 +67,14 @@ func hear(_ pieces: [[UInt8]], messageBytesMax: Int = WebSocketExample.messageBy
         // Long payloads are all alike: their ends are split at every byte, their middles at some.
         for cut in 0...bytes.count
         where bytes.count < 1000 || cut < 20 || cut > bytes.count - 6 || cut % 20_011 == 0 {
-            let heard = hear([Array(bytes[..<cut]), Array(bytes[cut...])])
-            #expect(heard == example.heard, "split at \(cut)")
+            let received = readMessages([Array(bytes[..<cut]), Array(bytes[cut...])])
+            #expect(received == example.received, "split at \(cut)")
         }
     }
 
     @Test(arguments: WebSocketExample.all.filter { $0.bytes.count < 2000 })
     func `hears the same byte by byte`(_ example: WebSocketExample) {
-        #expect(hear(example.bytes.map { [$0] }) == example.heard)
+        #expect(readMessages(example.bytes.map { [$0] }) == example.received)
     }
 
     @Test func `an idle connection remembers 48 bytes at most`() {

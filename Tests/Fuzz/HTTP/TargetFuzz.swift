@@ -37,9 +37,9 @@ private func demand(_ condition: Bool, _ what: String) {
 }
 
 private func decode(_ bytes: [UInt8], _ part: PercentEncoding.Part) -> [UInt8]? {
-    let room = UnsafeMutablePointer<UInt8>.allocate(capacity: bytes.count)
-    defer { room.deallocate() }
-    var writer = ByteWriter(room, capacity: bytes.count)
+    let buffer = UnsafeMutablePointer<UInt8>.allocate(capacity: bytes.count)
+    defer { buffer.deallocate() }
+    var writer = ByteWriter(buffer, capacity: bytes.count)
     guard PercentEncoding.decode(bytes.span.bytes, as: part, into: &writer) != nil else {
         return nil
     }
@@ -47,9 +47,9 @@ private func decode(_ bytes: [UInt8], _ part: PercentEncoding.Part) -> [UInt8]? 
 }
 
 private func encode(_ bytes: [UInt8]) -> [UInt8] {
-    let room = UnsafeMutablePointer<UInt8>.allocate(capacity: bytes.count * 3)
-    defer { room.deallocate() }
-    var writer = ByteWriter(room, capacity: bytes.count * 3)
+    let buffer = UnsafeMutablePointer<UInt8>.allocate(capacity: bytes.count * 3)
+    defer { buffer.deallocate() }
+    var writer = ByteWriter(buffer, capacity: bytes.count * 3)
     PercentEncoding.encode(bytes.span.bytes, into: &writer)
     return Array(writer.written)
 }

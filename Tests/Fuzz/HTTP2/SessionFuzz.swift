@@ -38,9 +38,9 @@ func fuzzSession(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
             else { break }
             at += used
             handleEvents()
-            var room = [UInt8](repeating: 0, count: 512)
+            var buffer = [UInt8](repeating: 0, count: 512)
             for _ in 0..<100 where session.hasOutput {
-                _ = room.withUnsafeMutableBytes { session.writeFrames(into: $0) }
+                _ = buffer.withUnsafeMutableBytes { session.writeFrames(into: $0) }
                 handleEvents()
             }
         }
@@ -55,10 +55,10 @@ func fuzzSession(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
 /// A head has one end, and that is where it ends; one that is too long has none.
 private func check(_ text: [UInt8]) {
     var lineStart = 0
-    for place in text.indices where text[place] == 0x0A {
-        if place == 0 || text[place - 1] != 0x0D { fatalError("a bare line feed in \(text)") }
-        if place - lineStart == 1, place != text.count - 1 { fatalError("two requests: \(text)") }
-        lineStart = place + 1
+    for index in text.indices where text[index] == 0x0A {
+        if index == 0 || text[index - 1] != 0x0D { fatalError("a bare line feed in \(text)") }
+        if index - lineStart == 1, index != text.count - 1 { fatalError("two requests: \(text)") }
+        lineStart = index + 1
     }
 }
 

@@ -82,11 +82,11 @@ struct Directory {
 
     /// A manifest sound by its checksum.
     func manifest(sealing bytes: [UInt8]) -> [UInt8] {
-        var maker = ByteBuilder()
-        for byte in disk.contents(of: FileNames.manifest).prefix(28) { maker.put(byte) }
-        for byte in bytes { maker.put(byte) }
-        maker.appendChecksum()
-        return maker.bytes
+        var builder = ByteBuilder()
+        for byte in disk.contents(of: FileNames.manifest).prefix(28) { builder.put(byte) }
+        for byte in bytes { builder.put(byte) }
+        builder.appendChecksum()
+        return builder.bytes
     }
 
     static let sizes = JournalWriter.Sizes(firstBytes: 4096, bytesMax: 4096, growthBytes: 4096)
@@ -139,7 +139,7 @@ struct Directory {
     /// Reads the directory with these bytes at a path, as a start would and as a check does.
     func read(_ path: String, _ bytes: [UInt8]) {
         let bent = disk.copy()
-        bent.place(path, bytes)
+        bent.putFile(path, bytes)
         var sum = 0
         replay(bent)
         if let recovery = try? Recovery.open(bent),

@@ -4,7 +4,7 @@ private let directory = Directory()
 private let path = FileNames.snapshot
 
 /// With an even first byte the input is an unpacked block of as many records as the second says.
-/// Otherwise it is written over a sound file, from a place the second byte says.
+/// Otherwise it is written over a sound file, from the offset in the second byte.
 @_cdecl("LLVMFuzzerTestOneInput")
 public func fuzz(_ bytes: UnsafePointer<UInt8>, _ count: Int) -> Int32 {
     guard count > 2 else { return 0 }

@@ -17,15 +17,15 @@ func fuzzTarget(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
             demand(
                 ChannelKey(key).map { $0.bytes == key } ?? true, "another key when written again")
             if let shared = PusherClient.translateEvent(text, of: key) {
-                run.carryOut([.send(shared.frame)])
+                run.execute([.send(shared.frame)])
             }
-            run.carryOut(run.client.receiveEvent(text, of: key))
+            run.execute(run.client.receiveEvent(text, of: key))
         } else {
             let message = Array(line).replacing(Array("AUTH".utf8), with: auth)
-            run.carryOut(run.client.receive(message, at: run.nowMs))
+            run.execute(run.client.receive(message, at: run.nowMs))
         }
     }
-    while !run.client.subscriptions.isEmpty { run.carryOut(run.client.leaveChannel(at: 0)) }
+    while !run.client.subscriptions.isEmpty { run.execute(run.client.leaveChannel(at: 0)) }
     demand(run.topics.isEmpty && run.holds.isEmpty, "a topic or a hold is left")
     demand(run.client.byteCount == 0 && run.client.rosters.all.isEmpty, "memory is left")
     return 0
@@ -48,7 +48,7 @@ struct Run {
     var holds: [ChannelKey] = []
     var nowMs: UInt64 = 0
 
-    mutating func carryOut(_ actions: [PusherClient.Action]) {
+    mutating func execute(_ actions: [PusherClient.Action]) {
         for action in actions {
             switch action {
             case .send(let text):
@@ -61,13 +61,13 @@ struct Run {
                 }
                 demand(!topics.contains(topic), "a topic twice")
                 topics.append(topic)
-                carryOut(client.didStartListening(to: topic))
+                execute(client.didStartListening(to: topic))
             case .stopListening(let topic): topics.removeAll { $0 == topic }
             case .hold(let key, _, _):
                 holds.append(key)
-                carryOut(client.didHoldPresence(key, isRefused: false))
+                execute(client.didHoldPresence(key, isRefused: false))
             case .release(let key): holds.removeAll { $0 == key }
-            case .readCache(let channel): carryOut(client.didReadCache(channel, record: nil))
+            case .readCache(let channel): execute(client.didReadCache(channel, record: nil))
             case .publish(let channel, let event):
                 demand(channel.kind == .presence, "a client event without a signature")
                 let read = JSONText(parsing: event.value).map(ChannelEvent.init)

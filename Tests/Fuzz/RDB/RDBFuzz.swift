@@ -48,8 +48,8 @@ private func held(_ entry: RDBEntry) -> Int {
 private func asWritten(_ entry: RDBEntry) -> RDBEntry {
     guard case .stream(var stream) = entry.value else { return entry }
     for group in stream.groups.indices {
-        for (place, consumer) in stream.groups[group].consumers.enumerated() {
-            stream.groups[group].consumers[place].activeMs = consumer.seenMs
+        for (index, consumer) in stream.groups[group].consumers.enumerated() {
+            stream.groups[group].consumers[index].activeMs = consumer.seenMs
         }
     }
     var written = entry

@@ -26,7 +26,7 @@ private func read(_ pieces: [[UInt8]], inline: Bool, gathering: Bool) -> [[UInt8
     var arguments = RESPArgumentRanges()
     var parser = RESPRequestParser()
     var unread: [UInt8] = []
-    var said: [[UInt8]] = []
+    var parsed: [[UInt8]] = []
     for piece in pieces {
         unread += piece
         reading: while !unread.isEmpty {
@@ -44,23 +44,23 @@ private func read(_ pieces: [[UInt8]], inline: Bool, gathering: Bool) -> [[UInt8
                 check(size > 0 && size <= bytes.count, "a command is longer than its bytes")
                 unsafe bytes.withUnsafeBytes { raw in
                     for number in 0..<arguments.count {
-                        unsafe said.append(
+                        unsafe parsed.append(
                             Array(arguments.bytes(at: number, base: raw.baseAddress!)))
                     }
                 }
-                said.append([0])
+                parsed.append([0])
                 unread.removeFirst(size)
                 parser = RESPRequestParser()
             case .violation(let violation):
                 var out = RESPWriter()
                 violation.write(into: &out)
-                said.append(unsafe Array(out.written))
-                return said
+                parsed.append(unsafe Array(out.written))
+                return parsed
             }
         }
     }
-    said.append(unread)
-    return said
+    parsed.append(unread)
+    return parsed
 }
 
 private func requests(_ input: [UInt8], _ split: Int, inline: Bool) {

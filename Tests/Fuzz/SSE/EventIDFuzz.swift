@@ -7,15 +7,15 @@ func fuzzTarget(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
     let bytes = Array(UnsafeBufferPointer(start: start, count: count))
     if let parsed = bytes.withUnsafeBytes({ EventID.parse($0.bytes) }) {
         demand(!parsed.positions.isEmpty, "an id without a position")
-        let room = UnsafeMutablePointer<UInt8>.allocate(
+        let buffer = UnsafeMutablePointer<UInt8>.allocate(
             capacity: EventID.bytesMax(positions: parsed.positions.count))
-        defer { room.deallocate() }
+        defer { buffer.deallocate() }
         var writer = ByteWriter(
-            room, capacity: EventID.bytesMax(positions: parsed.positions.count))
+            buffer, capacity: EventID.bytesMax(positions: parsed.positions.count))
         EventID.write(origin: parsed.origin, into: &writer)
-        for (place, position) in parsed.positions.enumerated() {
+        for (index, position) in parsed.positions.enumerated() {
             EventID.writePosition(
-                shard: position.shard, seq: position.seq, isFirst: place == 0, into: &writer)
+                shard: position.shard, seq: position.seq, isFirst: index == 0, into: &writer)
         }
         let again = UnsafeRawBufferPointer(writer.written)
         demand(EventID.parse(again.bytes) == parsed, "another id when written again")

@@ -1,4 +1,4 @@
-// What a stranger's bytes reach in Identity, under libFuzzer: tokens, their headers and claims
+// What untrusted bytes reach in Identity, under libFuzzer: tokens, their headers and claims
 // (also rightly signed, or no input would ever get past the signature), `Authorization`,
 // forwarding headers, and the forms that come from settings or a store.
 

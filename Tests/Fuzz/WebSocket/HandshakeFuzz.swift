@@ -32,9 +32,9 @@ func fuzzHandshake(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
     demand(key.count == 24 && values("sec-websocket-key").count == 1, "no key")
     demand(values("transfer-encoding").isEmpty, "a body")
 
-    let room = UnsafeMutablePointer<UInt8>.allocate(capacity: WebSocketHandshake.acceptBytesMax)
-    defer { room.deallocate() }
-    var writer = ByteWriter(room, capacity: WebSocketHandshake.acceptBytesMax)
+    let buffer = UnsafeMutablePointer<UInt8>.allocate(capacity: WebSocketHandshake.acceptBytesMax)
+    defer { buffer.deallocate() }
+    var writer = ByteWriter(buffer, capacity: WebSocketHandshake.acceptBytesMax)
     WebSocketHandshake.writeAcceptFields(key: bytes.span.bytes.slice(key), into: &writer)
     return 0
 }

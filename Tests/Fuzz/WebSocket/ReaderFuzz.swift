@@ -1,7 +1,7 @@
 @testable import Wire
 
 /// Reads the same bytes whole and in pieces whose lengths the input itself chooses, and holds what
-/// is heard against a slow and plain reading of the frames.
+/// is read against a slow and plain reading of the frames.
 @_cdecl("LLVMFuzzerTestOneInput")
 func fuzzReader(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
     guard count > 3 else { return 0 }
@@ -9,9 +9,9 @@ func fuzzReader(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
     let first = Int(start[1])
     let second = Int(start[2])
     let bytes = Array(UnsafeBufferPointer(start: start + 3, count: count - 3))
-    let whole = heard(bytes, messageBytesMax) { _ in bytes.count }
-    let pieces = heard(bytes, messageBytesMax) { $0 % 2 == 0 ? 1 + first % 9 : 1 + second }
-    let single = heard(bytes, messageBytesMax) { _ in 1 }
+    let whole = readMessages(bytes, messageBytesMax) { _ in bytes.count }
+    let pieces = readMessages(bytes, messageBytesMax) { $0 % 2 == 0 ? 1 + first % 9 : 1 + second }
+    let single = readMessages(bytes, messageBytesMax) { _ in 1 }
     if whole != pieces || whole != single { fatalError("\(whole) or \(pieces) or \(single)") }
     let plain = plainly(bytes, messageBytesMax)
     if whole != plain { fatalError("\(whole) but plainly \(plain)") }
@@ -26,7 +26,7 @@ private enum Saying: Equatable {
     case violation(WebSocketCode)
 }
 
-private func heard(
+private func readMessages(
     _ bytes: [UInt8], _ messageBytesMax: Int, _ pieceLength: (Int) -> Int
 ) -> [Saying] {
     var reader = WebSocketReader()

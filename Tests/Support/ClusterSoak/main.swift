@@ -34,28 +34,28 @@ if let named, named != "home", named != "spread" {
 var counts = EventualTrial.Counts()
 var strong = StrongTrial.Counts()
 var lease = LeaseTrial.Counts()
-let tell: ((String) -> Void)? = seeds == 1 ? { print($0) } : nil
-var passed = PassTrial.Counts()
+let trace: ((String) -> Void)? = seeds == 1 ? { print($0) } : nil
+var forwarded = ForwardTrial.Counts()
 var spread = SpreadTrial.Counts()
 var found = 0
 for seed in first..<first + seeds {
     do throws(Finding) {
         // Storms over moving groups and over the home take far longer than the others.
         if named == "spread" || named == nil && (seeds == 1 || seed % 23 == 0) {
-            spread.add(try SpreadTrial.run(seed: seed, tell: tell))
+            spread.add(try SpreadTrial.run(seed: seed, trace: trace))
         }
         if named == "spread" { continue }
         if named != nil || seeds == 1 || seed % 20 == 0 {
-            lease.add(try LeaseTrial.run(seed: seed, tell: tell))
+            lease.add(try LeaseTrial.run(seed: seed, trace: trace))
         }
         if named != nil || seeds == 1 || seed % 20 == 10 {
-            lease.add(try LeaseTrial.run(seed: seed, isSpread: true, tell: tell))
+            lease.add(try LeaseTrial.run(seed: seed, isSpread: true, trace: trace))
         }
         guard named == nil else { continue }
-        counts.add(try EventualTrial.run(seed: seed, tell: tell))
+        counts.add(try EventualTrial.run(seed: seed, trace: trace))
         strong.add(try StrongTrial.run(seed: seed))
         if seeds == 1 || seed % 20 == 0 { try FeedTrial.run(seed: seed) }
-        if seeds == 1 || seed % 10 == 0 { passed.add(try PassTrial.run(seed: seed)) }
+        if seeds == 1 || seed % 10 == 0 { forwarded.add(try ForwardTrial.run(seed: seed)) }
         strong.add(try StrongTrial.run(seed: seed, isSpread: true))
         strong.add(try StrongTrial.run(seed: seed, losesTail: true))
     } catch {
@@ -65,5 +65,5 @@ for seed in first..<first + seeds {
     }
 }
 print("\(seeds) seeds, \(found) findings\neventual: \(counts)\nstrong: \(strong)\nhome: \(lease)")
-print("passed: \(passed)\nspread: \(spread)")
+print("passed: \(forwarded)\nspread: \(spread)")
 exit(found == 0 ? 0 : 1)

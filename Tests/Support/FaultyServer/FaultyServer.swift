@@ -19,26 +19,26 @@ public struct Faults: Sendable {
     public var stallAtMs = 0
     public var stallMs = 0
 
-    /// Every n-th event of each listener is left out, sent twice, sent after the next one.
+    /// Every n-th event of each subscriber is left out, sent twice, sent after the next one.
     public var droppedEvery = 0
     public var doubledEvery = 0
     public var swappedEvery = 0
-    /// Every n-th event goes out to all listeners so much later.
+    /// Every n-th event goes out to all subscribers so much later.
     public var heldEvery = 0
     public var heldMs = 0
     /// Frames are written in two parts, cut in the middle.
     public var splits = false
-    /// Every n-th event of each listener is left out, and the listener told so.
+    /// Every n-th event of each subscriber is left out, and the subscriber is notified.
     public var laggedEvery = 0
-    /// After every n-th event of each listener its stream ends.
+    /// After every n-th event of each subscriber its stream ends.
     public var cutEvery = 0
     /// A run ends with its last event, so it may end while a stream that was cut then reconnects.
     public var cutsBeforeEvent = Int.max
-    /// What a listener gets that comes back with the id of its last event.
+    /// What a subscriber gets that comes back with the id of its last event.
     public enum Resumption: Sendable { case replay, replayOneTooMany, reset, silence }
     public var resumption = Resumption.replay
     /// Streams begin with the present state, where there is one.
-    public var tellsState = false
+    public var sendsState = false
 
     public init() {}
 }
@@ -158,7 +158,7 @@ public final class FaultyServer: Sendable {
             }
             while let (head, body, count) = Self.request(in: pending) {
                 pending.removeFirst(count)
-                guard answer(fd, head, body) else { return }
+                guard handleRequest(fd, head, body) else { return }
             }
             let count = recv(fd, &block, block.count, 0)
             if count <= 0 { return }
@@ -169,17 +169,17 @@ public final class FaultyServer: Sendable {
     /// A whole request at the beginning of the bytes.
     private static func request(in bytes: [UInt8]) -> (String, [UInt8], Int)? {
         guard bytes.count >= 4 else { return nil }
-        for place in 0...(bytes.count - 4)
-        where bytes[place] == 13 && bytes[place + 1] == 10 && bytes[place + 2] == 13 {
-            let head = String(decoding: bytes[..<place], as: UTF8.self)
+        for offset in 0...(bytes.count - 4)
+        where bytes[offset] == 13 && bytes[offset + 1] == 10 && bytes[offset + 2] == 13 {
+            let head = String(decoding: bytes[..<offset], as: UTF8.self)
             var length = 0
             for line in head.split(separator: "\r\n")
             where line.lowercased().hasPrefix("content-length:") {
                 length = Int(line.dropFirst(15).drop { $0 == " " }) ?? 0
             }
-            let end = place + 4 + length
+            let end = offset + 4 + length
             guard bytes.count >= end else { return nil }
-            return (head, Array(bytes[(place + 4)..<end]), end)
+            return (head, Array(bytes[(offset + 4)..<end]), end)
         }
         return nil
     }
@@ -187,10 +187,10 @@ public final class FaultyServer: Sendable {
     // MARK: Answers
 
     /// False: the connection is to end.
-    private func answer(_ fd: Int32, _ head: String, _ body: [UInt8]) -> Bool {
-        let words = head.prefix { $0 != "\r\n" }.split(separator: " ")
-        guard words.count == 3, let key = words[1].split(separator: "/").last else { return false }
-        if words[0] == "GET", words[1].contains("/subscribe/") { return subscribe(fd, key, head) }
+    private func handleRequest(_ fd: Int32, _ head: String, _ body: [UInt8]) -> Bool {
+        let parts = head.prefix { $0 != "\r\n" }.split(separator: " ")
+        guard parts.count == 3, let key = parts[1].split(separator: "/").last else { return false }
+        if parts[0] == "GET", parts[1].contains("/subscribe/") { return subscribe(fd, key, head) }
 
         let number = state.withLock { state in
             state.injected.requests += 1
@@ -219,7 +219,7 @@ public final class FaultyServer: Sendable {
             return false
         }
         let reply = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
-        if words[0] == "GET" { return write(fd, reply) }
+        if parts[0] == "GET" { return write(fd, reply) }
         // One lock covers both, or a write that follows this reply could be published first.
         return fanOut.withLock { count in
             guard write(fd, reply) else { return false }
@@ -293,7 +293,7 @@ public final class FaultyServer: Sendable {
             case .reset: frames.append(Self.control("reset", "", isWebSocket))
             }
         }
-        if faults.tellsState || id != nil, let last = past.last {
+        if faults.sendsState || id != nil, let last = past.last {
             let state = Array("{\"initial\":true,".utf8) + last.body.dropFirst()
             frames.append(Self.frame(last.number, state, isWebSocket))
         }
@@ -333,7 +333,7 @@ public final class FaultyServer: Sendable {
             usleep(UInt32(faults.heldMs * 1000))
         }
         state.withLock { $0.history.append((event, key, body)) }
-        for place in streams { deliver(event, body, to: place) }
+        for index in streams { deliver(event, body, to: index) }
         guard event < faults.cutsBeforeEvent else { return }
         for fd in state.withLock({ Self.due(&$0, faults.cutEvery) }) {
             shutdown(fd, Int32(SHUT_RDWR))
@@ -348,38 +348,38 @@ public final class FaultyServer: Sendable {
         return ending
     }
 
-    private func deliver(_ event: Int, _ body: [UInt8], to place: Int) {
+    private func deliver(_ event: Int, _ body: [UInt8], to index: Int) {
         let (fd, frames) = state.withLock { state -> (Int32, [[UInt8]]) in
-            state.streams[place].count += 1
-            let number = state.streams[place].count
-            let isWebSocket = state.streams[place].isWebSocket
+            state.streams[index].count += 1
+            let number = state.streams[index].count
+            let isWebSocket = state.streams[index].isWebSocket
             let frame = Self.frame(event, body, isWebSocket)
             var frames: [[UInt8]] = []
             if Self.isDue(number, faults.droppedEvery) {
                 state.injected.dropped += 1
             } else if Self.isDue(number, faults.laggedEvery) {
                 state.injected.lagged += 1
-                let words = Self.control("lagged", "\"skipped\":1", isWebSocket)
-                return (state.streams[place].fd, [words])
+                let notice = Self.control("lagged", "\"skipped\":1", isWebSocket)
+                return (state.streams[index].fd, [notice])
             } else if Self.isDue(number, faults.doubledEvery) {
                 state.injected.doubled += 1
                 frames = [frame, frame]
             } else if Self.isDue(number, faults.swappedEvery),
-                state.streams[place].heldBack == nil
+                state.streams[index].heldBack == nil
             {
-                state.streams[place].heldBack = frame
+                state.streams[index].heldBack = frame
                 return (-1, [])
             } else {
                 frames = [frame]
             }
             // A dropped one does not overtake anybody.
-            if let late = state.streams[place].heldBack, !frames.isEmpty {
-                state.streams[place].heldBack = nil
+            if let late = state.streams[index].heldBack, !frames.isEmpty {
+                state.streams[index].heldBack = nil
                 state.injected.swapped += 1
                 frames.append(late)
             }
             state.injected.deliveries += frames.count
-            return (state.streams[place].fd, frames)
+            return (state.streams[index].fd, frames)
         }
         for frame in frames {
             guard faults.splits else {

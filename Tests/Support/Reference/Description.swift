@@ -44,10 +44,10 @@ public struct Operation: Sendable {
 }
 
 public struct Parameter: Sendable {
-    public enum Place: String, Sendable { case path, query, header }
+    public enum Location: String, Sendable { case path, query, header }
 
     public var name: String
-    public var place: Place
+    public var location: Location
     public var text: String
     /// A schema, as JSON.
     public var schema: String
@@ -82,20 +82,20 @@ public struct Sample: Sendable {
     /// More header fields, as `Name: value`.
     public var header: String?
     /// The node's reply, or the start of its stream.
-    public var answer: String
+    public var reply: String
     /// Hand-written code, for a call that can't be generated from the fields above.
     public var curl: String?
     public var javascript: String?
     public var python: String?
 
     public init(
-        _ path: String, body: String? = nil, header: String? = nil, answer: String,
+        _ path: String, body: String? = nil, header: String? = nil, reply: String,
         curl: String? = nil, javascript: String? = nil, python: String? = nil
     ) {
         self.path = path
         self.body = body
         self.header = header
-        self.answer = answer
+        self.reply = reply
         self.curl = curl
         self.javascript = javascript
         self.python = python

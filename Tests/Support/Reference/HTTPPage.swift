@@ -69,9 +69,10 @@ public enum HTTPPage {
         if !operation.parameters.isEmpty || operation.body != nil {
             text += "| takes | | |\n|---|---|---|\n"
             for parameter in operation.parameters {
-                let place =
-                    parameter.isRequired ? "\(parameter.place)" : "\(parameter.place), optional"
-                text += "| `\(parameter.name)` | \(place) | \(parameter.text) |\n"
+                let location =
+                    parameter.isRequired
+                    ? "\(parameter.location)" : "\(parameter.location), optional"
+                text += "| `\(parameter.name)` | \(location) | \(parameter.text) |\n"
             }
             if let body = operation.body { text += "| | body | \(body.text) |\n" }
             text += "\n"
@@ -83,8 +84,8 @@ public enum HTTPPage {
         ] where !sample.isEmpty {
             text += "\n```\(language)\n\(sample)\n```\n"
         }
-        let answer = operation.sample.answer
-        return answer.isEmpty ? text : text + "\n```json\n\(answer)\n```\n"
+        let reply = operation.sample.reply
+        return reply.isEmpty ? text : text + "\n```json\n\(reply)\n```\n"
     }
 
     /// The anchor that GitHub generates for a heading.

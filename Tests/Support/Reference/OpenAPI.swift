@@ -107,7 +107,7 @@ public enum OpenAPI {
             : parameter.schema
         return .object(
             [
-                ("name", .text(parameter.name)), ("in", .text(parameter.place.rawValue)),
+                ("name", .text(parameter.name)), ("in", .text(parameter.location.rawValue)),
                 ("description", .text(parameter.text)),
             ] + (parameter.isRequired ? [("required", .yes)] : [])
                 + [("schema", .raw(schema))])
@@ -128,10 +128,10 @@ public enum OpenAPI {
         }
         guard let schema = reply.schema else { return .object(members) }
         var content: [(String, JSONTree)] = [("schema", .raw(schema))]
-        if reply.status == operation.replies.first?.status, !operation.sample.answer.isEmpty {
+        if reply.status == operation.replies.first?.status, !operation.sample.reply.isEmpty {
             let isJSON = reply.type == "application/json"
-            let answer = operation.sample.answer
-            content.append(("example", isJSON ? .raw(answer) : .text(answer)))
+            let reply = operation.sample.reply
+            content.append(("example", isJSON ? .raw(reply) : .text(reply)))
         }
         var types: [(String, JSONTree)] = [(reply.type, .object(content))]
         if reply.mayBeEvents {

@@ -10,7 +10,8 @@ extension Reply {
 
 extension Paths {
     private static let user = Parameter(
-        name: "user", place: .path, text: "1 to 64 letters, digits, dots, dashes and underscores.",
+        name: "user", location: .path,
+        text: "1 to 64 letters, digits, dots, dashes and underscores.",
         schema: Schemas.userName,
         isRequired: true)
 
@@ -41,7 +42,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/auth/alice", body: #"{"secret":"open sesame"}"#,
-                    answer: #"{"token":"eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9…"}"#))
+                    reply: #"{"token":"eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9…"}"#))
         ])
 
     static let users = PathDescription(
@@ -51,10 +52,10 @@ extension Paths {
                 method: "GET", name: "listUsers", title: "List the users", text: "", access: .admin,
                 parameters: [
                     Parameter(
-                        name: "limit", place: .query, text: "The maximum number of results.",
+                        name: "limit", location: .query, text: "The maximum number of results.",
                         schema: #"{"type":"integer","minimum":0,"maximum":999999999999999}"#),
                     Parameter(
-                        name: "cursor", place: .query,
+                        name: "cursor", location: .query,
                         text: "The cursor from the previous page.",
                         schema: #"{"type":"integer","minimum":0,"maximum":999999999999999}"#),
                 ],
@@ -65,7 +66,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/admin/users?limit=1",
-                    answer: #"{"users":[\#(bob(#""is_active":true"#))],"cursor":"1"}"#))
+                    reply: #"{"users":[\#(bob(#""is_active":true"#))],"cursor":"1"}"#))
         ])
 
     static let oneUser = PathDescription(
@@ -88,7 +89,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/admin/users/bob", body: #"{"is_active":false}"#,
-                    answer: bob(#""is_active":false"#))),
+                    reply: bob(#""is_active":false"#))),
             Operation(
                 method: "DELETE", name: "deleteUser", title: "Delete a user",
                 text:
@@ -100,7 +101,7 @@ extension Paths {
                     .ended, .notAdmin, .error(404, "There is no such user."),
                 ],
                 sample: Sample(
-                    "/admin/users/bob", answer: bob(#""is_active":false,"is_deleted":true"#))),
+                    "/admin/users/bob", reply: bob(#""is_active":false,"is_deleted":true"#))),
         ])
 
     static let problems = PathDescription(
@@ -120,7 +121,7 @@ extension Paths {
                             #"{"type":"object","required":["problems"],"properties":{"problems":{"type":"array","items":{"type":"object"}}}}"#
                     ), .badRequest, .ended, .notAdmin,
                 ],
-                sample: Sample("/admin/problems", answer: #"{"problems":[]}"#))
+                sample: Sample("/admin/problems", reply: #"{"problems":[]}"#))
         ])
 
     static let channels = PathDescription(
@@ -136,7 +137,7 @@ extension Paths {
                 access: .admin,
                 parameters: [
                     Parameter(
-                        name: "prefix", place: .query,
+                        name: "prefix", location: .query,
                         text: "Only the channels whose names begin with this.",
                         schema: #"{"type":"string"}"#)
                 ],
@@ -147,16 +148,16 @@ extension Paths {
                             #"{"type":"object","required":["app","channels"],"properties":{"channels":{"type":"object"}}}"#
                     ), .badRequest, .ended, .notAdmin,
                 ],
-                sample: Sample("/admin/channels", answer: #"{"app":null,"channels":{}}"#))
+                sample: Sample("/admin/channels", reply: #"{"app":null,"channels":{}}"#))
         ])
 
     private static let search = [
         Parameter(
-            name: "user", place: .query,
+            name: "user", location: .query,
             text: "Only this user. `51` also finds `app:51` and `pusher:51`.",
             schema: #"{"type":"string"}"#),
         Parameter(
-            name: "topic", place: .query,
+            name: "topic", location: .query,
             text:
                 "Only topics that share a key with this one: `table/key`, `table/prefix*` or a table.",
             schema: #"{"type":"string"}"#),
@@ -172,7 +173,8 @@ extension Paths {
                 access: .admin,
                 parameters: search + [
                     Parameter(
-                        name: "limit", place: .query, text: "The most events. The default is 100.",
+                        name: "limit", location: .query,
+                        text: "The most events. The default is 100.",
                         schema: #"{"type":"integer","minimum":1,"maximum":1000}"#)
                 ],
                 replies: [
@@ -182,7 +184,7 @@ extension Paths {
                             #"{"type":"object","required":["events","silent"],"properties":{"silent":{"type":"array","items":{"type":"string"}},"events":{"type":"array","items":{"type":"object"}}}}"#
                     ), .badRequest, .ended, .notAdmin,
                 ],
-                sample: Sample("/admin/activity?user=51", answer: #"{"events":[],"silent":[]}"#))
+                sample: Sample("/admin/activity?user=51", reply: #"{"events":[],"silent":[]}"#))
         ])
 
     static let connections = PathDescription(
@@ -198,7 +200,7 @@ extension Paths {
                 access: .admin,
                 parameters: [
                     Parameter(
-                        name: "all", place: .query,
+                        name: "all", location: .query,
                         text: "`1` adds the other nodes of the cluster.",
                         schema: #"{"type":"string","enum":["0","1"]}"#)
                 ] + search,
@@ -211,7 +213,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/admin/connections?all=1",
-                    answer:
+                    reply:
                         #"{"count":1,"connections":[{"address":"127.0.0.1:5…","protocol":"http","user":null,"node":"127.0.0.1:6660","topic_count":0,"topics":[]}],"silent":[]}"#
                 ))
         ])
@@ -224,11 +226,11 @@ extension Paths {
                 access: .admin,
                 parameters: [
                     Parameter(
-                        name: "address", place: .path,
+                        name: "address", location: .path,
                         text: "The connection's address from the list, as in `127.0.0.1:50000`.",
                         schema: #"{"type":"string","minLength":1}"#, isRequired: true),
                     Parameter(
-                        name: "node", place: .query,
+                        name: "node", location: .query,
                         text:
                             "The node that has the connection, as in the list. The default is this node.",
                         schema: #"{"type":"string"}"#),
@@ -240,7 +242,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/admin/connections/127.0.0.1:50000",
-                    answer: #"{"message":"Closed"}"#))
+                    reply: #"{"message":"Closed"}"#))
         ])
 
     // These paths come last, because they end the login that the samples use.
@@ -265,7 +267,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/password", body: #"{"secret":"open sesame","new_secret":"open sesame"}"#,
-                    answer: #"{"token":"eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9…"}"#))
+                    reply: #"{"token":"eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9…"}"#))
         ])
 
     static let revocation = PathDescription(
@@ -302,7 +304,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/token/revoke", body: #"{"sub":"device-7"}"#,
-                    answer: #"{"message":"Revoked","known":false}"#))
+                    reply: #"{"message":"Revoked","known":false}"#))
         ])
 
     static let logout = PathDescription(
@@ -323,6 +325,6 @@ extension Paths {
                     .ended, .notPersonal,
                 ],
                 sample: Sample(
-                    "/logout", body: #"{"all":true}"#, answer: #"{"message":"Logged out"}"#))
+                    "/logout", body: #"{"all":true}"#, reply: #"{"message":"Logged out"}"#))
         ])
 }

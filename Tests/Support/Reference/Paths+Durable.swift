@@ -1,7 +1,7 @@
 extension Parameter {
     fileprivate static func field(_ name: String, _ text: String, _ pattern: String) -> Parameter {
         Parameter(
-            name: name, place: .header, text: text,
+            name: name, location: .header, text: text,
             schema: #"{"type":"string","pattern":"^(\#(pattern))$"}"#)
     }
 
@@ -25,7 +25,7 @@ extension Sample {
         let url = Operation.node + "/talk/log/answer"
         let (data, text) = (body.map { " --json '\($0)'" } ?? "", body.map { "'\($0)'" })
         return Sample(
-            "/talk/log/answer", answer: "",
+            "/talk/log/answer", reply: "",
             curl:
                 #"curl -X \#(method)\#(data) -H "Authorization: Bearer $TOKEN" -w '{"status":%{http_code}}\n' \#(url)"#,
             javascript: """
@@ -112,11 +112,11 @@ extension Paths {
                 parameters: [
                     .table, .key,
                     Parameter(
-                        name: "offset", place: .query,
+                        name: "offset", location: .query,
                         text: "Where to begin. `-1` is the oldest entry, and `now` the end.",
                         schema: #"{"type":"string","pattern":"^(now|\#(offset))$"}"#),
                     Parameter(
-                        name: "live", place: .query, text: "Wait for entries.",
+                        name: "live", location: .query, text: "Wait for entries.",
                         schema: #"{"enum":["long-poll","sse"]}"#),
                 ],
                 replies: [
@@ -134,7 +134,7 @@ extension Paths {
                     .error(413, "The next entry is too long as JSON or as events."),
                 ],
                 sample: Sample(
-                    "/talk/log/answer?offset=-1", answer: #"["Hello"]"#,
+                    "/talk/log/answer?offset=-1", reply: #"["Hello"]"#,
                     javascript:
                         "await (await fetch('\(Operation.node)/talk/log/answer?offset=-1')).json()",
                     python: """

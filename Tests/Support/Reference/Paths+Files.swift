@@ -1,6 +1,6 @@
 extension Paths {
     private static let filePath = Parameter(
-        name: "path", place: .path, text: "`USER/name`. A trailing slash means a folder.",
+        name: "path", location: .path, text: "`USER/name`. A trailing slash means a folder.",
         schema: #"{"type":"string","minLength":1,"maxLength":1024}"#, isRequired: true)
     private static let bytesSchema = #"{"type":"string","format":"binary"}"#
     private static let fileRefusals: [Reply] = [
@@ -15,11 +15,11 @@ extension Paths {
     ]
 
     private static func fileSample(
-        _ method: String, curl: String, body: String? = nil, answer: String, isJSON: Bool = true
+        _ method: String, curl: String, body: String? = nil, reply: String, isJSON: Bool = true
     ) -> Sample {
         let url = "http://127.0.0.1:6660/file/alice/hello.txt"
         return Sample(
-            "/file/alice/hello.txt", answer: answer,
+            "/file/alice/hello.txt", reply: reply,
             curl: #"curl \#(curl)-H "Authorization: Bearer $TOKEN" \#(url)"#,
             javascript: """
                 await (await fetch('\(url)', {
@@ -46,7 +46,7 @@ extension Paths {
                 parameters: [
                     filePath, .ttl, .ifMatch, .ifNoneMatch,
                     Parameter(
-                        name: "Content-Range", place: .header,
+                        name: "Content-Range", location: .header,
                         text: "`bytes FIRST-LAST/SIZE` resumes an interrupted upload.",
                         schema: #"{"type":"string"}"#),
                 ],
@@ -63,7 +63,7 @@ extension Paths {
                     ],
                 sample: fileSample(
                     "PUT", curl: "-X PUT -d Hello ", body: "Hello",
-                    answer:
+                    reply:
                         #"{"name":"hello.txt","size":5,"type":"text/plain","time":1798320000000,"sha256":"185f8db3…","id":"5c1e07a2…"}"#
                 )),
             Operation(
@@ -73,15 +73,15 @@ extension Paths {
                 parameters: [
                     filePath, .unchanged, .cursor,
                     Parameter(
-                        name: "limit", place: .query,
+                        name: "limit", location: .query,
                         text: "The maximum number of entries, up to 1000.",
                         schema: #"{"type":"integer","minimum":1}"#),
                     Parameter(
-                        name: "access_token", place: .query,
+                        name: "access_token", location: .query,
                         text: "The token, for a link or an image.",
                         schema: #"{"type":"string"}"#),
                     Parameter(
-                        name: "Range", place: .header, text: "One range of bytes.",
+                        name: "Range", location: .header, text: "One range of bytes.",
                         schema: #"{"type":"string"}"#),
                 ],
                 replies: [
@@ -94,7 +94,7 @@ extension Paths {
                     Reply(status: 304, text: "The file has not changed."), .notFound,
                     .error(416, "The range begins beyond the end."),
                 ] + fileRefusals,
-                sample: fileSample("GET", curl: "", answer: "Hello", isJSON: false)),
+                sample: fileSample("GET", curl: "", reply: "Hello", isJSON: false)),
             Operation(
                 method: "DELETE", name: "deleteFile", title: "Delete a file, or an empty folder",
                 text: "It also discards your interrupted upload of the file.", access: .owner,
@@ -104,7 +104,7 @@ extension Paths {
                     .notFound,
                 ]
                     + fileRefusals,
-                sample: fileSample("DELETE", curl: "-X DELETE ", answer: #"{"deleted":1}"#)),
+                sample: fileSample("DELETE", curl: "-X DELETE ", reply: #"{"deleted":1}"#)),
         ])
 
     static let filePiece = PathDescription(
@@ -128,6 +128,6 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/cluster/file", body: "{}",
-                    answer: #"{"error":"Only nodes of the cluster may ask this"}"#))
+                    reply: #"{"error":"Only nodes of the cluster may ask this"}"#))
         ])
 }

@@ -8,15 +8,15 @@ extension Paths {
             #"{"type":"object","required":["hooks","next"],"properties":{"hooks":{"type":"array","items":\#(hookSchema)},"next":{"type":["string","null"]}}}"#
     )
     private static let hookName = Parameter(
-        name: "name", place: .path, text: "Hook names are unique per user.",
+        name: "name", location: .path, text: "Hook names are unique per user.",
         schema: #"{"type":"string","pattern":"^[A-Za-z0-9._-]{1,64}$"}"#, isRequired: true)
     private static let hookPage = [
         Parameter(
-            name: "limit", place: .query,
+            name: "limit", location: .query,
             text: "The maximum number of hooks per page; 100 by default.",
             schema: #"{"type":"integer","minimum":1,"maximum":1000}"#),
         Parameter(
-            name: "cursor", place: .query, text: "The `next` value from the previous page.",
+            name: "cursor", location: .query, text: "The `next` value from the previous page.",
             schema: #"{"type":"string","maxLength":100}"#),
     ]
     private static let noHook = Reply.error(404, "There is no such hook.")
@@ -26,7 +26,7 @@ extension Paths {
         #""name":"orders","owner":"admin","kind":"webhook","topics":["orders/*"],"url":"http://127.0.0.1:8000/orders","wait":"0s","unless":null,"owed":0,"last_error":null,"last_error_at":null,"stopped":false,"expires_at":null"#
 
     /// Only the admin has webhooks, so these samples use the admin's token.
-    private static func webhookSample(_ method: String, body: String? = nil, answer: String)
+    private static func webhookSample(_ method: String, body: String? = nil, reply: String)
         -> Sample
     {
         let url = Operation.node + "/hooks/orders"
@@ -34,7 +34,7 @@ extension Paths {
         let verb = method == "GET" || method == "POST" ? "" : "-X \(method) "
         let json = body.map { "--json '\($0)' " } ?? ""
         return Sample(
-            "/hooks/orders", body: body, answer: answer,
+            "/hooks/orders", body: body, reply: reply,
             curl: "curl \(verb)\(json)-H \"Authorization: Bearer $ADMIN\" \(url)",
             javascript: "await \(call)('\(url)', \(payload){ token: admin })",
             python: Operation.pythonRequest("admin_client", method, "/hooks/orders", body))
@@ -71,7 +71,7 @@ extension Paths {
                     .notJSON, .error(429, "You have 32 hooks."), pushIsOff, .full,
                 ],
                 sample: webhookSample(
-                    "PUT", body: hookBody, answer: #"{\#(hookFields),"secret":"whsec_…"}"#)),
+                    "PUT", body: hookBody, reply: #"{\#(hookFields),"secret":"whsec_…"}"#)),
             Operation(
                 method: "GET", name: "getHook", title: "Read a hook",
                 text:
@@ -81,7 +81,7 @@ extension Paths {
                     Reply(status: 200, text: "The hook.", schema: hookSchema), .badRequest,
                     .noToken, noHook,
                 ],
-                sample: webhookSample("GET", answer: "{\(hookFields)}")),
+                sample: webhookSample("GET", reply: "{\(hookFields)}")),
             Operation(
                 method: "POST", name: "markSeen", title: "Mark entries of a log as seen",
                 text: "The hook no longer sends the log's entries up to this offset.",
@@ -98,14 +98,14 @@ extension Paths {
                 sample: webhookSample(
                     "POST",
                     body: #"{"seen":"orders/new","offset":"0001798320647123_0000256000000000"}"#,
-                    answer: "")),
+                    reply: "")),
             Operation(
                 method: "DELETE", name: "deleteHook", title: "Delete a hook",
                 text: "Its pending changes are dropped.", access: .signedIn, parameters: [hookName],
                 replies: [
                     Reply(status: 204, text: "It is deleted."), .badRequest, .noToken, noHook,
                 ],
-                sample: webhookSample("DELETE", answer: "")),
+                sample: webhookSample("DELETE", reply: "")),
         ])
 
     static let hooks = PathDescription(
@@ -116,7 +116,7 @@ extension Paths {
                 text: "A credential with topic lists sees only the hooks that it could create.",
                 access: .signedIn, parameters: hookPage,
                 replies: [hookList, .badRequest, .noToken],
-                sample: Sample("/hooks", answer: #"{"hooks":[],"next":null}"#))
+                sample: Sample("/hooks", reply: #"{"hooks":[],"next":null}"#))
         ])
 
     static let allHooks = PathDescription(
@@ -127,7 +127,7 @@ extension Paths {
                 text: "Here each hook also has an `id`.", access: .admin,
                 parameters: hookPage + [
                     Parameter(
-                        name: "owner", place: .query,
+                        name: "owner", location: .query,
                         text:
                             "Only this owner's hooks, as in `app:alice`. Follow `next` until it is null: a page may be empty.",
                         schema: #"{"type":"string","maxLength":200}"#)
@@ -135,7 +135,7 @@ extension Paths {
                 replies: [hookList, .badRequest, .noToken, .notAdmin],
                 sample: Sample(
                     "/admin/hooks",
-                    answer:
+                    reply:
                         #"{"hooks":[{"id":"00000000000000000000000001.orders",\#(hookFields)}],"next":null}"#
                 ))
         ])
@@ -148,14 +148,14 @@ extension Paths {
                 text: "Its pending changes are dropped.", access: .admin,
                 parameters: [
                     Parameter(
-                        name: "id", place: .path, text: "The hook's `id` from the list.",
+                        name: "id", location: .path, text: "The hook's `id` from the list.",
                         schema: #"{"type":"string","minLength":1}"#, isRequired: true)
                 ],
                 replies: [
                     Reply(status: 204, text: "It is deleted."), .badRequest, .noToken, .notAdmin,
                     noHook,
                 ],
-                sample: Sample("/admin/hooks/2s9p8x.phone", answer: ""))
+                sample: Sample("/admin/hooks/2s9p8x.phone", reply: ""))
         ])
 
     static let pushKey = PathDescription(
@@ -172,6 +172,6 @@ extension Paths {
                             #"{"type":"object","required":["key"],"properties":{"key":{"type":"string"}}}"#
                     ), .badRequest, pushIsOff,
                 ],
-                sample: Sample("/push-key", answer: #"{"key":"BP4z9KsN…"}"#))
+                sample: Sample("/push-key", reply: #"{"key":"BP4z9KsN…"}"#))
         ])
 }

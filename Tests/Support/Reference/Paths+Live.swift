@@ -4,29 +4,29 @@ extension Parameter {
     ]
 
     private static let raw = Parameter(
-        name: "raw", place: .query,
+        name: "raw", location: .query,
         text: "`true` makes the data of each event the value itself, for htmx, Turbo and Datastar.",
         schema: #"{"type":"boolean"}"#)
     private static let event = Parameter(
-        name: "event", place: .query,
+        name: "event", location: .query,
         text: "A name for the events. `*` names each one `table/key`.",
         schema: #"{"type":"string","minLength":1,"maxLength":128}"#)
     private static let hold = Parameter(
-        name: "hold", place: .query,
+        name: "hold", location: .query,
         text:
             "`table/key`: a record that is created if it is absent, and kept alive while the stream "
             + "is open. It needs the right to write that key.",
         schema: #"{"type":"string","pattern":"^[A-Za-z0-9-][A-Za-z0-9._-]{0,127}/.{1,1024}$"}"#,
         isRepeated: true)
     private static let linger = Parameter(
-        name: "linger", place: .query,
+        name: "linger", location: .query,
         text: "How long a held record outlives its last client: `10s` by default, at most `1h`.",
         schema: #"{"type":"string"}"#)
     private static let datastar = Parameter(
-        name: "datastar", place: .query, text: "Ignored. Datastar adds it to every request.",
+        name: "datastar", location: .query, text: "Ignored. Datastar adds it to every request.",
         schema: #"{"type":"string"}"#)
     private static let from = Parameter(
-        name: "from", place: .query,
+        name: "from", location: .query,
         text:
             "Where to begin in a [log](logs.md) that is named by key: `start`, `end` (the default), `-20` for "
             + "the last 20 entries, or an offset. `table/key:start` is for one log of several.",
@@ -35,17 +35,17 @@ extension Parameter {
     )
 
     fileprivate static let initial = Parameter(
-        name: "initial", place: .query,
+        name: "initial", location: .query,
         text: "`false` skips the existing records and sends only changes.",
         schema: #"{"type":"boolean"}"#)
     fileprivate static let lastEventID = Parameter(
-        name: "lastEventId", place: .query,
+        name: "lastEventId", location: .query,
         text:
             "The `id:` of the last event you received: the stream continues after it. Browsers send it "
             + "by themselves, as `Last-Event-ID`.",
         schema: #"{"type":"string"}"#)
     fileprivate static let accessToken = Parameter(
-        name: "access_token", place: .query,
+        name: "access_token", location: .query,
         text: "The token, for a browser's `EventSource`, which can't send it as a header.",
         schema: #"{"type":"string"}"#)
 }
@@ -81,7 +81,7 @@ extension Paths {
                             "The record belongs to another user, and the table's read rule is `owner`."
                         ),
                     ],
-                    sample: Sample(sample, answer: firstEvent))
+                    sample: Sample(sample, reply: firstEvent))
             ])
     }
 
@@ -98,10 +98,10 @@ extension Paths {
         [
             .table,
             Parameter(
-                name: "key", place: .query, text: "A key to listen to.",
+                name: "key", location: .query, text: "A key to listen to.",
                 schema: #"{"type":"string","minLength":1,"maxLength":1024}"#, isRepeated: true),
             Parameter(
-                name: "prefix", place: .query, text: "A prefix of the keys to listen to.",
+                name: "prefix", location: .query, text: "A prefix of the keys to listen to.",
                 schema: #"{"type":"string","maxLength":1024}"#, isRepeated: true),
         ], "/flights/subscribe?prefix=LH")
 
@@ -110,14 +110,14 @@ extension Paths {
         "It needs a `topic`, or a `hold`.",
         [
             Parameter(
-                name: "topic", place: .query,
+                name: "topic", location: .query,
                 text: "`table/key`, or `table/prefix*` for all keys with that prefix.",
                 schema:
                     ##"{"type":"string","pattern":"^[A-Za-z0-9-][A-Za-z0-9._-]{0,127}/.{1,1024}$"}"##,
                 isRepeated: true)
         ], "/subscribe?topic=flights/LH454&topic=weather/*")
 
-    static let listeners = PathDescription(
+    static let subscriberCount = PathDescription(
         path: "/{table}/subscribers/{key}", group: .updates,
         operations: [
             Operation(
@@ -132,7 +132,7 @@ extension Paths {
                             #"{"type":"object","required":["count"],"properties":{"count":{"type":"integer"}}}"#
                     ), .badRequest, .notReadable,
                 ],
-                sample: Sample("/flights/subscribers/LH454", answer: #"{"count":0}"#))
+                sample: Sample("/flights/subscribers/LH454", reply: #"{"count":0}"#))
         ])
 
     static let publish = PathDescription(
@@ -157,7 +157,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/flights/publish/LH454", body: #"{"value":"last call"}"#,
-                    answer: #"{"message":"Published"}"#))
+                    reply: #"{"message":"Published"}"#))
         ])
 
     static let socket = PathDescription(
@@ -171,7 +171,7 @@ extension Paths {
                     .upgrade, .badRequest, .error(426, "The request is not a WebSocket upgrade."),
                 ],
                 sample: Sample(
-                    "/ws", answer: #"{"id":1,"status":404,"error":"Key not found"}"#,
+                    "/ws", reply: #"{"id":1,"status":404,"error":"Key not found"}"#,
                     curl: "",
                     javascript: """
                         const socket = new WebSocket('ws://127.0.0.1:6660/ws')

@@ -1,12 +1,12 @@
 extension Parameter {
-    static let place = Parameter(
-        name: "from", place: .query,
+    static let fromParameter = Parameter(
+        name: "from", location: .query,
         text:
             "For a [log](logs.md): adds the `offset` at which a stream with this `from` would begin.",
         schema: #"{"type":"string","pattern":"^(start|end|-[0-9]{1,4}|[0-9]{16}_[0-9]{16})$"}"#)
 
     static let countedAfter = Parameter(
-        name: "after", place: .query,
+        name: "after", location: .query,
         text:
             "For a log, instead of `from`: adds `after`, the number of entries that follow this offset.",
         schema: #"{"type":"string","pattern":"^(start|[0-9]{16}_[0-9]{16})$"}"#)
@@ -15,15 +15,15 @@ extension Parameter {
         .ttl, .limit("keep", "The maximum number of entries to keep."),
         .limit("keep_bytes", "The maximum number of bytes to keep."),
         Parameter(
-            name: "keep_for", place: .query,
+            name: "keep_for", location: .query,
             text: "How long the log keeps an entry, as in `7d`.",
             schema: #"{"type":"string","pattern":"^(0|[1-9][0-9]{0,3}(d|h|m|s|ms)?)$"}"#),
         Parameter(
-            name: "If-None-Match", place: .header,
+            name: "If-None-Match", location: .header,
             text: "`*`: only if there is no such log yet.",
             schema: #"{"type":"string","pattern":"^[*]$"}"#),
         Parameter(
-            name: "Idempotency-Key", place: .header,
+            name: "Idempotency-Key", location: .header,
             text:
                 "Makes [a retry](logs.md#retry-safely) safe for five minutes: it appends nothing, and gets the first answer.",
             schema: #"{"type":"string","pattern":"^[!-~]{1,255}$"}"#),
@@ -31,7 +31,7 @@ extension Parameter {
 
     fileprivate static func limit(_ name: String, _ text: String) -> Parameter {
         Parameter(
-            name: name, place: .query, text: text,
+            name: name, location: .query, text: text,
             schema: #"{"type":"integer","minimum":0,"maximum":999999999999999}"#)
     }
 }
@@ -64,7 +64,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/inbox/append/alice?keep=1000", body: #"{"value":"Your flight is boarding"}"#,
-                    answer: #"{"offset":"0001798320647123_…"}"#))
+                    reply: #"{"offset":"0001798320647123_…"}"#))
         ])
 
     static let batchAppend = PathDescription(
@@ -96,7 +96,7 @@ extension Paths {
                 sample: Sample(
                     "/inbox/append?keep=1000",
                     body: #"{"keys":["alice","carol"],"value":"The gate has changed"}"#,
-                    answer:
+                    reply:
                         #"{"offsets":{"alice":"0001798320647124_…","carol":"0001798320647124_…"},"errors":{}}"#
                 ))
         ])
@@ -114,10 +114,10 @@ extension Paths {
                 parameters: [
                     .table, .key,
                     Parameter(
-                        name: "before", place: .query,
+                        name: "before", location: .query,
                         text: "Only entries with a smaller offset.", schema: Schemas.offset),
                     Parameter(
-                        name: "limit", place: .query,
+                        name: "limit", location: .query,
                         text: "The maximum number of entries; 20 by default.",
                         schema: #"{"type":"integer","minimum":1,"maximum":1000}"#),
                 ],
@@ -133,7 +133,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/inbox/entries/alice?limit=1",
-                    answer:
+                    reply:
                         #"{"entries":[{"offset":"0001798320647124_…","value":"The gate has changed"}],"more":true}"#
                 )),
             Operation(
@@ -143,7 +143,7 @@ extension Paths {
                 parameters: [
                     .table, .key,
                     Parameter(
-                        name: "offset", place: .query, text: "The entry's offset.",
+                        name: "offset", location: .query, text: "The entry's offset.",
                         schema: Schemas.offset, isRequired: true),
                 ],
                 replies: [
@@ -156,6 +156,6 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/inbox/entries/alice?offset=0001798320647124_0000000000000000",
-                    answer: #"{"deleted":1}"#)),
+                    reply: #"{"deleted":1}"#)),
         ])
 }

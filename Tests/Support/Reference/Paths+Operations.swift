@@ -1,7 +1,7 @@
 extension Paths {
     private static func figures(
         _ path: String, _ name: String, _ title: String, _ text: String, schema: String,
-        parameters: [Parameter] = [], replies: [Reply] = [], answer: String
+        parameters: [Parameter] = [], replies: [Reply] = [], reply: String
     ) -> PathDescription {
         PathDescription(
             path: path, group: .operations,
@@ -11,7 +11,7 @@ extension Paths {
                     parameters: parameters,
                     replies: [Reply(status: 200, text: "The current values.", schema: schema)]
                         + replies,
-                    sample: Sample(path, answer: answer))
+                    sample: Sample(path, reply: reply))
             ])
     }
 
@@ -19,7 +19,7 @@ extension Paths {
         "/health", "getHealth", "Check liveness",
         "For a container's health check. `queue_size` counts the changes that wait for replication.",
         schema: #"{"type":"object","required":["status","node_id","service","queue_size"]}"#,
-        answer:
+        reply:
             #"{"status":"healthy","node_id":"5e07a4d4ff3f66ee","service":"needletail","queue_size":0}"#
     )
 
@@ -32,7 +32,7 @@ extension Paths {
                 "The node is not ready: for example, it is loading, shutting down or refusing writes."
             )
         ],
-        answer: #"{"status":"ready"}"#)
+        reply: #"{"status":"ready"}"#)
 
     static let metrics = figures(
         "/metrics", "getMetrics", "Read the node's metrics",
@@ -41,13 +41,13 @@ extension Paths {
             #"{"type":"object","anyOf":[{"required":["node_id","key_count","wal_size","timestamp"]},{"required":["points"]}]}"#,
         parameters: [
             Parameter(
-                name: "history", place: .query,
+                name: "history", location: .query,
                 text:
                     "`1` gives the `points` of the console's charts instead, for the last 24 hours.",
                 schema: #"{"type":"string"}"#)
         ],
         replies: [.badRequest],
-        answer:
+        reply:
             #"{"node_id":"5e07a4d4ff3f66ee","key_count":11,"wal_size":16960,"timestamp":1797508689533}"#
     )
 
@@ -55,7 +55,7 @@ extension Paths {
         "/stats", "getStats", "Read a few metrics for a dashboard", "",
         schema: #"{"type":"object","required":["tables","total_keys","total_requests"]}"#,
         replies: [.badRequest],
-        answer:
+        reply:
             #"{"tables":4,"total_keys":11,"total_requests":63,"average_latency_ms":0.13878,"active_sse_connections":0}"#
     )
 
@@ -64,15 +64,15 @@ extension Paths {
         schema: #"{"anyOf":[{"type":"array","items":{"type":"string"}},{"type":"object"}]}"#,
         parameters: [
             Parameter(
-                name: "detail", place: .query, text: "`1` adds the details of each node.",
+                name: "detail", location: .query, text: "`1` adds the details of each node.",
                 schema: #"{"type":"string"}"#),
             Parameter(
-                name: "map", place: .query,
+                name: "map", location: .query,
                 text:
                     "`1` shows which nodes hold each group, and the running moves: see [spreading data](../guides/spread.md).",
                 schema: #"{"type":"string"}"#),
         ],
-        replies: [.badRequest], answer: #"["127.0.0.1:6660"]"#)
+        replies: [.badRequest], reply: #"["127.0.0.1:6660"]"#)
 
     static let join = PathDescription(
         path: "/cluster/join", group: .operations,
@@ -97,7 +97,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/cluster/join", body: #"{"sealed":"00"}"#,
-                    answer: #"{"error":"CLUSTER_SECRET is different here"}"#))
+                    reply: #"{"error":"CLUSTER_SECRET is different here"}"#))
         ])
 
     static let backup = PathDescription(
@@ -122,7 +122,7 @@ extension Paths {
                     .error(503, "The node is not ready, or the backup failed: the log says why."),
                 ],
                 sample: Sample(
-                    "/admin/backup", answer: "ntl-bak…",
+                    "/admin/backup", reply: "ntl-bak…",
                     curl:
                         #"curl -f -o monday.backup -H "Authorization: Bearer $ADMIN" 127.0.0.1:6660/admin/backup"#,
                     javascript: """
@@ -165,7 +165,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/admin/restore", body: "{}",
-                    answer:
+                    reply:
                         #"{"error":"The body has no valid backup records, or the node has too many tables"}"#
                 ))
         ])
@@ -188,6 +188,6 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/admin/snapshot",
-                    answer: #"{"status":"done","records":11,"bytes":1384,"ms":12}"#))
+                    reply: #"{"status":"done","records":11,"bytes":1384,"ms":12}"#))
         ])
 }

@@ -4,7 +4,8 @@
 /// method or a parameter is missing on either side.
 public enum Paths {
     public static let all: [PathDescription] = [
-        record, defaultRecord, store, keys, count, home, keyStream, tableStream, stream, listeners,
+        record, defaultRecord, store, keys, count, home, keyStream, tableStream, stream,
+        subscriberCount,
         publish, append, batchAppend, entryPages, durableLog, socket, table, tables, ownRecord,
         ownKeys, ownStream,
         ownStreams, usage,
@@ -21,18 +22,18 @@ public enum Paths {
 
 extension Parameter {
     static let table = Parameter(
-        name: "table", place: .path,
+        name: "table", location: .path,
         text:
             "Created by its first record. 1 to 128 letters, digits, dots, dashes and underscores.",
         schema:
             ##"{"type":"string","pattern":"^(?!(key|auth|signup|login|logout|token|apikeys|usage|v1|subscribe|ws|client|membership|health|ready|metrics|stats|admin|dashboard|cluster|store|docs|password|file|hooks|push-key|needletail.js|openapi.json|assets|favicon.ico|robots.txt)$)[A-Za-z0-9-][A-Za-z0-9._-]{0,127}$"}"##,
         isRequired: true)
     static let key = Parameter(
-        name: "key", place: .path,
+        name: "key", location: .path,
         text: "1 to 1024 bytes, percent-encoded. A slash needs no encoding: `rooms/7` is one key.",
         schema: #"{"type":"string","minLength":1,"maxLength":1024}"#, isRequired: true)
     static let ttl = Parameter(
-        name: "ttl", place: .query,
+        name: "ttl", location: .query,
         text:
             "The record's TTL, as in `30s`, `1h30m` or `7d`. Without it, the record never expires.",
         schema:
@@ -41,25 +42,25 @@ extension Parameter {
     /// An ETag, or a star. openapi-python-client drops an operation that has `const` in a header.
     private static let tagSchema = ##"{"type":"string","pattern":"^([*]|(W/)?\"[!#-~]*\")$"}"##
     static let ifMatch = Parameter(
-        name: "If-Match", place: .header,
+        name: "If-Match", location: .header,
         text: "Only if the record matches an `ETag`, or its version in quotes, `\"3\"`.",
         schema: Self.tagSchema)
     static let ifNoneMatch = Parameter(
-        name: "If-None-Match", place: .header,
+        name: "If-None-Match", location: .header,
         text: "`*`: only if there is no such record yet.", schema: Self.tagSchema)
     static let unchanged = Parameter(
-        name: "If-None-Match", place: .header,
+        name: "If-None-Match", location: .header,
         text: "An `ETag`. The response is 304 without a body if the record has not changed.",
         schema: Self.tagSchema)
     static let prefix = Parameter(
-        name: "prefix", place: .query, text: "Only keys that begin with this.",
+        name: "prefix", location: .query, text: "Only keys that begin with this.",
         schema: #"{"type":"string","maxLength":1024}"#)
     static let limit = Parameter(
-        name: "limit", place: .query,
+        name: "limit", location: .query,
         text: "The maximum number of results. Without it, all are streamed.",
         schema: #"{"type":"integer","minimum":1,"maximum":10000}"#)
     static let cursor = Parameter(
-        name: "cursor", place: .query,
+        name: "cursor", location: .query,
         text: "The cursor from the `Link` header of the previous page.",
         schema:
             ##"{"type":"string","pattern":"^([A-Za-z0-9_-]{4})*([A-Za-z0-9_-]{4}|[A-Za-z0-9_-][AQgw]|[A-Za-z0-9_-]{2}[AEIMQUYcgkosw048])$"}"##
@@ -116,13 +117,14 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/flights/key/LH454?ttl=1d", body: #"{"state":"boarding","gate":"B42"}"#,
-                    answer:
+                    reply:
                         #"{"value":{"state":"boarding","gate":"B42"},"version":1,"timestamp":1797508689136,"owner":"alice","expires_at":1797595089136}"#
                 )),
             Operation(
                 method: "GET", name: "getRecord", title: "Read a record",
                 text: "A version counts the changes of its key. `HEAD` answers without the body.",
-                access: .readers, parameters: [.table, .key, .place, .countedAfter, .unchanged],
+                access: .readers,
+                parameters: [.table, .key, .fromParameter, .countedAfter, .unchanged],
                 replies: [
                     .record(200, "The record."), Reply(status: 304, text: "It has not changed."),
                     .badRequest, .notReadable, .notFound,
@@ -130,7 +132,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/flights/key/LH454",
-                    answer:
+                    reply:
                         #"{"value":{"state":"boarding","gate":"B42"},"version":1,"timestamp":1797508689136,"owner":"alice","expires_at":1797595089136}"#
                 )),
             Operation(
@@ -150,7 +152,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/flights/key/LH454", body: #"{"gate":"B44"}"#,
-                    answer:
+                    reply:
                         #"{"value":{"state":"boarding","gate":"B44"},"version":2,"timestamp":1797508689165,"owner":"alice","expires_at":1797595089136}"#
                 )),
             Operation(
@@ -163,7 +165,7 @@ extension Paths {
                     .badRequest, .noToken, .notFound, .changed,
                 ],
                 sample: Sample(
-                    "/flights/key/LH454", answer: #"{"message":"Deleted locally"}"#)),
+                    "/flights/key/LH454", reply: #"{"message":"Deleted locally"}"#)),
         ])
 
     /// The record operations for the table `default`, under the shorter path `/key/{key}`.
@@ -196,7 +198,7 @@ extension Paths {
                         headers: [("Link", "The URL of the next page, if there is one.")]),
                     .badRequest, .notReadable, .error(404, "There is no such table."),
                 ],
-                sample: Sample("/flights/keys?prefix=LH", answer: #"["LH454","LH455"]"#)),
+                sample: Sample("/flights/keys?prefix=LH", reply: #"["LH454","LH455"]"#)),
             Operation(
                 method: "POST", name: "getRecords", title: "Read several records",
                 text: "Missing keys are left out of the response.", access: .readers,
@@ -214,7 +216,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/flights/keys", body: #"["LH454","LH456"]"#,
-                    answer:
+                    reply:
                         #"{"LH454":{"value":{"gate":"B42"},"version":4,"timestamp":1797508689136,"owner":"alice"}}"#
                 )),
             Operation(
@@ -227,7 +229,7 @@ extension Paths {
                 parameters: [
                     .table,
                     Parameter(
-                        name: "prefix", place: .query,
+                        name: "prefix", location: .query,
                         text: "The keys that begin with this. An empty prefix is the whole table.",
                         schema: Parameter.prefix.schema, isRequired: true),
                 ],
@@ -245,7 +247,7 @@ extension Paths {
                     .error(403, "You may change no key with this prefix."),
                     .error(409, "In a cluster: the table is strong. Delete its keys one by one."),
                 ],
-                sample: Sample("/flights/keys?prefix=LH455", answer: #"{"deleted":1}"#)),
+                sample: Sample("/flights/keys?prefix=LH455", reply: #"{"deleted":1}"#)),
         ])
 
     static let count = PathDescription(
@@ -263,7 +265,7 @@ extension Paths {
                             #"{"type":"object","required":["count"],"properties":{"count":{"type":"integer"}}}"#
                     ), .badRequest, .notReadable,
                 ],
-                sample: Sample("/flights/count?prefix=LH", answer: #"{"count":2}"#))
+                sample: Sample("/flights/count?prefix=LH", reply: #"{"count":2}"#))
         ])
 
     static let store = PathDescription(
@@ -285,7 +287,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/flights/store", body: #"{"LH454":{"gate":"B42"},"LH455":{"gate":"A18"}}"#,
-                    answer: #"{"stored":2}"#)),
+                    reply: #"{"stored":2}"#)),
             Operation(
                 method: "GET", name: "listRecords", title: "List records",
                 text: "The records, by key.",
@@ -299,7 +301,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/flights/store?limit=1",
-                    answer:
+                    reply:
                         #"{"LH454":{"value":{"gate":"B42"},"version":4,"timestamp":1797508689136,"owner":"alice"}}"#
                 )),
         ])
@@ -312,7 +314,7 @@ extension Paths {
                 Reply(
                     status: 200, text: "A page.", schema: #"{"type":"string"}"#, type: "text/html")
             ],
-            sample: Sample(path, answer: "", javascript: "", python: ""))
+            sample: Sample(path, reply: "", javascript: "", python: ""))
     }
 
     static let home = PathDescription(
@@ -333,7 +335,7 @@ extension Paths {
                     .badRequest, .noToken, .tooLong, .notJSON, .full,
                 ],
                 sample: Sample(
-                    "/", body: #"{"gate":"B42","state":"boarding"}"#, answer: #"{"stored":2}"#)),
+                    "/", body: #"{"gate":"B42","state":"boarding"}"#, reply: #"{"stored":2}"#)),
         ])
 
     // MARK: Tables
@@ -357,7 +359,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/admin/tables",
-                    answer:
+                    reply:
                         #"{"tables":[{"name":"default","keys":3,"bytes":65,"listeners":0,"read":"public","write":"owner","consistency":"eventual"}]}"#
                 ))
         ])
@@ -375,7 +377,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/flights",
-                    answer:
+                    reply:
                         #"{"table":"flights","read":"public","write":"owner","consistency":"eventual","spread":true,"logs":"strong"}"#
                 )),
             Operation(
@@ -394,7 +396,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/notes", body: #"{"read":"owner"}"#,
-                    answer:
+                    reply:
                         #"{"table":"notes","read":"owner","write":"owner","consistency":"eventual","spread":true,"logs":"strong"}"#
                 )),
         ])

@@ -32,7 +32,7 @@ extension Paths {
         #"{"type":["array","null"],"maxItems":64,"items":{"type":"string","minLength":1,"maxLength":1153}}"#
 
     private static let adaLogin = #"{"email":"ada@example.org","password":"correct horse"}"#
-    private static let tokensAnswer =
+    private static let tokensReply =
         #"{"access_token":"eyJhbGci…","refresh_token":"eyJhbGci…","token_type":"Bearer","expires_in":3600,"user":{"id":"2s9p8x…","email":"ada@example.org","username":"ada","is_active":true,"created_at":"2026-12-17T11:58:09.136Z"}}"#
 
     static let signup = PathDescription(
@@ -60,7 +60,7 @@ extension Paths {
                     "/signup",
                     body:
                         #"{"email":"ada@example.org","username":"ada","password":"correct horse"}"#,
-                    answer:
+                    reply:
                         #"{"id":"2s9p8x…","email":"ada@example.org","username":"ada","is_active":true,"created_at":"2026-12-17T11:58:09.136Z"}"#
                 )),
             page(
@@ -89,7 +89,7 @@ extension Paths {
                     .error(503, "Too many logins at once: try again in a few seconds."),
                 ],
                 sample: Sample(
-                    "/login", body: adaLogin, answer: tokensAnswer)),
+                    "/login", body: adaLogin, reply: tokensReply)),
             page(
                 "/login", "getLoginPage", "Open the login page", "For people, with a browser."),
         ])
@@ -117,7 +117,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/token/refresh", body: #"{"refresh_token":"eyJhbGci…"}"#,
-                    answer: tokensAnswer,
+                    reply: tokensReply,
                     curl: """
                         REFRESH=$(curl -s --json '\(adaLogin)' \(Operation.node)/login | sed 's/.*"refresh_token":"//; s/".*//')
                         curl --json '{"refresh_token":"'$REFRESH'"}' \(Operation.node)/token/refresh
@@ -155,7 +155,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/apikeys", body: #"{"name":"my program"}"#,
-                    answer:
+                    reply:
                         #"{"id":"5hk2…","key":"ntl_…","is_active":true,"name":"my program","key_prefix":"ntl_Zm9v…","scopes":["read","write"],"expires_at":null,"created_at":"2026-12-17T11:58:09.136Z","last_used_at":null}"#
                 )),
             Operation(
@@ -170,7 +170,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/apikeys",
-                    answer:
+                    reply:
                         #"{"api_keys":[{"id":"5hk2…","name":"my program","key_prefix":"ntl_Zm9v…","scopes":["read","write"],"is_active":true,"expires_at":null,"created_at":"2026-12-17T11:58:09.136Z","last_used_at":null}],"count":1}"#
                 )),
         ])
@@ -184,7 +184,7 @@ extension Paths {
                 access: .signedIn,
                 parameters: [
                     Parameter(
-                        name: "id", place: .path, text: "The key's `id` from the list.",
+                        name: "id", location: .path, text: "The key's `id` from the list.",
                         schema: #"{"type":"string","minLength":1}"#, isRequired: true)
                 ],
                 replies: [
@@ -192,7 +192,7 @@ extension Paths {
                     .error(404, "You have no such key."),
                 ],
                 sample: Sample(
-                    "/apikeys/5hk2", answer: #"{"error":"You have no API key with this id"}"#))
+                    "/apikeys/5hk2", reply: #"{"error":"You have no API key with this id"}"#))
         ])
 
     static let usage = PathDescription(
@@ -205,7 +205,7 @@ extension Paths {
                 access: .signedIn,
                 parameters: [
                     Parameter(
-                        name: "period", place: .query, text: "`hour` or `day`.",
+                        name: "period", location: .query, text: "`hour` or `day`.",
                         schema: #"{"enum":["hour","day"]}"#)
                 ],
                 replies: [
@@ -217,7 +217,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/usage",
-                    answer:
+                    reply:
                         #"{"period":"hour","usage":[{"time":"2026-12-17T12:00:00.000Z","requests":2,"reads":1,"writes":1,"deletes":0,"failures":0,"bytes_in":5,"bytes_out":5}]}"#
                 ))
         ])
@@ -236,7 +236,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/usage/stats",
-                    answer:
+                    reply:
                         #"{"total":{"requests":2,"reads":1,"writes":1,"deletes":0,"failures":0,"bytes_in":5,"bytes_out":5},"today":{"requests":2,"reads":1,"writes":1,"deletes":0,"failures":0,"bytes_in":5,"bytes_out":5}}"#
                 ))
         ])
@@ -247,7 +247,7 @@ extension Paths {
         headers: [("ETag", "Identifies this state, for `If-Match`.")])
 
     private static let consistency = Parameter(
-        name: "X-Consistency", place: .header,
+        name: "X-Consistency", location: .header,
         text:
             "`strong`: the response waits until the write is on disk; in a cluster, on a majority of the nodes.",
         schema: #"{"enum":["eventual","strong"]}"#)
@@ -271,7 +271,7 @@ extension Paths {
                 ],
                 sample: Sample(
                     "/v1/kv/greeting",
-                    answer:
+                    reply:
                         #"{"success":true,"key":"greeting","primary_node":"http://127.0.0.1:6660","replicas":0}"#,
                     curl:
                         #"curl -X PUT -H "X-API-Key: $KEY" -H 'Content-Type: text/plain' -d 'Hello' http://127.0.0.1:6660/v1/kv/greeting"#,
@@ -292,7 +292,7 @@ extension Paths {
                 parameters: [
                     .key, .unchanged,
                     Parameter(
-                        name: "local", place: .query,
+                        name: "local", location: .query,
                         text: "`1` asks for the copy that this node has.",
                         schema: #"{"enum":["1"]}"#),
                 ],
@@ -302,7 +302,7 @@ extension Paths {
                     .noScope, .notFound, .tooOften,
                 ],
                 sample: Sample(
-                    "/v1/kv/greeting", answer: "Hello",
+                    "/v1/kv/greeting", reply: "Hello",
                     javascript: """
                         await (await fetch('http://127.0.0.1:6660/v1/kv/greeting', {
                           headers: { Authorization: `Bearer ${token}` }
@@ -322,7 +322,7 @@ extension Paths {
                 replies: [.stored, .badRequest, .noKey, .noScope, .changed, .tooOften],
                 sample: Sample(
                     "/v1/kv/greeting",
-                    answer:
+                    reply:
                         #"{"success":true,"key":"greeting","primary_node":"http://127.0.0.1:6660","replicas":0}"#
                 )),
         ])
@@ -340,7 +340,7 @@ extension Paths {
                         headers: [("Link", "The next page, if there is one.")]), .badRequest,
                     .noKey, .noScope, .tooOften,
                 ],
-                sample: Sample("/v1/kv?prefix=g", answer: #"["greeting"]"#))
+                sample: Sample("/v1/kv?prefix=g", reply: #"["greeting"]"#))
         ])
 
     private static func own(
@@ -363,7 +363,7 @@ extension Paths {
                     ],
                     sample: Sample(
                         sample,
-                        answer:
+                        reply:
                             #"data: {"event":"Updated","table":"default","key":"greeting","initial":true,"value":{"value":"Hello","version":1,"timestamp":1797508689136,"owner":"alice"}}"#,
                         curl: #"curl -N -H "X-API-Key: $KEY" http://127.0.0.1:6660"# + sample))
             ])
@@ -377,10 +377,10 @@ extension Paths {
         "/v1/subscribe", "watchOwnSpace", "Listen to all of your keys, or some",
         [
             Parameter(
-                name: "key", place: .query, text: "A key to listen to.",
+                name: "key", location: .query, text: "A key to listen to.",
                 schema: #"{"type":"string","minLength":1,"maxLength":1024}"#, isRepeated: true),
             Parameter(
-                name: "prefix", place: .query, text: "A prefix of the keys to listen to.",
+                name: "prefix", location: .query, text: "A prefix of the keys to listen to.",
                 schema: #"{"type":"string","maxLength":1024}"#, isRepeated: true),
         ], "/v1/subscribe")
 }

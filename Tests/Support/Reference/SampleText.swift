@@ -16,16 +16,19 @@ extension Operation {
 
     public var curl: String {
         if let own = sample.curl { return own }
-        var words = ["curl"]
-        if isStream { words.append("-N") }
+        var arguments = ["curl"]
+        if isStream { arguments.append("-N") }
         // With a body curl sends POST by itself.
-        if method != "GET", method != "POST" || sample.body == nil { words.append("-X \(method)") }
-        if let body = sample.body {
-            words.append("--json '\(method == "PUT" && wrapsValue ? "{\"value\":\(body)}" : body)'")
+        if method != "GET", method != "POST" || sample.body == nil {
+            arguments.append("-X \(method)")
         }
-        if let token { words.append("-H \"Authorization: Bearer $\(token.shell)\"") }
-        words.append(url.contains { "?&*".contains($0) } ? "'\(url)'" : url)
-        return words.joined(separator: " ")
+        if let body = sample.body {
+            arguments.append(
+                "--json '\(method == "PUT" && wrapsValue ? "{\"value\":\(body)}" : body)'")
+        }
+        if let token { arguments.append("-H \"Authorization: Bearer $\(token.shell)\"") }
+        arguments.append(url.contains { "?&*".contains($0) } ? "'\(url)'" : url)
+        return arguments.joined(separator: " ")
     }
 
     public var javascript: String {

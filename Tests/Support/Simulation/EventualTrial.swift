@@ -44,16 +44,16 @@ public struct EventualTrial {
     }
 
     /// A message or an operation in flight.
-    private enum Flight {
+    private enum InFlight {
         case live(Int, Batch)
         case append(Int, run: Int, Batch, expecting: UInt64)
         case appended(Int, run: Int, Appended)
         case read(Int, run: Int, Origin, after: UInt64)
         case wasRead(Int, run: Int, Origin, [(sequence: UInt64, batch: Batch)])
-        case ask(Int, run: Int, of: Int)
-        case copy(Int, run: Int, CopyHead, from: Int, thereRun: Int)
+        case requestCopy(Int, run: Int, of: Int)
+        case copy(Int, run: Int, CopyHead, from: Int, sourceRun: Int)
         /// One record of a copy. Records are read key by key, each in its state at that moment.
-        case copied(Int, run: Int, number: Int, from: Int, thereRun: Int, key: UInt8, Entry?)
+        case copied(Int, run: Int, number: Int, from: Int, sourceRun: Int, key: UInt8, Entry?)
         case relay(Int, run: Int, after: Stamp, key: UInt8)
     }
 
@@ -71,25 +71,25 @@ public struct EventualTrial {
     private var random: Random
     private var now: Int64 = 1_000_000
     private var nodes: [Node] = []
-    private var flights: [Flight] = []
+    private var flights: [InFlight] = []
     private var engine: [Origin: SimulatedSubject<Batch>] = [:]
     private var writes: [Write] = []
     private var nextOrigin: Origin = 1
     private var trimmed: Set<Origin> = []
-    private var isMended = false
+    private var isHealed = false
     /// A node has sent what only a node with a map may send.
     private var isFiltering = false
     private var counts = Counts()
-    private var tell: ((String) -> Void)?
+    private var trace: ((String) -> Void)?
 
-    /// `tell` receives one line per event, to trace a replayed seed.
+    /// `trace` receives one line per event, to trace a replayed seed.
     public static func run(
-        seed: UInt64, flaw: Flaw? = nil, tell: ((String) -> Void)? = nil
+        seed: UInt64, flaw: Flaw? = nil, trace: ((String) -> Void)? = nil
     ) throws(Finding) -> Counts {
         var trial = EventualTrial(seed: seed, flaw: flaw)
-        trial.tell = tell
+        trial.trace = trace
         for _ in 0..<50 + trial.random.below(400) { trial.step() }
-        try trial.mend()
+        try trial.healAndVerify()
         return trial.counts
     }
 
@@ -144,34 +144,34 @@ public struct EventualTrial {
             let origin = nodes[index].origin
             trimmed.insert(origin)
             engine[origin]?.trim(to: random.below(4))
-            excuseLosses()
+            markPossibleLosses()
         default:
             if random.once(in: 3) {
                 wipe(index)
             } else if random.once(in: 4) {
                 now += 86_400_000
             } else {
-                calm()
+                runWithoutFaults()
             }
         }
     }
 
     /// Runs without faults for a while, so that tombstones are dropped. Messages already in flight
     /// arrive afterwards.
-    private mutating func calm() {
+    private mutating func runWithoutFaults() {
         let delayed = flights
         flights = []
-        isMended = true
+        isHealed = true
         for index in nodes.indices {
             nodes[index].isCut = false
             if !nodes[index].isUp { start(index) }
         }
-        for _ in 0..<(isRough ? random.below(30) : 8) { round() }
-        isMended = false
+        for _ in 0..<(isRough ? random.below(30) : 8) { runRound() }
+        isHealed = false
         flights += delayed
     }
 
-    private mutating func round() {
+    private mutating func runRound() {
         now += 600
         for index in nodes.indices {
             tick(index)
@@ -193,24 +193,24 @@ public struct EventualTrial {
             return endSync(index)
         }
         let key = [UInt8(random.below(Int(EventualTrial.keys)))]
-        let there = nodes[index].records.records[key]
+        let existing = nodes[index].records.records[key]
         let isDelete =
-            there.map { !$0.isTombstone } ?? false && random.once(in: hasCollections ? 5 : 2)
+            existing.map { !$0.isTombstone } ?? false && random.once(in: hasCollections ? 5 : 2)
         let value = isDelete ? [] : [UInt8(truncatingIfNeeded: writes.count), nodes[index].origin]
         var entry = Entry(key: key, value: value, stamp: stamp, isTombstone: isDelete)
-        if hasCollections, !isDelete, let there, !there.isTombstone {
-            entry = entry.splice(on: there.stamp)
+        if hasCollections, !isDelete, let existing, !existing.isTombstone {
+            entry = entry.splice(on: existing.stamp)
         }
         nodes[index].run { $0.writeLocalChange(entry, &$1) }
         writes.append(Write(entry: entry))
-        tell?("\(now) node \(stamp.origin) writes \(text(entry))")
+        trace?("\(now) node \(stamp.origin) writes \(describe(entry))")
         counts.writes += 1
     }
 
     private mutating func tick(_ index: Int) {
         guard nodes[index].isUp else { return }
         let time = clock(index)
-        carryOut(nodes[index].run { $0.tick(at: time, &$1) }, of: index)
+        execute(nodes[index].run { $0.tick(at: time, &$1) }, of: index)
     }
 
     private mutating func beginSync(_ index: Int) {
@@ -251,24 +251,24 @@ public struct EventualTrial {
     private mutating func crash(_ index: Int) {
         guard nodes[index].isUp else { return }
         counts.crashes += 1
-        tell?("\(now) node \(nodes[index].origin) crashes")
+        trace?("\(now) node \(nodes[index].origin) crashes")
         nodes[index].isUp = false
         nodes[index].sync = nil
         nodes[index].records.crash(keeping: random.once(in: 2) ? 0 : random.below(20))
         for entry in nodes[index].replica.unstored where entry.stamp.origin == nodes[index].origin {
             guard nodes[index].records.records[entry.key].map({ $0.stamp < entry.stamp }) ?? true,
-                let place = writes.firstIndex(where: { $0.entry.stamp == entry.stamp })
+                let position = writes.firstIndex(where: { $0.entry.stamp == entry.stamp })
             else { continue }
-            writes[place].wasDropped = true
+            writes[position].wasDropped = true
         }
-        excuseLosses()
+        markPossibleLosses()
     }
 
     private mutating func start(_ index: Int) {
         let (epoch, found) = nodes[index].records.recover()
         nodes[index].runs += 1
         nodes[index].isUp = true
-        tell?(
+        trace?(
             "\(now) node \(nodes[index].origin) starts epoch \(epoch), found \(found.last) stored \(found.stored)"
         )
         nodes[index].replica = replica(nodes[index].origin, epoch, nodes.map(\.origin), found)
@@ -284,7 +284,7 @@ public struct EventualTrial {
             nodes.allSatisfy({ $0.records.followed.isSubset(of: nodes.map(\.origin)) })
         else { return }
         counts.wipes += 1
-        tell?("\(now) node \(nodes[index].origin) gets a new disk and is \(nextOrigin) now")
+        trace?("\(now) node \(nodes[index].origin) gets a new disk and is \(nextOrigin) now")
         let old = nodes[index].origin
         nodes[index].isUp = false
         let unstored = Set(nodes[index].replica.unstored.map(\.stamp.rawValue))
@@ -296,10 +296,10 @@ public struct EventualTrial {
                 && !$0.wasDropped && !$0.entry.isSplice
                 && !unstored.contains($0.entry.stamp.rawValue)
         }
-        excuseLosses()
+        markPossibleLosses()
         for write in mustSurvive {
-            for place in writes.indices where writes[place].entry.stamp == write.entry.stamp {
-                writes[place].mayBeLost = false
+            for position in writes.indices where writes[position].entry.stamp == write.entry.stamp {
+                writes[position].mayBeLost = false
             }
         }
         nodes[index].origin = nextOrigin
@@ -322,7 +322,7 @@ public struct EventualTrial {
     }
 
     /// Marks the writes that may be lost: those on no disk, in no memory, and not whole in `E`.
-    private mutating func excuseLosses() {
+    private mutating func markPossibleLosses() {
         let known = nodes.reduce(Stamp(rawValue: 0)) { max($0, $1.replica.horizon) }
         let read = engine.filter { subject in
             nodes.contains {
@@ -331,22 +331,22 @@ public struct EventualTrial {
         }
         let entries = read.values.flatMap { $0.messages.flatMap(\.message.entries) }
         let stored = Set(entries.filter { !$0.isSplice }.map(\.stamp.rawValue))
-        for place in writes.indices where !writes[place].mayBeLost {
-            let entry = writes[place].entry
+        for position in writes.indices where !writes[position].mayBeLost {
+            let entry = writes[position].entry
             if entry.stamp <= known || stored.contains(entry.stamp.rawValue) { continue }
             if nodes.contains(where: {
                 $0.records.records[entry.key].map { $0.stamp >= entry.stamp } ?? false
             }) {
                 continue
             }
-            writes[place].mayBeLost = true
+            writes[position].mayBeLost = true
             counts.lost += 1
         }
     }
 
     // MARK: The network and the engine
 
-    private mutating func carryOut(_ outputs: [Output], of index: Int) {
+    private mutating func execute(_ outputs: [Output], of index: Int) {
         let run = nodes[index].runs
         for output in outputs {
             switch output {
@@ -354,7 +354,7 @@ public struct EventualTrial {
                 if batch.filter != nil { isFiltering = true }
                 guard !nodes[index].isCut else { continue }
                 for other in nodes.indices where other != index {
-                    if isMended || !random.once(in: 5) { flights.append(.live(other, batch)) }
+                    if isHealed || !random.once(in: 5) { flights.append(.live(other, batch)) }
                 }
             case .send: isFiltering = true
             case .append(let batch, let expected):
@@ -363,7 +363,7 @@ public struct EventualTrial {
                 flights.append(.read(index, run: run, origin, after: sequence))
             case .requestCopy(let origin):
                 if let other = nodes.firstIndex(where: { $0.origin == origin }) {
-                    flights.append(.ask(index, run: run, of: other))
+                    flights.append(.requestCopy(index, run: run, of: other))
                 }
             case .relay(let stamp):
                 flights.append(.relay(index, run: run, after: stamp, key: 0))
@@ -374,22 +374,22 @@ public struct EventualTrial {
     private mutating func deliverOne() {
         guard !flights.isEmpty else { return }
         // Deliver mostly in order, so that the trial makes progress. Sometimes pick any message.
-        let place = random.below(random.once(in: 3) ? flights.count : min(3, flights.count))
-        let flight = flights[place]
+        let position = random.below(random.once(in: 3) ? flights.count : min(3, flights.count))
+        let flight = flights[position]
         // A message may be delivered twice, with a long delay in between.
-        var comesAgain = !isMended && random.once(in: 12)
+        var comesAgain = !isHealed && random.once(in: 12)
         // A relay is the node's scan of its own records, not a message, so it is never duplicated.
         if case .relay = flight { comesAgain = false }
-        if !comesAgain { flights.remove(at: place) }
+        if !comesAgain { flights.remove(at: position) }
         deliver(flight)
     }
 
-    private func isThere(_ index: Int, _ run: Int) -> Bool {
+    private func isRunning(_ index: Int, _ run: Int) -> Bool {
         nodes[index].isUp && nodes[index].runs == run
     }
 
-    private mutating func deliver(_ flight: Flight) {
-        tell?("\(now) \(text(flight))")
+    private mutating func deliver(_ flight: InFlight) {
+        trace?("\(now) \(describe(flight))")
         switch flight {
         case .live(let index, let batch):
             guard nodes[index].isUp, !nodes[index].isCut else { return }
@@ -397,52 +397,51 @@ public struct EventualTrial {
         case .append(let index, let run, let batch, let expected):
             append(index, run, batch, expected)
         case .appended(let index, let run, let result):
-            guard isThere(index, run) else { return }
+            guard isRunning(index, run) else { return }
             let time = clock(index)
-            carryOut(nodes[index].run { $0.handleAppendResult(result, at: time, &$1) }, of: index)
+            execute(nodes[index].run { $0.handleAppendResult(result, at: time, &$1) }, of: index)
         case .read(let index, let run, let origin, let sequence):
-            guard isThere(index, run), !nodes[index].isCut, let subject = engine[origin] else {
+            guard isRunning(index, run), !nodes[index].isCut, let subject = engine[origin] else {
                 return
             }
             var messages = subject.messages.filter { $0.sequence > sequence }
             // A lagging server may answer the read.
-            if !isMended, random.once(in: 4) { messages.removeLast(random.below(messages.count)) }
+            if !isHealed, random.once(in: 4) { messages.removeLast(random.below(messages.count)) }
             flights.append(
                 .wasRead(
                     index, run: run, origin, messages.map { ($0.sequence, $0.message) }))
         case .wasRead(let index, let run, let origin, let messages):
-            guard isThere(index, run) else { return }
+            guard isRunning(index, run) else { return }
             let time = clock(index)
             nodes[index].run { $0.receiveStoredBatches(messages, of: origin, at: time, &$1) }
-        case .ask(let index, let run, let other):
+        case .requestCopy(let index, let run, let other):
             guard nodes[other].isUp, !nodes[other].isCut, !nodes[index].isCut,
                 let copy = nodes[other].replica.makeCopyHead()
             else { return }
-            flights.append(.copy(index, run: run, copy, from: other, thereRun: nodes[other].runs))
+            flights.append(.copy(index, run: run, copy, from: other, sourceRun: nodes[other].runs))
         case .copy(let index, let run, let copy, let other, let otherRun):
-            guard isThere(index, run), nodes[index].run({ $0.beginReceivingCopy(copy, &$1) }) else {
-                return
-            }
+            guard isRunning(index, run), nodes[index].run({ $0.beginReceivingCopy(copy, &$1) })
+            else { return }
             nodes[index].copies += 1
             flights.append(
                 .copied(
-                    index, run: run, number: nodes[index].copies, from: other, thereRun: otherRun,
+                    index, run: run, number: nodes[index].copies, from: other, sourceRun: otherRun,
                     key: 0,
                     nodes[other].records.records[[0]]))
         case .copied(let index, let run, let number, let other, let otherRun, let key, let entry):
-            guard isThere(index, run), nodes[index].copies == number else { return }
+            guard isRunning(index, run), nodes[index].copies == number else { return }
             if let entry { _ = nodes[index].run { $0.merge(copied: [entry], &$1) } }
             guard key + 1 < EventualTrial.keys else {
                 counts.copies += 1
                 return nodes[index].run { $0.finishReceivingCopy(&$1) }
             }
-            guard isThere(other, otherRun) else { return }
+            guard isRunning(other, otherRun) else { return }
             flights.append(
                 .copied(
-                    index, run: run, number: number, from: other, thereRun: otherRun, key: key + 1,
+                    index, run: run, number: number, from: other, sourceRun: otherRun, key: key + 1,
                     nodes[other].records.records[[key + 1]]))
         case .relay(let index, let run, let stamp, let key):
-            guard isThere(index, run) else { return }
+            guard isRunning(index, run) else { return }
             guard key < EventualTrial.keys else {
                 return nodes[index].run { $0.didWriteRelay(&$1) }
             }
@@ -458,7 +457,7 @@ public struct EventualTrial {
             _ = engine[batch.origin]?.append(batch, expecting: expected)
             return
         }
-        if !isMended {
+        if !isHealed {
             if nodes[index].isCut || random.once(in: 6) {
                 // No answer in time. The message is lost, or arrives later.
                 flights.append(.appended(index, run: run, .unknown))
@@ -469,27 +468,27 @@ public struct EventualTrial {
             }
         }
         let result = engine[batch.origin]!.append(batch, expecting: expected)
-        let isLost = !isMended && random.once(in: 6)
+        let isLost = !isHealed && random.once(in: 6)
         flights.append(.appended(index, run: run, isLost ? .unknown : result))
     }
 
     // MARK: Final checks
 
-    private mutating func mend() throws(Finding) {
-        isMended = true
+    private mutating func healAndVerify() throws(Finding) {
+        isHealed = true
         for index in nodes.indices {
             nodes[index].isCut = false
             if !nodes[index].isUp { start(index) }
         }
         let newest = writes.reduce(Stamp(rawValue: 0)) { max($0, $1.entry.stamp) }
         for _ in 0..<200 {
-            round()
-            if nodes.allSatisfy({ $0.replica.horizon > newest }) { return try compare() }
+            runRound()
+            if nodes.allSatisfy({ $0.replica.horizon > newest }) { return try compareReplicas() }
         }
         throw finding("the nodes never agreed on what everybody has")
     }
 
-    private func compare() throws(Finding) {
+    private func compareReplicas() throws(Finding) {
         if isFiltering { throw finding("a node without a map filtered its chain") }
         guard Set(writes.map(\.entry.stamp.rawValue)).count == writes.count else {
             throw finding("two writes have the same stamp")
@@ -498,8 +497,9 @@ public struct EventualTrial {
         // keeps.
         let first = nodes[0].records.living
         for node in nodes {
-            tell?(
-                "node \(node.origin): \(node.records.entries(after: Stamp(rawValue: 0)).map(text))")
+            trace?(
+                "node \(node.origin): \(node.records.entries(after: Stamp(rawValue: 0)).map(describe))"
+            )
         }
         for node in nodes.dropFirst() where node.records.living != first {
             throw finding("nodes \(nodes[0].origin) and \(node.origin) have different records")
@@ -510,42 +510,42 @@ public struct EventualTrial {
             guard let newest = kept.map(\.entry).max(by: { $0.stamp < $1.stamp }) else { continue }
             if let found = first[[key]] {
                 guard found.stamp >= newest.stamp else {
-                    tell?("expected \(text(newest))")
+                    trace?("expected \(describe(newest))")
                     throw finding(
                         newest.isTombstone
                             ? "a deleted record came back" : "an acknowledged write was lost")
                 }
                 guard all.contains(found) else { throw finding("a record nobody wrote") }
             } else if !all.contains(where: { $0.isTombstone && $0.stamp >= newest.stamp }) {
-                tell?("expected \(text(newest))")
+                trace?("expected \(describe(newest))")
                 throw finding("an acknowledged record is gone")
             }
         }
     }
 
-    private func text(_ entry: Entry) -> String {
+    private func describe(_ entry: Entry) -> String {
         let value =
             entry.isTombstone ? "deleted" : "\(entry.isSplice ? "+" : "")\(entry.whole.value[0])"
         return "\(entry.key[0])=\(value)@\(entry.stamp.milliseconds).\(entry.stamp.counter)"
             + ".\(entry.stamp.origin)"
     }
 
-    private func text(_ batch: Batch) -> String {
-        "\(batch.origin):\(batch.epoch).\(batch.previous)+\(batch.entries.map(text))"
+    private func describe(_ batch: Batch) -> String {
+        "\(batch.origin):\(batch.epoch).\(batch.previous)+\(batch.entries.map(describe))"
             + " claim \(batch.claim.milliseconds) complete \(batch.complete.milliseconds)"
     }
 
-    private func text(_ flight: Flight) -> String {
+    private func describe(_ flight: InFlight) -> String {
         switch flight {
-        case .live(let index, let batch): "live to \(nodes[index].origin) \(text(batch))"
-        case .append(_, _, let batch, let expected): "append at \(expected) \(text(batch))"
+        case .live(let index, let batch): "live to \(nodes[index].origin) \(describe(batch))"
+        case .append(_, _, let batch, let expected): "append at \(expected) \(describe(batch))"
         case .appended(let index, _, let result): "to \(nodes[index].origin): \(result)"
         case .read(let index, _, let origin, let sequence):
             "\(nodes[index].origin) reads \(origin) after \(sequence)"
         case .wasRead(let index, _, let origin, let messages):
             "\(nodes[index].origin) has read \(origin): "
-                + "\(messages.map { text($0.batch) })"
-        case .ask(let index, _, let other):
+                + "\(messages.map { describe($0.batch) })"
+        case .requestCopy(let index, _, let other):
             "\(nodes[index].origin) asks \(nodes[other].origin) for a copy"
         case .copy(let index, _, let copy, let other, _):
             "\(nodes[other].origin) begins a copy for \(nodes[index].origin), complete "

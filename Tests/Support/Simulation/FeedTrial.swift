@@ -8,17 +8,17 @@ import Keyspace
 /// key's source. In the end it must have the true state.
 public struct FeedTrial {
     private struct Request {
-        var listener: Int
+        var subscriber: Int
         var serial: Int
-        var place: ListPosition
+        var position: ListPosition
         var after: [UInt8]
     }
 
-    private enum Note {
+    private enum Message {
         case want(GroupSet)
         case listen(UInt64)
         case forget(UInt64)
-        case ask(Request, UInt32)
+        case requestPage(Request, UInt32)
         case dropped(GroupSet)
         case event(key: UInt8, from: Int, to: Int)
         case page(UInt32, Page)
@@ -26,12 +26,12 @@ public struct FeedTrial {
 
     private struct Page {
         var records: [(key: UInt8, stamp: Int)]
-        var place: ListPosition
+        var position: ListPosition
     }
 
     private struct Link {
-        var up: [Note] = []
-        var down: [Note] = []
+        var up: [Message] = []
+        var down: [Message] = []
         var groups: GroupSet = []
         var topics: Set<UInt64> = []
     }
@@ -43,11 +43,11 @@ public struct FeedTrial {
         var unmerged: [(key: UInt8, stamp: Int)] = []
     }
 
-    private struct Listener {
+    private struct Subscriber {
         /// A key, or `FeedTrial.table`.
         var topic: UInt64
         var serial = 0
-        var place = ListPosition(left: [])
+        var position = ListPosition(left: [])
         var after: [UInt8] = []
         var stamps: [UInt8: Int] = [:]
     }
@@ -64,7 +64,7 @@ public struct FeedTrial {
     /// By origin; the first is unused.
     private var members: [Member]
     private var links: [FeedSource: Link] = [:]
-    private var listeners: [Listener] = []
+    private var subscribers: [Subscriber] = []
     /// Requests on their way from the subscribers to the router.
     private var requests: [Request] = []
     private var truth = [Int](repeating: 0, count: keyCount)
@@ -74,10 +74,10 @@ public struct FeedTrial {
         var trial = FeedTrial(seed: seed, flaw: flaw)
         for _ in 0..<400 { try trial.step(isCalm: false) }
         for origin in 1...4 { trial.adopt(on: Origin(origin), living: [2, 3, 4]) }
-        for _ in 0..<5000 where !trial.isAtRest { try trial.step(isCalm: true) }
-        for listener in trial.listeners {
-            for key in keys(of: listener.topic) where listener.stamps[key] != trial.truth[Int(key)]
-            {
+        for _ in 0..<5000 where !trial.isIdle { try trial.step(isCalm: true) }
+        for subscriber in trial.subscribers {
+            for key in keys(of: subscriber.topic)
+            where subscriber.stamps[key] != trial.truth[Int(key)] {
                 throw Finding(seed: seed, what: "a subscriber does not end at the state of \(key)")
             }
         }
@@ -99,10 +99,10 @@ public struct FeedTrial {
         topic == table ? Array(0..<UInt8(keyCount)) : [UInt8(topic)]
     }
 
-    private var isAtRest: Bool {
+    private var isIdle: Bool {
         requests.isEmpty && members.allSatisfy(\.unmerged.isEmpty)
             && links.values.allSatisfy { $0.up.isEmpty && $0.down.isEmpty }
-            && listeners.allSatisfy(\.place.left.isEmpty)
+            && subscribers.allSatisfy(\.position.left.isEmpty)
     }
 
     private mutating func step(isCalm: Bool) throws(Finding) {
@@ -125,16 +125,16 @@ public struct FeedTrial {
             for origin in 1...4 { members[origin].unmerged.append((UInt8(key), truth[key])) }
         default: break
         }
-        carryOut()
+        execute()
         for _ in 0..<random.below(4) { try merge(on: origin) }
         if !requests.isEmpty, !random.once(in: 3) { try route(requests.removeFirst()) }
         if let source {
             for _ in 0..<random.below(4) { serve(source) }
             for _ in 0..<random.below(4) { try receive(source) }
         }
-        let wanted = Set(listeners.map(\.topic))
+        let wanted = Set(subscribers.map(\.topic))
         router.tick(at: nowMs) { wanted.contains($0.id) }
-        carryOut()
+        execute()
     }
 
     private mutating func adopt(on origin: Origin, living: Set<Origin>) {
@@ -143,7 +143,7 @@ public struct FeedTrial {
             router.adoptMap(MapView(map, me: origin, living: living), seq: nowMs)
         }
         for (source, link) in links where source.node == origin { serve(link.groups, to: source) }
-        carryOut()
+        execute()
     }
 
     // MARK: Replicas
@@ -176,7 +176,7 @@ public struct FeedTrial {
         case .want(let groups): serve(groups, to: source)
         case .listen(let topic): links[source]?.topics.insert(topic)
         case .forget(let topic): links[source]?.topics.remove(topic)
-        case .ask(let request, let ticket):
+        case .requestPage(let request, let ticket):
             let page = page(for: request, on: source.node)
             links[source]?.down.append(.page(ticket, page))
         default: break
@@ -184,18 +184,18 @@ public struct FeedTrial {
     }
 
     private func page(for request: Request, on origin: Origin) -> Page {
-        let keys = Self.keys(of: listeners[request.listener].topic).filter {
-            request.place.current.has(Self.group(of: $0))
+        let keys = Self.keys(of: subscribers[request.subscriber].topic).filter {
+            request.position.current.has(Self.group(of: $0))
                 && request.after.lexicographicallyPrecedes([$0])
         }
         return Page(
             records: keys.prefix(2).map { ($0, members[Int(origin)].stamps[Int($0)]) },
-            place: keys.count > 2 ? request.place : request.place.finishingCurrent)
+            position: keys.count > 2 ? request.position : request.position.finishingCurrent)
     }
 
     // MARK: The subscribers' shard
 
-    private mutating func carryOut() {
+    private mutating func execute() {
         while let output = router.nextOutput() {
             switch output {
             case .setGroups(let groups, let source):
@@ -203,16 +203,16 @@ public struct FeedTrial {
             case .subscribe(let topic, let source): links[source]?.up.append(.listen(topic.id))
             case .unsubscribe(let id, let source): links[source]?.up.append(.forget(id))
             case .request(var request, let ticket, let groups, let source):
-                request.place = ListPosition(left: request.place.left, current: groups)
-                links[source]?.up.append(.ask(request, ticket))
+                request.position = ListPosition(left: request.position.left, current: groups)
+                links[source]?.up.append(.requestPage(request, ticket))
             case .close(let source): links[source] = nil
             case .retry(let request): requests.append(request)
             case .reset(let groups):
-                for (number, listener) in listeners.enumerated()
-                where listener.place.hasBegunListing(
-                    groups.intersection(Self.groups(of: listener.topic)))
+                for (index, subscriber) in subscribers.enumerated()
+                where subscriber.position.hasBegunListing(
+                    groups.intersection(Self.groups(of: subscriber.topic)))
                 {
-                    restart(number)
+                    restart(index)
                 }
             }
         }
@@ -236,18 +236,18 @@ public struct FeedTrial {
             try unsafe apply(page, request)
         default: break
         }
-        carryOut()
+        execute()
     }
 
     private mutating func route(_ request: Request) throws(Finding) {
-        let id = listeners[request.listener].topic
+        let id = subscribers[request.subscriber].topic
         let topic = FeedTopic(
             id: id, table: 0, space: .shared, tableName: [], isKey: id != Self.table, bytes: [])
-        let here = router.route(request, topic: topic, position: request.place, at: nowMs)
-        carryOut()
+        let here = router.route(request, topic: topic, position: request.position, at: nowMs)
+        execute()
         guard let here else { return }
         var request = request
-        request.place = ListPosition(left: request.place.left, current: here)
+        request.position = ListPosition(left: request.position.left, current: here)
         try unsafe apply(page(for: request, on: Self.me), request)
     }
 
@@ -259,50 +259,51 @@ public struct FeedTrial {
 
     private mutating func subscribe() {
         let topic = random.once(in: 2) ? Self.table : UInt64(random.below(Self.keyCount))
-        let number = random.below(min(4, listeners.count + 1))
-        if number == listeners.count { listeners.append(Listener(topic: topic)) }
-        listeners[number].topic = topic
-        restart(number)
+        let index = random.below(min(4, subscribers.count + 1))
+        if index == subscribers.count { subscribers.append(Subscriber(topic: topic)) }
+        subscribers[index].topic = topic
+        restart(index)
     }
 
-    private mutating func restart(_ number: Int) {
-        let old = listeners[number]
-        listeners[number] = Listener(
+    private mutating func restart(_ index: Int) {
+        let old = subscribers[index]
+        subscribers[index] = Subscriber(
             topic: old.topic, serial: old.serial,
-            place: ListPosition(left: Self.groups(of: old.topic))
+            position: ListPosition(left: Self.groups(of: old.topic))
         )
-        askNext(number)
+        requestNextPage(index)
     }
 
-    private mutating func askNext(_ number: Int) {
-        listeners[number].serial += 1
-        let listener = listeners[number]
-        guard !listener.place.left.isEmpty else { return }
+    private mutating func requestNextPage(_ index: Int) {
+        subscribers[index].serial += 1
+        let subscriber = subscribers[index]
+        guard !subscriber.position.left.isEmpty else { return }
         requests.append(
             Request(
-                listener: number, serial: listener.serial, place: listener.place,
-                after: listener.after))
+                subscriber: index, serial: subscriber.serial, position: subscriber.position,
+                after: subscriber.after))
     }
 
     @unsafe private mutating func apply(_ page: Page, _ request: Request) throws(Finding) {
-        let number = request.listener
-        guard listeners[number].serial == request.serial else { return }
+        let index = request.subscriber
+        guard subscribers[index].serial == request.serial else { return }
         for (key, stamp) in page.records
-        where listeners[number].stamps.updateValue(stamp, forKey: key) != nil {
+        where subscribers[index].stamps.updateValue(stamp, forKey: key) != nil {
             throw Finding(seed: seed, what: "key \(key) is listed twice")
         }
-        listeners[number].place = page.place
-        listeners[number].after =
-            page.place.current.isEmpty ? [] : page.records.suffix(1).map(\.key)
-        askNext(number)
+        subscribers[index].position = page.position
+        subscribers[index].after =
+            page.position.current.isEmpty ? [] : page.records.suffix(1).map(\.key)
+        requestNextPage(index)
     }
 
     private mutating func deliver(_ key: UInt8, from former: Int, to stamp: Int) throws(Finding) {
-        for (number, listener) in listeners.enumerated()
-        where [UInt64(key), Self.table].contains(listener.topic)
-            && listener.place.hasListed([key], in: Self.group(of: key), after: listener.after)
+        for (index, subscriber) in subscribers.enumerated()
+        where [UInt64(key), Self.table].contains(subscriber.topic)
+            && subscriber.position.hasListed(
+                [key], in: Self.group(of: key), after: subscriber.after)
         {
-            guard listeners[number].stamps.updateValue(stamp, forKey: key) == former else {
+            guard subscribers[index].stamps.updateValue(stamp, forKey: key) == former else {
                 throw Finding(seed: seed, what: "a subscriber of \(key) misses or repeats a change")
             }
         }

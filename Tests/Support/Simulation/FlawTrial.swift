@@ -17,7 +17,7 @@ extension Flaw {
             _ = try StrongTrial.run(seed: seed, flaw: flaw)
         case .sequenceTrusted, .appliedUnconfirmed:
             _ = try StrongTrial.run(seed: seed, flaw: flaw, losesTail: true)
-        case .writeForwardedTwice: _ = try PassTrial.run(seed: seed, flaw: flaw)
+        case .writeForwardedTwice: _ = try ForwardTrial.run(seed: seed, flaw: flaw)
         case .minorityDecides, .leaseIgnored, .absentChangesIgnored, .formerStampsIgnored,
             .overtakenIgnored:
             _ = try LeaseTrial.run(seed: seed, flaw: flaw)

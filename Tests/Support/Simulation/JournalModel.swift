@@ -61,10 +61,10 @@ struct JournalModel {
     @unsafe static func apply(_ change: Change, to state: inout [Int: Item]) {
         switch change.kind {
         case .put(let item):
-            if let there = state[change.key], there.stamp >= item.stamp { return }
+            if let existing = state[change.key], existing.stamp >= item.stamp { return }
             state[change.key] = item
         case .evict(let stamp):
-            guard let there = state[change.key], !there.isTombstone, there.stamp <= stamp
+            guard let existing = state[change.key], !existing.isTombstone, existing.stamp <= stamp
             else { return }
             state[change.key] = nil
         case .end: break
@@ -95,8 +95,8 @@ struct JournalModel {
 
     static func keyNumber(_ bytes: UnsafeRawBufferPointer) -> Int {
         var number = 0
-        for place in 4..<max(4, bytes.count) {
-            number = unsafe number * 10 + Int(bytes[place]) - 48
+        for offset in 4..<max(4, bytes.count) {
+            number = unsafe number * 10 + Int(bytes[offset]) - 48
         }
         return number
     }
@@ -124,8 +124,8 @@ struct JournalModel {
             default: random.below(90)
             }
         var bytes = [UInt8](repeating: UInt8(97 + random.below(26)), count: count)
-        for place in 0..<min(8, count) {
-            bytes[place] = UInt8(truncatingIfNeeded: seed >> UInt64(8 * place))
+        for offset in 0..<min(8, count) {
+            bytes[offset] = UInt8(truncatingIfNeeded: seed >> UInt64(8 * offset))
         }
         return bytes
     }
@@ -142,7 +142,9 @@ struct JournalModel {
     /// An element starts with its seed.
     private static func element(_ seed: UInt64) -> [UInt8] {
         var bytes = [UInt8](repeating: 120, count: 8 + Int(seed % (seed % 16 == 0 ? 300 : 40)))
-        for place in 0..<8 { bytes[place] = UInt8(truncatingIfNeeded: seed >> UInt64(8 * place)) }
+        for offset in 0..<8 {
+            bytes[offset] = UInt8(truncatingIfNeeded: seed >> UInt64(8 * offset))
+        }
         return bytes
     }
 
@@ -183,10 +185,10 @@ struct JournalModel {
         members.reset(to: kind(ofSet: key), seed: 1)
         for seed in seeds {
             let name = element(seed)
-            var room = [UInt8](
+            var buffer = [UInt8](
                 repeating: 0, count: MemberEdits.bytesMax(name: name.count, value: name.count))
-            unsafe room.withUnsafeMutableBytes { room in
-                var edits = unsafe MemberEdits(in: room)
+            unsafe buffer.withUnsafeMutableBytes { buffer in
+                var edits = unsafe MemberEdits(in: buffer)
                 put(seed, kind(ofSet: key), into: &edits)
                 // After its first byte, an edit has the same encoding as a member of a set.
                 unsafe members.put(
@@ -202,14 +204,14 @@ struct JournalModel {
         let bytes = (gone + come).reduce(0) {
             $0 + MemberEdits.bytesMax(name: $1.count, value: $1.count)
         }
-        var room = [UInt8](repeating: 0, count: bytes)
-        let used = unsafe room.withUnsafeMutableBytes { room in
-            var edits = unsafe MemberEdits(in: room)
+        var buffer = [UInt8](repeating: 0, count: bytes)
+        let used = unsafe buffer.withUnsafeMutableBytes { buffer in
+            var edits = unsafe MemberEdits(in: buffer)
             for name in gone { unsafe name.withUnsafeBytes { unsafe edits.remove($0.bytes) } }
             for seed in splice.inserted { put(seed, kind(ofSet: key), into: &edits) }
             return edits.bytesCount
         }
-        return Array(room[..<used])
+        return Array(buffer[..<used])
     }
 
     /// The seeds of a set's members; nil if any member is not one that the trial wrote.
@@ -250,9 +252,9 @@ struct JournalModel {
         for seed in seeds {
             let element = element(seed)
             var piece = [UInt8](repeating: 0, count: ListEncoding.elementBytes(element.count))
-            unsafe piece.withUnsafeMutableBytes { room in
+            unsafe piece.withUnsafeMutableBytes { buffer in
                 unsafe element.withUnsafeBytes {
-                    _ = unsafe ListEncoding.write($0, to: room, at: 0)
+                    _ = unsafe ListEncoding.write($0, to: buffer, at: 0)
                 }
             }
             bytes += piece
@@ -276,23 +278,23 @@ struct JournalModel {
         guard unsafe ListEncoding.isValid(value) else { return nil }
         let form = unsafe ListEncoding(value)
         var seeds: [UInt64] = []
-        var place = 0
-        while place < form.used {
-            let (bytes, next) = unsafe form.element(at: place)
+        var offset = 0
+        while offset < form.used {
+            let (bytes, next) = unsafe form.element(at: offset)
             guard bytes.count >= 8 else { return nil }
             let seed = unsafe bytes.loadUnaligned(as: UInt64.self)
             guard unsafe isSame(bytes, element(seed)) else { return nil }
             seeds.append(seed)
-            place = next
+            offset = next
         }
         return seeds
     }
 
     /// Passes the journal record of a change to `body`. The record is valid only in that call.
-    static func withRecord<Answer>(
+    static func withRecord<Value>(
         _ key: Int, _ kind: JournalRecord.Kind, _ item: Item, _ splice: Splice? = nil,
-        transaction: Int = -1, _ body: (borrowing JournalRecord) -> Answer
-    ) -> Answer {
+        transaction: Int = -1, _ body: (borrowing JournalRecord) -> Value
+    ) -> Value {
         var value: [UInt8] = []
         if let splice {
             value = isSet(key) ? edits(key, splice) : parts(key, splice.inserted)
@@ -348,7 +350,7 @@ struct JournalModel {
         private var keyspace: Keyspace
         private var replay = Replay()
         private var owners: [UInt64] = []
-        private(set) var wrong: String?
+        private(set) var failure: String?
 
         init() throws(ReservationRefused) {
             var settings = Keyspace.Settings(seed: 5)
@@ -359,15 +361,15 @@ struct JournalModel {
             keyspace.beginLoading(expecting: JournalModel.keysMax)
         }
 
-        @unsafe func take(_ record: borrowing JournalRecord) {
+        @unsafe func apply(_ record: borrowing JournalRecord) {
             guard let owner = unsafe owner(record) else { return }
             let applied = unsafe replay.apply(
                 record, key: key(record), owner: owner, at: 0, into: &keyspace)
-            if applied == .baseMismatch { wrong = "a list was changed that is not there" }
-            if applied == .outOfMemory { wrong = "there was no memory for a record" }
+            if applied == .baseMismatch { failure = "a list was changed that is not there" }
+            if applied == .outOfMemory { failure = "there was no memory for a record" }
         }
 
-        @unsafe func passOver(_ record: borrowing JournalRecord) {
+        @unsafe func keepUncommitted(_ record: borrowing JournalRecord) {
             guard let owner = unsafe owner(record) else { return }
             unsafe replay.stashUncommitted(record, key: key(record), owner: owner, at: 0)
         }
@@ -385,7 +387,7 @@ struct JournalModel {
                 record.space == JournalModel.space(key),
                 unsafe JournalModel.isSame(record.table, JournalModel.table(key))
             else {
-                wrong = "a record came back as none that was written"
+                failure = "a record came back as none that was written"
                 return nil
             }
             if owners.last != record.owner.low { owners.append(record.owner.low) }
@@ -412,14 +414,16 @@ struct JournalModel {
                         item.owner = 0
                     } else if unsafe record.kind == .list {
                         item.list = unsafe JournalModel.seeds(record.value)
-                        if item.list == nil { wrong = "a list came back as none that was written" }
+                        if item.list == nil {
+                            failure = "a list came back as none that was written"
+                        }
                     } else if unsafe record.kind.hasMembers {
                         item.list = unsafe JournalModel.seeds(ofSet: record.value)
-                        if item.list == nil { wrong = "a set came back as none that was written" }
+                        if item.list == nil { failure = "a set came back as none that was written" }
                     } else if unsafe record.kind == .bytes {
                         item.list = unsafe JournalModel.seeds(ofBytes: record.value)
                     } else if unsafe !JournalModel.isSame(record.value, JournalModel.value(seed)) {
-                        wrong = "a value came back as none that was written"
+                        failure = "a value came back as none that was written"
                     }
                     items[key] = item
                 }

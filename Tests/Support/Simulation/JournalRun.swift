@@ -6,7 +6,7 @@ import Keyspace
 struct JournalRun {
     enum End { case cut, failed, drained }
 
-    final class Shell {
+    final class ShardLog {
         var log: JournalWriter
         var sync: JournalWriter.Sync?
 
@@ -25,7 +25,7 @@ struct JournalRun {
 
     private let disk: SimulatedDisk
     private let epoch: Epoch
-    private let shells: [Shell]
+    private let logs: [ShardLog]
     private var manifest: Manifest
     private var snapshots: UInt64
     private var snapshot: Snapshot?
@@ -38,30 +38,30 @@ struct JournalRun {
     var stamp: UInt64 = 0
 
     var isInSnapshot: Bool { snapshot != nil }
-    var written: [CommitPosition] { shells.map { $0.log.written } }
-    var synced: [CommitPosition] { shells.map { $0.log.synced } }
-    var appended: [CommitPosition] { shells.map { $0.log.appended } }
+    var written: [CommitPosition] { logs.map { $0.log.written } }
+    var synced: [CommitPosition] { logs.map { $0.log.synced } }
+    var appended: [CommitPosition] { logs.map { $0.log.appended } }
 
     init(
-        _ disk: SimulatedDisk, _ epoch: Epoch, _ manifest: Manifest, _ shells: [Shell],
+        _ disk: SimulatedDisk, _ epoch: Epoch, _ manifest: Manifest, _ logs: [ShardLog],
         snapshots: UInt64
     ) {
         self.disk = disk
         self.epoch = epoch
         self.manifest = manifest
-        self.shells = shells
+        self.logs = logs
         self.snapshots = snapshots
         model = JournalModel.Run(
-            number: epoch.number, base: [:], changes: shells.map { _ in [] })
+            number: epoch.number, base: [:], changes: logs.map { _ in [] })
     }
 
-    private func home(_ key: Int) -> Int {
-        Slot.shard(ofGroup: Slot.group(of: JournalModel.slots[key]), shards: shells.count)
+    private func owningShard(_ key: Int) -> Int {
+        Slot.shard(ofGroup: Slot.group(of: JournalModel.slots[key]), shards: logs.count)
     }
 
     // MARK: Fault injection
 
-    mutating func storm(_ trial: inout JournalTrial) throws(Finding) -> End {
+    mutating func runWithFaults(_ trial: inout JournalTrial) throws(Finding) -> End {
         state = model.base
         let steps = 20 + trial.random.below(300)
         do {
@@ -76,7 +76,7 @@ struct JournalRun {
     }
 
     private mutating func step(_ trial: inout JournalTrial) throws {
-        let shard = trial.random.below(shells.count)
+        let shard = trial.random.below(logs.count)
         switch trial.random.below(40) {
         case 0...19: change(trial.random.below(JournalModel.keysMax), &trial)
         case 20...21: try transaction(&trial)
@@ -85,16 +85,16 @@ struct JournalRun {
         case 33...34: try endSync(shard)
         case 35...37: try snapshotStep(&trial)
         case 38:
-            if shells[shard].log.wantsWatermark {
-                shells[shard].log.appendWatermark()
+            if logs[shard].log.wantsWatermark {
+                logs[shard].log.appendWatermark()
                 try flush(shard, &trial)
             }
-        default: trouble(&trial)
+        default: injectDiskFault(&trial)
         }
     }
 
     /// Makes the disk run out of space, or fail one call.
-    private mutating func trouble(_ trial: inout JournalTrial) {
+    private mutating func injectDiskFault(_ trial: inout JournalTrial) {
         let outage = trial.outage
         switch trial.random.below(12) {
         case 0...2:
@@ -117,13 +117,13 @@ struct JournalRun {
 
     private mutating func change(_ key: Int, _ trial: inout JournalTrial, transaction: Int = -1) {
         if transaction < 0, held.contains(key) { return }
-        let shard = home(key)
-        let log = shells[shard]
-        let (kind, item, change, splice) = draw(key, transaction, &trial.random)
+        let shard = owningShard(key)
+        let log = logs[shard]
+        let (kind, item, change, splice) = randomChange(key, transaction, &trial.random)
         let bytes = JournalModel.withRecord(key, kind, item, splice, transaction: transaction) {
             unsafe $0.encodedBytes
         }
-        guard makeRoom(shard, bytes, &trial) else { return }
+        guard reserveSpace(shard, bytes, &trial) else { return }
         let position = JournalModel.withRecord(
             key, kind, item, splice, transaction: transaction
         ) { unsafe log.log.append($0) }
@@ -136,24 +136,24 @@ struct JournalRun {
         }
     }
 
-    private mutating func draw(
+    private mutating func randomChange(
         _ key: Int, _ transaction: Int, _ random: inout Random
     ) -> (JournalRecord.Kind, JournalModel.Item, JournalModel.Change, JournalModel.Splice?) {
-        let there = state[key]
-        if let there, !there.isTombstone, transaction < 0, random.once(in: 12) {
+        let existing = state[key]
+        if let existing, !existing.isTombstone, transaction < 0, random.once(in: 12) {
             return (
-                .evicted, there,
-                JournalModel.Change(key: key, kind: .evict(upTo: there.stamp)), nil
+                .evicted, existing,
+                JournalModel.Change(key: key, kind: .evict(upTo: existing.stamp)), nil
             )
         }
         stamp += 1 + UInt64(random.below(3))
-        if let there, !there.isTombstone, let list = there.list, random.below(6) > 0 {
-            return splice(key, there, list, transaction, &random)
+        if let existing, !existing.isTombstone, let list = existing.list, random.below(6) > 0 {
+            return splice(key, existing, list, transaction, &random)
         }
         let seed = random.next()
-        let isDelete = there.map { !$0.isTombstone } ?? false && random.once(in: 8)
+        let isDelete = existing.map { !$0.isTombstone } ?? false && random.once(in: 8)
         var item = JournalModel.Item(
-            stamp: stamp, version: (there?.version ?? 0) + 1, value: seed, isTombstone: isDelete,
+            stamp: stamp, version: (existing?.version ?? 0) + 1, value: seed, isTombstone: isDelete,
             expiresAt: !isDelete && random.once(in: 4) ? Int64(seed >> 20) : 0, owner: seed)
         if isDelete {
             item.value = 0
@@ -170,7 +170,7 @@ struct JournalRun {
 
     /// Makes a change that adds or removes a few elements of a list, mostly at its ends.
     private func splice(
-        _ key: Int, _ there: JournalModel.Item, _ list: [UInt64], _ transaction: Int,
+        _ key: Int, _ existing: JournalModel.Item, _ list: [UInt64], _ transaction: Int,
         _ random: inout Random
     ) -> (JournalRecord.Kind, JournalModel.Item, JournalModel.Change, JournalModel.Splice?) {
         let range =
@@ -182,7 +182,7 @@ struct JournalRun {
             default: random.below(list.count)..<list.count
             }
         let inserted = (0..<(range.isEmpty ? 1 : 0) + random.below(3)).map { _ in random.next() }
-        var item = there
+        var item = existing
         item.stamp = stamp
         item.version += 1
         if JournalModel.isSet(key) {
@@ -192,7 +192,7 @@ struct JournalRun {
             item.list?.replaceSubrange(range, with: inserted)
         }
         let splice = JournalModel.Splice(
-            base: there.stamp, range: range, before: list, inserted: inserted)
+            base: existing.stamp, range: range, before: list, inserted: inserted)
         if item.list?.isEmpty ?? true {
             item.list = nil
             item.isTombstone = true
@@ -208,18 +208,18 @@ struct JournalRun {
     }
 
     /// Reserves journal space, as a node does before a write.
-    private func makeRoom(_ shard: Int, _ bytes: Int, _ trial: inout JournalTrial) -> Bool {
-        let shell = shells[shard]
-        switch shell.log.checkSpace(for: bytes) {
+    private func reserveSpace(_ shard: Int, _ bytes: Int, _ trial: inout JournalTrial) -> Bool {
+        let shardLog = logs[shard]
+        switch shardLog.log.checkSpace(for: bytes) {
         case .ready: return true
         case .refused: return false
         case .afterGrowing(let growth):
             do {
                 try disk.allocate(growth.file, bytes: growth.bytes)
-                shell.log.didGrow(growth)
+                shardLog.log.didGrow(growth)
                 return true
             } catch {
-                shell.log.didFail(error, during: .growth)
+                shardLog.log.didFail(error, during: .growth)
                 return false
             }
         }
@@ -239,8 +239,8 @@ struct JournalRun {
             for _ in 0..<trial.random.below(4) {
                 switch trial.random.below(4) {
                 case 0: change(trial.random.below(JournalModel.keysMax), &trial)
-                case 1: try flush(trial.random.below(shells.count), &trial)
-                case 2: try beginSync(trial.random.below(shells.count), &trial)
+                case 1: try flush(trial.random.below(logs.count), &trial)
+                case 2: try beginSync(trial.random.below(logs.count), &trial)
                 // A snapshot may begin and make progress now, but it must not end.
                 default: if mayWalk { try snapshotStep(&trial) }
                 }
@@ -249,10 +249,10 @@ struct JournalRun {
         held = []
         let lasts = model.transactions[number].lasts
         guard !lasts.isEmpty else { return }
-        let shard = trial.random.below(shells.count)
+        let shard = trial.random.below(logs.count)
         let others = lasts.filter { $0.key != shard }.sorted { $0.key < $1.key }
             .map { TransactionEnd.Participant(shard: $0.key, last: $0.value) }
-        let position = shells[shard].log.append(
+        let position = logs[shard].log.append(
             TransactionEnd(id: UInt64(number + 1), others: others))
         model.changes[shard].append(JournalModel.Change(key: 0, kind: .end))
         model.transactions[number].end = (shard, position)
@@ -265,7 +265,7 @@ struct JournalRun {
 
     /// Simulates the end of a shard's turn.
     private mutating func flush(_ shard: Int, _ trial: inout JournalTrial) throws {
-        let log = shells[shard]
+        let log = logs[shard]
         if let growth = log.log.wantsGrowth {
             do {
                 try disk.allocate(growth.file, bytes: growth.bytes)
@@ -284,10 +284,10 @@ struct JournalRun {
             }
         }
         isRotating = true
-        if trial.random.below(4) > 0, let wish = log.log.requestSpareSegment() {
+        if trial.random.below(4) > 0, let request = log.log.requestSpareSegment() {
             let isZeroed = trial.random.below(2) == 0
             do {
-                log.log.didCreateSpareSegment(try wish.createSegment(on: disk, zeroed: isZeroed))
+                log.log.didCreateSpareSegment(try request.createSegment(on: disk, zeroed: isZeroed))
             } catch {
                 log.log.didFail(error, during: .segment)
             }
@@ -296,16 +296,16 @@ struct JournalRun {
             try? disk.truncate(trim.file, bytes: trim.bytes)
             disk.close(trim.file)
         }
-        if trial.outage.isOver { throw JournalTrial.Over() }
+        if trial.outage.isOver { throw JournalTrial.RunEnded() }
         isRotating = false
         if log.log.state == .failed {
             trial.counts.failures += 1
-            throw JournalTrial.Over()
+            throw JournalTrial.RunEnded()
         }
     }
 
     private mutating func beginSync(_ shard: Int, _ trial: inout JournalTrial) throws {
-        let log = shells[shard]
+        let log = logs[shard]
         if log.sync != nil { return }
         guard let sync = log.log.beginSync() else { return }
         do {
@@ -316,27 +316,27 @@ struct JournalRun {
             }
             log.log.didFail(error, during: .sync)
             if !trial.outage.isOver { trial.counts.failures += 1 }
-            throw JournalTrial.Over()
+            throw JournalTrial.RunEnded()
         }
         log.sync = sync
         if trial.random.once(in: 2) { try endSync(shard) }
     }
 
     private mutating func endSync(_ shard: Int) throws {
-        guard let sync = shells[shard].sync else { return }
-        shells[shard].sync = nil
-        shells[shard].log.didSync(sync)
+        guard let sync = logs[shard].sync else { return }
+        logs[shard].sync = nil
+        logs[shard].log.didSync(sync)
     }
 
     private mutating func syncAll(_ trial: inout JournalTrial) throws {
-        for shard in shells.indices {
+        for shard in logs.indices {
             try flush(shard, &trial)
             try endSync(shard)
-            while let sync = shells[shard].log.beginSync() {
+            while let sync = logs[shard].log.beginSync() {
                 for number in 0..<sync.files {
-                    try disk.sync(shells[shard].log.fileToSync(at: number))
+                    try disk.sync(logs[shard].log.fileToSync(at: number))
                 }
-                shells[shard].log.didSync(sync)
+                logs[shard].log.didSync(sync)
             }
         }
     }
@@ -348,8 +348,8 @@ struct JournalRun {
         while snapshot != nil { try snapshotStep(&trial) }
         for _ in 0..<3 { try syncAll(&trial) }
         // A log writes no watermark while it considers the disk full, so let all logs recover.
-        while shells.contains(where: { $0.log.state != .healthy }) { try syncAll(&trial) }
-        for shell in shells where shell.log.wantsWatermark { shell.log.appendWatermark() }
+        while logs.contains(where: { $0.log.state != .healthy }) { try syncAll(&trial) }
+        for shardLog in logs where shardLog.log.wantsWatermark { shardLog.log.appendWatermark() }
         try syncAll(&trial)
         guard written == appended, synced == appended else {
             throw trial.finding("a drain left something unwritten")
@@ -357,14 +357,14 @@ struct JournalRun {
         isClosed = trial.random.once(in: 2)
         guard isClosed else { return }
         try manifest.afterCleanShutdown(endingAt: appended).write(to: disk)
-        for shell in shells {
-            let trim = shell.log.lastTrim
+        for shardLog in logs {
+            let trim = shardLog.log.lastTrim
             try disk.truncate(trim.file, bytes: trim.bytes)
-            if let spare = shell.log.takeSpareSegment() {
+            if let spare = shardLog.log.takeSpareSegment() {
                 disk.close(spare.file)
                 try disk.remove(
                     FileNames.segmentPath(
-                        epoch: epoch.number, shard: shell.log.shard, sequence: spare.sequence))
+                        epoch: epoch.number, shard: shardLog.log.shard, sequence: spare.sequence))
             }
         }
     }
@@ -373,31 +373,31 @@ struct JournalRun {
 
     private mutating func snapshotStep(_ trial: inout JournalTrial) throws {
         do {
-            guard var under = snapshot else { return try beginSnapshot(&trial) }
-            if let ends = under.ends { return try publish(under, ends, &trial) }
-            if let shard = under.next.firstIndex(where: { $0 < JournalModel.keysMax }) {
-                let key = under.next[shard]
-                under.next[shard] += 1
-                if home(key) == shard, let item = state[key] {
+            guard var current = snapshot else { return try beginSnapshot(&trial) }
+            if let ends = current.ends { return try publish(current, ends, &trial) }
+            if let shard = current.next.firstIndex(where: { $0 < JournalModel.keysMax }) {
+                let key = current.next[shard]
+                current.next[shard] += 1
+                if owningShard(key) == shard, let item = state[key] {
                     let kind: JournalRecord.Kind = item.isTombstone ? .deleted : .updated
-                    JournalModel.withRecord(key, kind, item) { unsafe under.rows[shard].add($0) }
+                    JournalModel.withRecord(key, kind, item) { unsafe current.rows[shard].add($0) }
                 }
-                snapshot = under
+                snapshot = current
                 // Most steps are quick; some write a block.
-                if under.rows[shard].records >= 9 || under.next[shard] == JournalModel.keysMax {
-                    try under.file.writeBlock(under.rows[shard])
+                if current.rows[shard].records >= 9 || current.next[shard] == JournalModel.keysMax {
+                    try current.file.writeBlock(current.rows[shard])
                 }
-                if trial.random.below(10) > 0, under.next[shard] < JournalModel.keysMax {
+                if trial.random.below(10) > 0, current.next[shard] < JournalModel.keysMax {
                     try snapshotStep(&trial)
                 }
                 return
             }
-            under.ends = appended
-            try under.file.finish(ends: appended)
-            snapshot = under
+            current.ends = appended
+            try current.file.finish(ends: appended)
+            snapshot = current
         } catch let failure as DiskFailure {
             if trial.outage.isOver { throw failure }
-            // The disk has no room for the snapshot. The previous one stays valid.
+            // The disk has no space for the snapshot. The previous one stays valid.
             snapshot?.file.abandon()
             snapshot = nil
             trial.counts.shortages += 1
@@ -409,31 +409,31 @@ struct JournalRun {
         // Usually start the snapshot on fresh segments, as a node does.
         if trial.random.below(4) > 0 {
             var isReady = true
-            for shell in shells where !shell.log.tryRotateSegment() { isReady = false }
-            if !isReady { return try flush(trial.random.below(shells.count), &trial) }
+            for shardLog in logs where !shardLog.log.tryRotateSegment() { isReady = false }
+            if !isReady { return try flush(trial.random.below(logs.count), &trial) }
         }
         let header = SnapshotHeader(epoch: epoch, number: snapshots + 1, starts: appended)
-        let first = shells.map { $0.log.openSequence }
+        let first = logs.map { $0.log.openSequence }
         let file = try SnapshotFile(disk, header)
         snapshots += 1
         snapshot = Snapshot(
-            file: file, firstSegments: first, rows: shells.indices.map { SnapshotRows(shard: $0) },
-            next: shells.map { _ in 0 })
+            file: file, firstSegments: first, rows: logs.indices.map { SnapshotRows(shard: $0) },
+            next: logs.map { _ in 0 })
     }
 
     private mutating func publish(
-        _ under: Snapshot, _ ends: [CommitPosition], _ trial: inout JournalTrial
+        _ current: Snapshot, _ ends: [CommitPosition], _ trial: inout JournalTrial
     ) throws {
-        let behind = shells.indices.first {
-            !shells[$0].log.isReadyForSnapshot(endingAt: ends[$0], from: under.firstSegments[$0])
+        let behind = logs.indices.first {
+            !logs[$0].log.isReadyForSnapshot(endingAt: ends[$0], from: current.firstSegments[$0])
         }
         if let behind {
             try flush(behind, &trial)
             try endSync(behind)
             return try beginSync(behind, &trial)
         }
-        try under.file.publish()
-        let next = manifest.afterSnapshot(under.file.header, firstSegments: under.firstSegments)
+        try current.file.publish()
+        let next = manifest.afterSnapshot(current.file.header, firstSegments: current.firstSegments)
         try next.write(to: disk)
         manifest = next
         for path in try manifest.obsoleteFiles(on: disk) { try disk.remove(path) }

@@ -52,7 +52,7 @@ public struct JournalTrial {
 
     /// The run has ended: the power failed, the process was killed, or a disk call failed
     /// permanently.
-    struct Over: Error {}
+    struct RunEnded: Error {}
 
     let seed: UInt64
     var random: Random
@@ -107,7 +107,7 @@ public struct JournalTrial {
 
     private mutating func run() throws(Finding) {
         var stamp: UInt64 = 1_000_000
-        var past: Past?
+        var past: PreviousRun?
         for number in 0..<runsMax {
             let shards = 1 + random.below(4)
             let (state, next) = try restart(shards: shards, past: &past)
@@ -115,9 +115,9 @@ public struct JournalTrial {
             run.stamp = stamp
             run.model.base = state
             outage.callsLeft = random.once(in: 6) ? -1 : random.below(400)
-            let ended = try run.storm(&self)
+            let ended = try run.runWithFaults(&self)
             stamp = run.stamp
-            past = Past(
+            past = PreviousRun(
                 run.model, written: run.written, synced: run.synced, appended: run.appended)
             counts.changes += run.appended.reduce(0) { $0 + Int($1) }
             try end(run, ended, &past, isLast: number == runsMax - 1)
@@ -128,7 +128,7 @@ public struct JournalTrial {
     }
 
     /// The facts about the previous run that the next recovery is checked against.
-    struct Past {
+    struct PreviousRun {
         var model: JournalModel.Run
         /// For each shard, the position that its journal must reach at least.
         var floor: [CommitPosition]
@@ -150,7 +150,7 @@ public struct JournalTrial {
 
     /// Ends a run: open files are closed, and unsynced data may be lost.
     private mutating func end(
-        _ run: JournalRun, _ ended: JournalRun.End, _ past: inout Past?, isLast: Bool
+        _ run: JournalRun, _ ended: JournalRun.End, _ past: inout PreviousRun?, isLast: Bool
     ) throws(Finding) {
         if run.isInSnapshot { counts.cutsInSnapshot += 1 }
         if run.isRotating { counts.cutsInRotation += 1 }
@@ -160,14 +160,14 @@ public struct JournalTrial {
             outage.callsLeft = -1
             disk.kill()
             past?.floor = run.appended
-            try bend(run, closed: run.isClosed)
+            try checkCorruption(run, closed: run.isClosed)
             return
         }
-        fall(&past)
+        crash(&past)
     }
 
     /// Simulates a killed process or a power cut.
-    private mutating func fall(_ past: inout Past?) {
+    private mutating func crash(_ past: inout PreviousRun?) {
         outage.isOver = false
         outage.callsLeft = -1
         outage.refusing = nil
@@ -187,7 +187,7 @@ public struct JournalTrial {
     /// Recovers, retrying after each interruption, and begins the next run. The run is nil if it
     /// was interrupted after its manifest took effect.
     private mutating func restart(
-        shards: Int, past: inout Past?
+        shards: Int, past: inout PreviousRun?
     ) throws(Finding) -> ([Int: JournalModel.Item], JournalRun?) {
         while true {
             outage.callsLeft = random.once(in: 3) ? random.below(60) : -1
@@ -201,7 +201,7 @@ public struct JournalTrial {
             } catch {
                 guard outage.isOver else { throw finding("recovery failed: \(error)") }
                 counts.cutsInRecovery += 1
-                fall(&past)
+                crash(&past)
             }
         }
     }
@@ -209,20 +209,20 @@ public struct JournalTrial {
     private var recovered: (Recovery, [[JournalSource.Verdict]])?
 
     private mutating func recover(
-        shards: Int, past: inout Past?
+        shards: Int, past: inout PreviousRun?
     ) throws -> [Int: JournalModel.Item] {
         let recovery = try Recovery.open(disk)
         let verdicts = try recovery.scanAndValidateJournals(disk)
         for verdict in verdicts.joined() { counts.tornTails += verdict.tornTails.count }
         let state = try Self.read(recovery, verdicts, disk, shards: shards, seed)
         if let known = past {
-            try judge(known, recovery, verdicts, state)
+            try checkRecovery(known, recovery, verdicts, state)
         } else if !state.isEmpty {
             throw finding("records before there were any")
         }
         try recovery.syncAndRemoveLeftovers(disk, verdicts: verdicts)
         if let known = past {
-            let last = reach(known, recovery, verdicts)
+            let last = reachedPositions(known, recovery, verdicts)
             past?.decided = last
         }
         recovered = (recovery, verdicts)
@@ -241,14 +241,14 @@ public struct JournalTrial {
             var isElsewhere = false
             try recovery.readRecords(
                 disk, for: shard, of: shards, verdicts: verdicts, incomplete: undone,
-                skipped: { unsafe reader.passOver($0) }
+                skipped: { unsafe reader.keepUncommitted($0) }
             ) { record in
                 let home = Slot.shard(ofGroup: Slot.group(of: record.slot), shards: shards)
                 if home != shard { isElsewhere = true }
-                unsafe reader.take(record)
+                unsafe reader.apply(record)
             }
             let items = reader.items()
-            if let wrong = reader.wrong { throw Finding(seed: seed, what: wrong) }
+            if let wrong = reader.failure { throw Finding(seed: seed, what: wrong) }
             if isElsewhere {
                 throw Finding(seed: seed, what: "a record came to another shard than its slot's")
             }
@@ -258,8 +258,8 @@ public struct JournalTrial {
     }
 
     /// The positions that the previous run's logs reach, according to a recovery.
-    private func reach(
-        _ past: Past, _ recovery: Recovery, _ verdicts: [[JournalSource.Verdict]]
+    private func reachedPositions(
+        _ past: PreviousRun, _ recovery: Recovery, _ verdicts: [[JournalSource.Verdict]]
     ) -> [CommitPosition] {
         for (logs, each) in zip(recovery.epochs, verdicts)
         where logs[0].epoch.number == past.model.number {
@@ -272,11 +272,11 @@ public struct JournalTrial {
         return past.model.changes.map { _ in 0 }
     }
 
-    private mutating func judge(
-        _ past: Past, _ recovery: Recovery, _ verdicts: [[JournalSource.Verdict]],
+    private mutating func checkRecovery(
+        _ past: PreviousRun, _ recovery: Recovery, _ verdicts: [[JournalSource.Verdict]],
         _ state: [Int: JournalModel.Item]
     ) throws(Finding) {
-        let last = reach(past, recovery, verdicts)
+        let last = reachedPositions(past, recovery, verdicts)
         for shard in last.indices {
             guard last[shard] >= past.floor[shard] else {
                 throw finding(
@@ -312,24 +312,24 @@ public struct JournalTrial {
     }
 
     /// Begins the next run on what was recovered.
-    private mutating func begin(shards: Int, past: inout Past?) throws -> JournalRun {
-        guard let (recovery, verdicts) = recovered else { throw Over() }
+    private mutating func begin(shards: Int, past: inout PreviousRun?) throws -> JournalRun {
+        guard let (recovery, verdicts) = recovered else { throw RunEnded() }
         let epoch = Epoch(
             node: NodeID(high: 1, low: 2), number: recovery.nextEpoch, salt: random.next(),
             shards: shards)
         try disk.makeDirectory(FileNames.journals)
-        var shells: [JournalRun.Shell] = []
+        var shardLogs: [JournalRun.ShardLog] = []
         for shard in 0..<shards {
-            let wish = JournalWriter.firstSegmentRequest(epoch, shard: shard, sizes: Self.sizes)
-            shells.append(
-                JournalRun.Shell(JournalWriter(try wish.createSegment(on: disk), sizes: Self.sizes))
-            )
+            let request = JournalWriter.firstSegmentRequest(epoch, shard: shard, sizes: Self.sizes)
+            shardLogs.append(
+                JournalRun.ShardLog(
+                    JournalWriter(try request.createSegment(on: disk), sizes: Self.sizes)))
         }
         let manifest = recovery.makeManifest(verdicts, beginning: epoch)
         // From here on the new manifest may be in effect, so the next recovery may see the new run.
         let before = past
         var next = JournalRun(
-            disk, epoch, manifest, shells, snapshots: recovery.snapshot?.header.number ?? 0)
+            disk, epoch, manifest, shardLogs, snapshots: recovery.snapshot?.header.number ?? 0)
         do { try manifest.write(to: disk) } catch {
             past = before
             throw error
@@ -343,7 +343,7 @@ public struct JournalTrial {
 
     /// Corrupts a copy of a drained run's files, and checks that the damage is detected or
     /// harmless.
-    private mutating func bend(_ run: JournalRun, closed: Bool) throws(Finding) {
+    private mutating func checkCorruption(_ run: JournalRun, closed: Bool) throws(Finding) {
         let expected = JournalModel.state(after: run.model, reaching: run.appended)
         for _ in 0..<3 {
             let copy = disk.copy()
@@ -362,13 +362,13 @@ public struct JournalTrial {
                 let end = (bytes.lastIndex { $0 != 0 } ?? 0) + 1
                 if !closed, from + 512 > end - 24 { continue }
                 var zeroed = bytes
-                for place in from..<min(from + 512, bytes.count) { zeroed[place] = 0 }
-                copy.place(path, zeroed)
+                for offset in from..<min(from + 512, bytes.count) { zeroed[offset] = 0 }
+                copy.putFile(path, zeroed)
                 how = "with a sector of \(path) zeroed at \(from)"
             case 3:
                 // A segment that grew may lose the added part unnoticed, unless the run was closed.
-                let most = closed ? bytes.count : min(bytes.count, Self.sizes.firstBytes)
-                copy.place(path, Array(bytes[..<random.below(most)]))
+                let limit = closed ? bytes.count : min(bytes.count, Self.sizes.firstBytes)
+                copy.putFile(path, Array(bytes[..<random.below(limit)]))
                 how = "with \(path) cut short"
             default:
                 let bit = random.below(bytes.count * 8)

@@ -41,20 +41,20 @@ public struct LeaseTrial {
     private struct Changes {
         var marks: [Origin: Mark]
         var queue = Version()
-        /// The place of the queue's last change in the chain.
+        /// The position of the queue's last change in the chain.
         var queueAt = Mark(0, 0)
         var clock: Int64 = 0
     }
 
     private enum Message {
         case note([UInt8])
-        case heartbeat(end: Mark, isSick: Bool, map: Int)
+        case heartbeat(end: Mark, isUnhealthy: Bool, map: Int)
         case changes(Changes)
         case fetch
     }
 
     private enum Fault: CaseIterable {
-        case crash, pause, sick, neverGrants, cutOff, cutMinority, cutPair, deaf, dumb
+        case crash, pause, unhealthy, neverGrants, cutOff, cutMinority, cutPair, deaf, dumb
     }
 
     /// What a node loses in a crash.
@@ -62,7 +62,7 @@ public struct LeaseTrial {
         var lease: SimulatedLease
         /// The monotonic time, less the true time.
         var zeroMs: Int64
-        var peers: [(heardMs: Int64, end: Mark, isSick: Bool, receipt: Mark)]
+        var peers: [(lastSeenMs: Int64, end: Mark, isUnhealthy: Bool, receipt: Mark)]
         var turnMs: Int64
         var wantedSinceMs: Int64?
         var barrier: (dueMs: Int64, output: WriteLease.Output)?
@@ -80,7 +80,7 @@ public struct LeaseTrial {
         var longPauses = 0
         /// A client comes once in so many turns.
         var idleTurns = 8
-        /// The node's map, as a place in `maps`.
+        /// The node's map, as an index in `maps`.
         var map = 0
         /// As a gainer, it has its copy.
         var hasCopy = false
@@ -93,7 +93,7 @@ public struct LeaseTrial {
 
     private let seed: UInt64
     private let flaw: Flaw?
-    private let tell: ((String) -> Void)?
+    private let trace: ((String) -> Void)?
     private var random: Random
     private var now: Int64 = 1_000_000
     private var nodes: [Node] = []
@@ -105,22 +105,26 @@ public struct LeaseTrial {
     private var counts = Counts()
     private var maps: [Placement] = []
     private var isMoving = false
-    /// The map has changed while most replicas were out of reach. Those may go on until they hear
-    /// of it.
+    /// The map has changed while most replicas were out of reach. Those may continue until they
+    /// learn of it.
     private var isRepaired = false
 
-    /// `tell` receives one line per event, to trace a replayed seed.
+    /// `trace` receives one line per event, to trace a replayed seed.
     public static func run(
-        seed: UInt64, flaw: Flaw? = nil, isSpread: Bool = false, tell: ((String) -> Void)? = nil
+        seed: UInt64, flaw: Flaw? = nil, isSpread: Bool = false, trace: ((String) -> Void)? = nil
     ) throws(Finding) -> Counts {
-        var trial = LeaseTrial(seed: seed, flaw: flaw, isSpread: isSpread, tell: tell)
-        if trial.random.once(in: 12) { try trial.endureOneMember() } else { try trial.storm() }
-        try trial.mend()
+        var trial = LeaseTrial(seed: seed, flaw: flaw, isSpread: isSpread, trace: trace)
+        if trial.random.once(in: 12) {
+            try trial.runWithOneFaultyMember()
+        } else {
+            try trial.runWithFaults()
+        }
+        try trial.healAndVerify()
         return trial.counts
     }
 
-    private init(seed: UInt64, flaw: Flaw?, isSpread: Bool, tell: ((String) -> Void)?) {
-        (self.seed, self.flaw, self.tell) = (seed, flaw, tell)
+    private init(seed: UInt64, flaw: Flaw?, isSpread: Bool, trace: ((String) -> Void)?) {
+        (self.seed, self.flaw, self.trace) = (seed, flaw, trace)
         random = Random(seed: seed)
         let count = (isSpread ? [4, 5, 6, 7] : [3, 3, 4, 5])[random.below(4)]
         let skewMsMax = [1, 300, 9000, 9000][random.below(4)]
@@ -154,11 +158,11 @@ public struct LeaseTrial {
 
     private mutating func ms(below bound: Int) -> Int64 { Int64(random.below(bound)) }
 
-    private func say(_ text: @autoclosure () -> String) { tell?("home, \(now) ms: \(text())") }
+    private func log(_ line: @autoclosure () -> String) { trace?("home, \(now) ms: \(line())") }
 
     // MARK: Fault injection
 
-    private mutating func storm() throws(Finding) {
+    private mutating func runWithFaults() throws(Finding) {
         // A restart forgets bypass numbers and stamps, so no job is safe from a crash together with
         // another fault. Such a storm still has to keep the other rules.
         let crashesAnyTime = random.once(in: 5)
@@ -168,33 +172,33 @@ public struct LeaseTrial {
             let isAlone = fault == .crash && !crashesAnyTime
             if fault == .crash, !isAlone { mayLoseJobs = true }
             if isAlone || random.once(in: 2) { heal() }
-            if isAlone { try settle() }
+            if isAlone { try runUntilAllWrite() }
             self.isLossy = isLossy && !isAlone
             isMoving = !maps.isEmpty && !random.once(in: 4)
             for me in nodes.indices { nodes[me].idleTurns = [2, 8, 400, 400][random.below(4)] }
-            try pass(ms(below: 3000))
+            try advance(byMs: ms(below: 3000))
             // A plain write to another key moves the clocks without the lease.
             let writer = random.below(nodes.count)
             if nodes[writer].fault == nil { append(nil, toChainOf: writer) }
-            try pass(ms(below: 150))
+            try advance(byMs: ms(below: 150))
             let leader = random.once(in: 2) ? nodes.indices.first(where: mayWrite) : nil
             inflict(fault, on: leader ?? random.below(nodes.count))
             for me in nodes.indices where random.once(in: 2) { nodes[me].idleTurns = 8 }
-            try pass(ms(below: random.once(in: 12) ? 20_000 : 4000))
+            try advance(byMs: ms(below: random.once(in: 12) ? 20_000 : 4000))
             if isAlone {
                 heal()
-                try settle()
+                try runUntilAllWrite()
             }
         }
     }
 
     private mutating func inflict(_ fault: Fault, on victim: Int) {
-        say("\(fault) \(victim)")
+        log("\(fault) \(victim)")
         counts.faults += 1
         let next = (victim + 1) % nodes.count
         let group = nodes.count >= 5 && random.once(in: 2) ? [victim, next] : [victim]
         switch fault {
-        case .crash, .pause, .sick, .neverGrants:
+        case .crash, .pause, .unhealthy, .neverGrants:
             for me in group where 2 * (nodes.count { $0.fault != nil } + 1) < nodes.count {
                 nodes[me].fault = nodes[me].fault ?? fault
             }
@@ -211,7 +215,7 @@ public struct LeaseTrial {
     }
 
     private mutating func heal() {
-        say("healed")
+        log("healed")
         (cuts, isLossy) = ([], false)
         for me in nodes.indices {
             if nodes[me].fault == .crash {
@@ -222,11 +226,11 @@ public struct LeaseTrial {
         }
     }
 
-    private mutating func endureOneMember() throws(Finding) {
-        try pass(2000)
-        inflict(random.once(in: 3) ? .sick : .neverGrants, on: random.below(nodes.count))
+    private mutating func runWithOneFaultyMember() throws(Finding) {
+        try advance(byMs: 2000)
+        inflict(random.once(in: 3) ? .unhealthy : .neverGrants, on: random.below(nodes.count))
         let allowed = nodes.count { $0.fault != nil }
-        try pass(3 * WriteLease.timeoutMs + 5000)
+        try advance(byMs: 3 * WriteLease.timeoutMs + 5000)
         // Two members can be most of a group.
         if allowed > 1, !maps.isEmpty { return }
         for (me, node) in nodes.enumerated() where node.fault == nil && hasAll(me) {
@@ -236,7 +240,7 @@ public struct LeaseTrial {
     }
 
     /// Runs until each node has written again.
-    private mutating func settle() throws(Finding) {
+    private mutating func runUntilAllWrite() throws(Finding) {
         for me in nodes.indices { nodes[me].idleTurns = 8 }
         isMoving = false
         let sinceMs = now + 2 * Self.silenceMs
@@ -246,25 +250,25 @@ public struct LeaseTrial {
             guard now < sinceMs + 2 * WriteLease.timeoutMs else {
                 throw Finding(seed: seed, what: "home: node \(late) never gets the home")
             }
-            try pass(Self.stepMs)
+            try advance(byMs: Self.stepMs)
         }
         isRepaired = false
     }
 
-    private mutating func mend() throws(Finding) {
+    private mutating func healAndVerify() throws(Finding) {
         heal()
-        try settle()
+        try runUntilAllWrite()
         for node in nodes { merge(node.chain, into: 0) }
         let kept = popped.union(nodes[0].disk.queue.jobs)
         if !mayLoseJobs, let job = confirmed.first(where: { !kept.contains($0) }) {
-            say("job \(job) is gone")
+            log("job \(job) is gone")
             throw Finding(seed: seed, what: "home: a confirmed job is gone")
         }
     }
 
     // MARK: The hosts
 
-    private mutating func pass(_ durationMs: Int64) throws(Finding) {
+    private mutating func advance(byMs durationMs: Int64) throws(Finding) {
         for _ in 0..<durationMs / Self.stepMs {
             now += Self.stepMs
             if isMoving, random.once(in: 8) { plan(on: random.below(nodes.count)) }
@@ -294,7 +298,7 @@ public struct LeaseTrial {
         let localMs = now + nodes[me].run.zeroMs
         if now - nodes[me].run.turnMs >= Self.silenceMs / 2 {
             nodes[me].run.lease.doubt(at: localMs)
-            for other in nodes.indices { nodes[me].run.peers[other].heardMs = now }
+            for other in nodes.indices { nodes[me].run.peers[other].lastSeenMs = now }
         }
         nodes[me].run.turnMs = now
         if let (dueMs, output) = nodes[me].run.barrier, now >= dueMs {
@@ -324,13 +328,15 @@ public struct LeaseTrial {
         let due = nodes[me].inbox.filter { $0.dueMs <= now }
         nodes[me].inbox.removeAll { [now] in $0.dueMs <= now }
         for (_, other, message) in due { receive(message, from: other, by: me, at: localMs) }
-        let isSick = nodes[me].fault == .sick || nodes[me].run.lease.isOverdue(at: localMs)
+        let isUnhealthy =
+            nodes[me].fault == .unhealthy || nodes[me].run.lease.isOverdue(at: localMs)
         tick(me, at: localMs)
-        tendWaits(me)
+        confirmWaitingJobs(me)
         guard (now / Self.stepMs + Int64(me)) % 10 == 0 else { return }
         for other in nodes.indices {
             send(
-                .heartbeat(end: end(of: me), isSick: isSick, map: nodes[me].map), from: me,
+                .heartbeat(end: end(of: me), isUnhealthy: isUnhealthy, map: nodes[me].map),
+                from: me,
                 to: other)
             send(.changes(nodes[me].chain), from: me, to: other)
         }
@@ -338,15 +344,15 @@ public struct LeaseTrial {
 
     private mutating func receive(_ message: Message, from other: Int, by me: Int, at ms: Int64) {
         switch message {
-        case .heartbeat(let end, let isSick, let map):
+        case .heartbeat(let end, let isUnhealthy, let map):
             while nodes[me].map < map {
                 nodes[me].map += 1
                 adoptMap(me)
             }
             if !maps.isEmpty, map == nodes[me].map { copyGroup(from: other, to: me) }
             let receipt = nodes[me].run.peers[other].receipt
-            nodes[me].run.peers[other] = (now, end, isSick, receipt)
-        case .changes(let changes): take(changes, of: other, by: me)
+            nodes[me].run.peers[other] = (now, end, isUnhealthy, receipt)
+        case .changes(let changes): applyChanges(changes, of: other, by: me)
         case .fetch where maps.isEmpty: send(.changes(nodes[me].disk), from: me, to: other)
         case .fetch:
             guard nodes[me].run.lease.groups?.received.beginRelay() == true else { return }
@@ -355,8 +361,8 @@ public struct LeaseTrial {
         case .note(let bytes):
             guard let (sender, note) = PeerMessage.unpack(bytes) else { return }
             let mark = nodes[me].disk.marks[sender]
-            for answer in nodes[me].run.lease.receive(note, from: sender, mark: mark, at: ms) {
-                send(answer, from: me, to: other)
+            for reply in nodes[me].run.lease.receive(note, from: sender, mark: mark, at: ms) {
+                send(reply, from: me, to: other)
             }
             if case .receipt(let mark, _) = note, mark > nodes[me].run.peers[other].receipt {
                 nodes[me].run.peers[other].receipt = mark
@@ -365,19 +371,21 @@ public struct LeaseTrial {
     }
 
     private mutating func tick(_ me: Int, at localMs: Int64) {
-        var outlook = WriteLease.Conditions(
+        var conditions = WriteLease.Conditions(
             living: [], marks: nodes[me].disk.marks, isCaughtUp: true)
         for (other, peer) in nodes[me].run.peers.enumerated()
-        where other != me && now - peer.heardMs <= Self.silenceMs && !peer.isSick {
-            outlook.living.insert(Origin(other))
-            if outlook.marks[Origin(other)] ?? peer.end < peer.end { outlook.isCaughtUp = false }
+        where other != me && now - peer.lastSeenMs <= Self.silenceMs && !peer.isUnhealthy {
+            conditions.living.insert(Origin(other))
+            if conditions.marks[Origin(other)] ?? peer.end < peer.end {
+                conditions.isCaughtUp = false
+            }
         }
-        outlook.needsMajority = true
-        outlook.isUnhealthy = nodes[me].fault == .sick
-        outlook.hasUnchainedWrites = nodes[me].fault == .neverGrants
-        outlook.stampMs = max(now + nodes[me].skewMs, nodes[me].disk.clock / Self.stampsPerMs)
-        for output in nodes[me].run.lease.tick(at: localMs, outlook) {
-            say("node \(me): \(output)")
+        conditions.needsMajority = true
+        conditions.isUnhealthy = nodes[me].fault == .unhealthy
+        conditions.hasUnchainedWrites = nodes[me].fault == .neverGrants
+        conditions.stampMs = max(now + nodes[me].skewMs, nodes[me].disk.clock / Self.stampsPerMs)
+        for output in nodes[me].run.lease.tick(at: localMs, conditions) {
+            log("node \(me): \(output)")
             switch output {
             case .send(let note, let other): send(note, from: me, to: Int(other))
             case .acquire, .release:
@@ -392,7 +400,7 @@ public struct LeaseTrial {
         }
     }
 
-    private mutating func tendWaits(_ me: Int) {
+    private mutating func confirmWaitingJobs(_ me: Int) {
         while let (job, mark) = nodes[me].run.waits.first {
             guard isConfirmed(mark, on: me) else {
                 guard now / Self.stepMs % 4 == 0 else { return }
@@ -401,7 +409,7 @@ public struct LeaseTrial {
                 }
                 return
             }
-            say("node \(me) confirms job \(job)")
+            log("node \(me) confirms job \(job)")
             nodes[me].run.waits.removeFirst()
             confirmed.append(job)
             counts.confirmed += 1
@@ -436,8 +444,8 @@ public struct LeaseTrial {
             at: now + node.run.zeroMs)
     }
 
-    private func hears(_ me: Int, _ other: Int) -> Bool {
-        other == me || now - nodes[me].run.peers[other].heardMs <= Self.silenceMs
+    private func isInContact(_ me: Int, _ other: Int) -> Bool {
+        other == me || now - nodes[me].run.peers[other].lastSeenMs <= Self.silenceMs
     }
 
     /// Makes the next map as `Planner` does: one member at a time, once the living ones have the last.
@@ -452,27 +460,27 @@ public struct LeaseTrial {
         var roles = map.groups[0].roles
         let members = roles.keys.sorted().map(Int.init)
         guard 2 * reached.count > nodes.count,
-            members.allSatisfy({ !hears(me, $0) || nodes[$0].map == nodes[me].map })
+            members.allSatisfy({ !isInContact(me, $0) || nodes[$0].map == nodes[me].map })
         else { return }
         let replicas = members.filter { roles[Origin($0)] == .serves }
         if let leaver = members.first(where: { roles[Origin($0)] == .leaves }) {
             roles[Origin(leaver)] = nil
         } else if let gainer = members.first(where: { roles[Origin($0)] == .gains }) {
-            guard nodes[gainer].hasCopy || !hears(me, gainer) else { return }
-            roles[Origin(gainer)] = hears(me, gainer) ? .serves : nil
+            guard nodes[gainer].hasCopy || !isInContact(me, gainer) else { return }
+            roles[Origin(gainer)] = isInContact(me, gainer) ? .serves : nil
         } else if replicas.count > map.replicas {
-            let silent = replicas.first { !hears(me, $0) }
+            let silent = replicas.first { !isInContact(me, $0) }
             roles[Origin(silent ?? replicas[random.below(replicas.count)])] = .leaves
         } else {
             let gainer = random.below(nodes.count)
-            guard roles[Origin(gainer)] == nil, hears(me, gainer) else { return }
+            guard roles[Origin(gainer)] == nil, isInContact(me, gainer) else { return }
             roles[Origin(gainer)] = .gains
         }
         if 2 * replicas.count(where: reached.contains) <= replicas.count {
             (isRepaired, mayLoseJobs) = (true, true)
         }
         (map.number, map.groups[0].roles) = (map.number + 1, roles)
-        say("map \(map.number): \(roles.sorted { $0.key < $1.key }.map { "\($0) \($1)" })")
+        log("map \(map.number): \(roles.sorted { $0.key < $1.key }.map { "\($0) \($1)" })")
         maps.append(map)
         counts.maps += 1
         nodes[me].map += 1
@@ -490,7 +498,7 @@ public struct LeaseTrial {
         merge(nodes[me].chain, into: me)
     }
 
-    private mutating func take(_ changes: Changes, of other: Int, by me: Int) {
+    private mutating func applyChanges(_ changes: Changes, of other: Int, by me: Int) {
         guard !maps.isEmpty else { return merge(changes, into: me) }
         var changes = changes
         let origin = Origin(other)
@@ -518,7 +526,7 @@ public struct LeaseTrial {
         let pops = !jobs.isEmpty && random.once(in: 4)
         if pops { popped.insert(jobs.removeFirst()) } else { jobs.append(counts.writes) }
         append(jobs, toChainOf: me)
-        say("node \(me) writes \(jobs.suffix(6)) at \(nodes[me].disk.clock / Self.stampsPerMs)")
+        log("node \(me) writes \(jobs.suffix(6)) at \(nodes[me].disk.clock / Self.stampsPerMs)")
         if !pops { nodes[me].run.waits.append((counts.writes, end(of: me))) }
     }
 

@@ -125,7 +125,7 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
     public func contents(of path: String) -> [UInt8] { names[path]?.bytes ?? [] }
 
     /// Creates a complete, durable file.
-    public func place(_ path: String, _ bytes: [UInt8]) {
+    public func putFile(_ path: String, _ bytes: [UInt8]) {
         let inode = Inode()
         inode.bytes = bytes
         inode.durable = bytes
@@ -151,7 +151,7 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
 
     // MARK: Disk
 
-    private func ask(_ call: DiskFailure.Call, _ path: String) throws(DiskFailure) {
+    private func checkFault(_ call: DiskFailure.Call, _ path: String) throws(DiskFailure) {
         calls += 1
         if let errno = fault?(call, path), errno != 0 {
             throw DiskFailure(call, path, errno: errno)
@@ -162,7 +162,7 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
         _ file: DiskFile, _ call: DiskFailure.Call
     ) throws(DiskFailure) -> Inode {
         let path = open[file.number]?.path ?? ""
-        try ask(call, path)
+        try checkFault(call, path)
         guard let inode = open[file.number]?.inode else {
             throw DiskFailure(call, path, errno: 9)
         }
@@ -170,7 +170,7 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
     }
 
     public func list(_ directory: String) throws(DiskFailure) -> [String] {
-        try ask(.list, directory)
+        try checkFault(.list, directory)
         let prefix = directory.isEmpty ? "" : directory + "/"
         var found: Set<String> = []
         for path in names.keys where path.hasPrefix(prefix) {
@@ -180,7 +180,7 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
     }
 
     public func open(_ path: String, forWriting: Bool) throws(DiskFailure) -> DiskFile {
-        try ask(.open, path)
+        try checkFault(.open, path)
         guard let inode = names[path] else { throw DiskFailure(.open, path, errno: Self.noEntry) }
         return opened(inode, path)
     }
@@ -192,7 +192,7 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
     }
 
     public func create(_ path: String) throws(DiskFailure) -> DiskFile {
-        try ask(.create, path)
+        try checkFault(.create, path)
         guard names[path] == nil else { throw DiskFailure(.create, path, errno: 17) }
         let inode = Inode()
         names[path] = inode
@@ -242,8 +242,8 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
     ) {
         guard count > 0 else { return }
         if offset + count > inode.bytes.count { resize(&inode.bytes, offset + count) }
-        unsafe inode.bytes.withUnsafeMutableBytes { room in
-            unsafe UnsafeMutableRawBufferPointer(rebasing: room[offset..<offset + count])
+        unsafe inode.bytes.withUnsafeMutableBytes { buffer in
+            unsafe UnsafeMutableRawBufferPointer(rebasing: buffer[offset..<offset + count])
                 .copyMemory(from: UnsafeRawBufferPointer(rebasing: bytes[..<count]))
         }
         for sector in offset / Self.sectorBytes...(offset + count - 1) / Self.sectorBytes {
@@ -295,7 +295,7 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
     }
 
     public func rename(_ path: String, to other: String) throws(DiskFailure) {
-        try ask(.rename, path)
+        try checkFault(.rename, path)
         guard let inode = names[path] else { throw DiskFailure(.rename, path, errno: Self.noEntry) }
         names[path] = nil
         names[other] = inode
@@ -303,17 +303,19 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
     }
 
     public func remove(_ path: String) throws(DiskFailure) {
-        try ask(.remove, path)
+        try checkFault(.remove, path)
         guard names[path] != nil else { throw DiskFailure(.remove, path, errno: Self.noEntry) }
         names[path] = nil
         pending.append((Self.directory(path), .unlink(path)))
     }
 
     /// Directories are implicit in paths here, so nothing is created.
-    public func makeDirectory(_ path: String) throws(DiskFailure) { try ask(.makeDirectory, path) }
+    public func makeDirectory(_ path: String) throws(DiskFailure) {
+        try checkFault(.makeDirectory, path)
+    }
 
     public func syncDirectory(_ path: String) throws(DiskFailure) {
-        try ask(.syncDirectory, path)
+        try checkFault(.syncDirectory, path)
         for (directory, entry) in pending where directory == path {
             switch entry {
             case .link(let path, let inode): durableNames[path] = inode

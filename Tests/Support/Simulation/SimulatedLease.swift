@@ -34,7 +34,8 @@ struct SimulatedLease {
         groups.map { .groups(map: $0.mapNumber, [GroupMessage(0, .check(mark))]) } ?? .check(mark)
     }
 
-    /// `mark` is this node's place in the sender's chain. Returns the answers that are due at once.
+    /// `mark` is this node's position in the sender's chain. Returns the answers that are due at
+    /// once.
     mutating func receive(_ note: PeerMessage, from sender: Origin, mark: Mark?, at now: Int64)
         -> [PeerMessage]
     {
@@ -43,19 +44,19 @@ struct SimulatedLease {
             groups?.sendReceipts(upTo: checked ?? [:], to: sender, at: now)
             return []
         }
-        var answers = common.receive(note, from: sender, at: now).map { [$0] } ?? []
+        var replies = common.receive(note, from: sender, at: now).map { [$0] } ?? []
         if case .check(let wanted) = note, let mark, mark >= wanted {
-            answers.append(common.makeReceipt(upTo: mark, for: sender, at: now))
+            replies.append(common.makeReceipt(upTo: mark, for: sender, at: now))
         }
-        return answers
+        return replies
     }
 
-    mutating func tick(at now: Int64, _ outlook: WriteLease.Conditions) -> [WriteLease.Output] {
+    mutating func tick(at now: Int64, _ conditions: WriteLease.Conditions) -> [WriteLease.Output] {
         guard let number = groups?.mapNumber,
             let all = groups?.tick(
-                at: now, cluster: outlook, horizon: Stamp(rawValue: 0),
-                marks: { _ in outlook.marks })
-        else { return common.tick(at: now, conditions: outlook) }
+                at: now, cluster: conditions, horizon: Stamp(rawValue: 0),
+                marks: { _ in conditions.marks })
+        else { return common.tick(at: now, conditions: conditions) }
         var outputs: [WriteLease.Output] = all.overtaken.map { _ in .overtaken }
         outputs += all.fetch.sorted().map { .fetch(from: $0) }
         outputs += all.skipped.sorted().map { .skipped($0) }

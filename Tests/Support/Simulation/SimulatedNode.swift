@@ -29,10 +29,10 @@ struct SimulatedRecords: Records {
     }
 
     mutating func merge(_ entry: Entry) {
-        if take(entry) { items.append(.merged(entry)) }
+        if apply(entry) { items.append(.merged(entry)) }
     }
 
-    @discardableResult private mutating func take(_ entry: Entry) -> Bool {
+    @discardableResult private mutating func apply(_ entry: Entry) -> Bool {
         guard lacks(entry) else { return false }
         if entry.isSplice, records[entry.key]?.stamp != entry.base { return false }
         records[entry.key] = entry.whole
@@ -41,7 +41,7 @@ struct SimulatedRecords: Records {
 
     mutating func commitOwnChange(_ entry: Entry) {
         items.append(.own(entry))
-        take(entry)
+        apply(entry)
     }
     mutating func persist(_ cursor: Cursor, of origin: Origin) {
         items.append(.cursor(origin, cursor))
@@ -99,7 +99,7 @@ struct SimulatedRecords: Records {
         records = [:]
         for item in items {
             switch item {
-            case .merged(let entry), .own(let entry): take(entry)
+            case .merged(let entry), .own(let entry): apply(entry)
             case .horizon(let stamp):
                 records = records.filter { !$0.value.isTombstone || $0.value.stamp > stamp }
             default: break

@@ -37,7 +37,7 @@ struct SpreadRecords: Records {
         var storedStamp = Stamp(rawValue: 0)
         /// The last message of the strong log that was applied.
         var sequence: UInt64 = 0
-        var agreedStamp = Stamp(rawValue: 0)
+        var committedStamp = Stamp(rawValue: 0)
     }
 
     struct Sync {
@@ -127,20 +127,20 @@ struct SpreadRecords: Records {
     /// A power cut. Each shard keeps the beginning of its log.
     mutating func crash(_ random: inout Random) {
         let ends = (0..<2).map { _ in random.once(in: 2) ? 0 : random.below(log.count + 2) }
-        for (place, change) in log.enumerated() where place < ends[change.key % 2] {
+        for (index, change) in log.enumerated() where index < ends[change.key % 2] {
             synced[change.key] = change.version
         }
         versions = synced
         log = []
     }
 
-    /// Forgets the places in the old streams, as `CLUSTER FORGET … FORCE` does.
+    /// Forgets the positions in the old streams, as `CLUSTER FORGET … FORCE` does.
     mutating func regroup(after stamp: Stamp) {
         next.found.cursors = [:]
         next.found.inventory = next.found.inventory?.regrouped
         persistStoredMark(Mark(0, 0), sequence: 0)
         persistRelay(isPending: true)
-        (next.sequence, next.agreedStamp) = (0, stamp)
+        (next.sequence, next.committedStamp) = (0, stamp)
         end(beginSync())
     }
 
@@ -200,7 +200,7 @@ final class SpreadNode {
 
     var isReachable: Bool { isUp && !isCut }
 
-    func hears(_ other: SpreadNode) -> Bool {
+    func receives(from other: SpreadNode) -> Bool {
         !isCut && other.isReachable && !cutLinks.contains(other.origin)
     }
 
@@ -239,7 +239,7 @@ final class SpreadNode {
         }
         var point = replica.beginSync(at: now + clockMs)
         let clock = replica.advanceClock(at: now + clockMs)
-        point.limitCoverage(to: records.next.agreedStamp)
+        point.limitCoverage(to: records.next.committedStamp)
         point.advanceClaim(to: clock)
         records.next.found.last = replica.end
         var disk = records.beginSync()

@@ -33,23 +33,23 @@ extension SpreadTrial {
         let horizon = newestHorizon
         var newest = [Int?](repeating: nil, count: SpreadKeys.count)
         var deleted = [Stamp](repeating: Stamp(rawValue: 0), count: SpreadKeys.count)
-        for (place, write) in writes.enumerated() {
+        for (index, write) in writes.enumerated() {
             let stamp = write.version.stamp
             if write.version.isTombstone { deleted[write.key] = max(deleted[write.key], stamp) }
             guard write.mustSurvive else { continue }
             if newest[write.key].map({ writes[$0].version.stamp < stamp }) ?? true {
-                newest[write.key] = place
+                newest[write.key] = index
             }
         }
-        for case let place? in newest {
-            let write = writes[place]
+        for case let index? in newest {
+            let write = writes[index]
             let stamp = write.version.stamp
             for node in nodes {
                 // A relay may bring an old tombstone after a newer one was dropped.
-                let there = node.records.versions[write.key].flatMap {
+                let existing = node.records.versions[write.key].flatMap {
                     $0.isTombstone && $0.stamp <= node.replica.horizon ? nil : $0.stamp
                 }
-                guard there ?? deleted[write.key] < stamp, node.hasWhole(write.key) else {
+                guard existing ?? deleted[write.key] < stamp, node.hasWhole(write.key) else {
                     continue
                 }
                 let what = write.version.isTombstone ? "a delete" : "a write"
@@ -58,7 +58,7 @@ extension SpreadTrial {
                 } else if claims(node, write) {
                     found = "node \(node.origin) lacks \(what) that its cursor has passed"
                 }
-                if found != nil { return tell?("key \(write.key) at \(text(stamp))") ?? () }
+                if found != nil { return trace?("key \(write.key) at \(describe(stamp))") ?? () }
             }
         }
     }
@@ -82,18 +82,18 @@ extension SpreadTrial {
 
     // MARK: After the faults
 
-    mutating func mend() throws(Finding) {
+    mutating func healAndVerify() throws(Finding) {
         (lossRate, slowness) = (0, 1)
         reviveAll()
         planner.weights = planner.weights.mapValues { _ in Int(Placement.defaultWeight) }
         let newest = writes.reduce(Stamp(rawValue: 0)) { max($0, $1.version.stamp) }
-        try settle("the groups never came to rest") { trial in
-            trial.isAtRest && trial.nodes.allSatisfy { $0.replica.horizon > newest }
+        try runUntilStable("the groups never came to rest") { trial in
+            trial.isStable && trial.nodes.allSatisfy { $0.replica.horizon > newest }
                 && trial.flights.isEmpty && trial.strayRecord == nil
         }
-        compare()
+        compareReplicas()
         isCalm = true
-        try round(writes: 6)
+        try runRound(writes: 6)
         isCalm = false
     }
 
@@ -112,32 +112,34 @@ extension SpreadTrial {
         deliverAll()
         if random.once(in: 2) { crash(dead) } else { dead.isCut = true }
         dead.isLost = true
-        try settle("the copies of a dead node were never made again") { $0.isAtRest }
-        try mend()
+        try runUntilStable("the copies of a dead node were never made again") { $0.isStable }
+        try healAndVerify()
     }
 
     /// One link fails for long. The map must come to rest under one planner.
     mutating func planWithoutOneLink() throws(Finding) {
         guard nodes.count > 2 else { return }
         cutLink(nodes[0], nodes[1 + random.below(nodes.count - 1)])
-        for _ in 0..<3 { try round(writes: 2) }
-        try settle("the map keeps changing while one link is cut") {
-            $0.isAtRest && $0.nodes.count(where: $0.isElected) == 1
+        for _ in 0..<3 { try runRound(writes: 2) }
+        try runUntilStable("the map keeps changing while one link is cut") {
+            $0.isStable && $0.nodes.count(where: $0.isElected) == 1
         }
-        try mend()
+        try healAndVerify()
     }
 
     /// Runs rounds until the planner has been silent for some, and the condition holds.
-    private mutating func settle(_ failure: String, until isDone: (Self) -> Bool) throws(Finding) {
+    private mutating func runUntilStable(_ failure: String, until isDone: (Self) -> Bool)
+        throws(Finding)
+    {
         for _ in 0..<300 {
             let number = map?.number
-            try round()
+            try runRound()
             if map?.number == number, isDone(self) { return }
         }
-        tell?("\(map.map(text) ?? "no map"), stray: \(strayRecord ?? "none")")
+        trace?("\(map.map(describe) ?? "no map"), stray: \(strayRecord ?? "none")")
         for node in nodes {
-            tell?(
-                "\(node.origin): horizon \(text(node.replica.horizon)) \(node.replica.report as Any)"
+            trace?(
+                "\(node.origin): horizon \(describe(node.replica.horizon)) \(node.replica.report as Any)"
             )
         }
         throw Finding(seed: seed, what: "spread: \(failure)")
@@ -145,7 +147,7 @@ extension SpreadTrial {
 
     /// Every living node has the last map. In it each group has its living replicas, and the nodes'
     /// loads differ by one at most, unless zones forbid that.
-    private var isAtRest: Bool {
+    private var isStable: Bool {
         let living = nodes.filter(\.isReachable)
         guard let map else {
             return nodes.count <= planner.replicas && !living.contains(where: \.replica.isNew)
@@ -178,13 +180,14 @@ extension SpreadTrial {
     }
 
     /// `checkRecords` has seen that no write is lost. Here the replicas must be equal.
-    private mutating func compare() {
+    private mutating func compareReplicas() {
         for key in 0..<SpreadKeys.count {
             let living = nodes.filter { $0.serves(key) }.map { node in
                 node.records.versions[key].flatMap { $0.isTombstone ? nil : $0 }
             }
             guard living.contains(where: { $0 != living[0] }) else { continue }
-            tell?("key \(key): \(nodes.map { ($0.origin, $0.records.entry(of: key).map(text)) })")
+            trace?(
+                "key \(key): \(nodes.map { ($0.origin, $0.records.entry(of: key).map(describe)) })")
             found = "the holders of a key have different records"
         }
     }

@@ -4,7 +4,7 @@ import Keyspace
 /// The network, the engine and the walks of a `SpreadTrial`.
 extension SpreadTrial {
     /// A message or a piece of work that is on its way to one run of a node.
-    struct Flight {
+    struct InFlight {
         var node: SpreadNode
         var epoch: UInt32
         var event: Event
@@ -13,18 +13,18 @@ extension SpreadTrial {
     /// A copy as its giver began it.
     final class Copy {
         let number: Int
-        let giver: SpreadNode
+        let source: SpreadNode
         let epoch: UInt32
         let head: CopyHead
-        let agreed: GroupCopy
+        let committed: GroupCopy
 
-        init(number: Int, from giver: SpreadNode, _ head: CopyHead) {
-            (self.number, self.giver, self.head) = (number, giver, head)
-            epoch = giver.replica.epoch
-            let file = giver.records.next
-            agreed = GroupCopy(
+        init(number: Int, from source: SpreadNode, _ head: CopyHead) {
+            (self.number, self.source, self.head) = (number, source, head)
+            epoch = source.replica.epoch
+            let file = source.records.next
+            committed = GroupCopy(
                 position: LogPosition(sequence: file.sequence, hash: LogPosition.unknownHash),
-                entries: [Entry(key: [], value: [], stamp: file.agreedStamp)])
+                entries: [Entry(key: [], value: [], stamp: file.committedStamp)])
         }
     }
 
@@ -34,9 +34,9 @@ extension SpreadTrial {
         case appended(Appended)
         case read(Origin, after: UInt64)
         case wasRead(Origin, [(sequence: UInt64, batch: Batch)])
-        case askCopy(number: Int, of: Origin, CopyRequest?)
+        case requestCopy(number: Int, of: Origin, CopyRequest?)
         case head(Copy)
-        case askPiece(Copy, key: Int)
+        case requestPiece(Copy, key: Int)
         case piece(Copy, key: Int, [Entry])
         case walk(after: Stamp, isRelay: Bool, key: Int)
         case sweep(GroupSet, upTo: Stamp, key: Int)
@@ -50,10 +50,10 @@ extension SpreadTrial {
     }
 
     mutating func send(_ event: Event, to node: SpreadNode) {
-        flights.append(Flight(node: node, epoch: node.replica.epoch, event: event))
+        flights.append(InFlight(node: node, epoch: node.replica.epoch, event: event))
     }
 
-    mutating func carryOut(_ outputs: [Output], of node: SpreadNode) {
+    mutating func execute(_ outputs: [Output], of node: SpreadNode) {
         for output in outputs {
             switch output {
             case .publish(let batch):
@@ -69,30 +69,33 @@ extension SpreadTrial {
                 if node.isCut || node.suffers(.storesNothing, at: now) { break }
                 send(.append(batch, expecting: expected), to: node)
             case .read(let origin, let sequence): send(.read(origin, after: sequence), to: node)
-            case .requestCopy(let origin): askCopy(node, of: origin)
+            case .requestCopy(let origin): requestCopy(node, of: origin)
             case .relay(let stamp): send(.walk(after: stamp, isRelay: true, key: 0), to: node)
             }
         }
     }
 
-    mutating func askCopy(_ node: SpreadNode, of origin: Origin, _ request: CopyRequest? = nil) {
+    mutating func requestCopy(_ node: SpreadNode, of origin: Origin, _ request: CopyRequest? = nil)
+    {
         guard node.copying == nil, origin != node.origin else { return }
         copyCount += 1
         node.copying = SpreadNode.Copying(number: copyCount, endMs: now + 1000)
-        send(.askCopy(number: copyCount, of: origin, request ?? node.replica.copyRequest), to: node)
+        send(
+            .requestCopy(number: copyCount, of: origin, request ?? node.replica.copyRequest),
+            to: node)
     }
 
     /// Delivers what is in flight and what follows from it, but for what is lost or late.
     mutating func deliverAll() {
-        var late: [Flight] = []
-        var place = 0
-        while place < flights.count {
-            let flight = flights[place]
-            place += 1
+        var late: [InFlight] = []
+        var index = 0
+        while index < flights.count {
+            let flight = flights[index]
+            index += 1
             switch flight.event {
             case .walk, .sweep, .piece:
                 if random.once(in: slowness) { deliver(flight) } else { late.append(flight) }
-            case .askPiece:
+            case .requestPiece:
                 if flight.node.isUp, flight.node.replica.isSweeping {
                     late.append(flight)
                 } else {
@@ -111,13 +114,14 @@ extension SpreadTrial {
         flights += late
     }
 
-    private mutating func deliver(_ flight: Flight) {
+    private mutating func deliver(_ flight: InFlight) {
         let node = flight.node
         if case .append(let batch, let expected) = flight.event {
             let result = engine[batch.origin]!.append(batch, expecting: expected)
-            tell?("\(now) append \(text(batch)): \(result)")
+            trace?("\(now) append \(describe(batch)): \(result)")
             guard !batch.isEnd else { return }
-            return flights.append(Flight(node: node, epoch: flight.epoch, event: .appended(result)))
+            return flights.append(
+                InFlight(node: node, epoch: flight.epoch, event: .appended(result)))
         }
         guard node.isUp else { return }
         if case .live(let batch) = flight.event {
@@ -125,7 +129,7 @@ extension SpreadTrial {
                 !node.suffers(.hearsNothing, at: now)
             else { return }
             if !batch.entries.isEmpty || batch.filter?.omitted.isEmpty == false {
-                tell?("\(now) live to \(node.origin) \(text(batch))")
+                trace?("\(now) live to \(node.origin) \(describe(batch))")
             }
             if isCalm { checkNeeded(batch, by: node) }
             return node.replica.receiveLiveBatch(batch, &node.records)
@@ -134,7 +138,7 @@ extension SpreadTrial {
         switch flight.event {
         case .live, .append: break
         case .appended(let result):
-            carryOut(node.replica.handleAppendResult(result, at: now, &node.records), of: node)
+            execute(node.replica.handleAppendResult(result, at: now, &node.records), of: node)
         case .read(let origin, let sequence):
             guard !node.isCut, !node.suffers(.readsNoChain, at: now) else { return }
             if isCalm { found = "node \(node.origin) read a stored chain in calm" }
@@ -144,17 +148,19 @@ extension SpreadTrial {
             guard !messages.isEmpty else { return }
             send(.wasRead(origin, messages.map { ($0.sequence, $0.message) }), to: node)
         case .wasRead(let origin, let messages):
-            tell?("\(now) \(node.origin) has read \(messages.map { text($0.batch) })")
+            trace?("\(now) \(node.origin) has read \(messages.map { describe($0.batch) })")
             node.replica.receiveStoredBatches(messages, of: origin, at: now, &node.records)
-        case .askCopy(let number, let origin, let request):
-            guard let giver = nodes.first(where: { $0.origin == origin }), node.hears(giver),
-                let head = giver.replica.makeCopyHead(
-                    for: request, sequence: giver.records.next.sequence)
+        case .requestCopy(let number, let origin, let request):
+            guard let source = nodes.first(where: { $0.origin == origin }),
+                node.receives(from: source),
+                let head = source.replica.makeCopyHead(
+                    for: request, sequence: source.records.next.sequence)
             else { return }
-            send(.head(Copy(number: number, from: giver, head)), to: node)
+            send(.head(Copy(number: number, from: source, head)), to: node)
         case .head(let copy): begin(copy, on: node)
-        case .askPiece(let copy, let key): readPiece(of: copy, from: key, for: node)
-        case .piece(let copy, let key, let entries): take(entries, of: copy, from: key, on: node)
+        case .requestPiece(let copy, let key): readPiece(of: copy, from: key, for: node)
+        case .piece(let copy, let key, let entries):
+            receivePiece(entries, of: copy, from: key, on: node)
         case .walk(let stamp, let isRelay, let key): walk(node, after: stamp, isRelay, from: key)
         case .sweep(let groups, let stamp, let key): sweep(node, groups, upTo: stamp, from: key)
         }
@@ -165,46 +171,48 @@ extension SpreadTrial {
     private mutating func begin(_ copy: Copy, on node: SpreadNode) {
         guard node.copying?.number == copy.number, node.copying?.hasBegun == false else { return }
         let isTaken = node.replica.beginReceivingCopy(copy.head, &node.records)
-        tell?("\(now) \(node.origin) \(isTaken ? "begins" : "refuses") \(text(copy))")
+        trace?("\(now) \(node.origin) \(isTaken ? "begins" : "refuses") \(describe(copy))")
         guard isTaken else { return node.copying = nil }
         node.copying = SpreadNode.Copying(number: copy.number, endMs: now + 8000, hasBegun: true)
-        send(.askPiece(copy, key: 0), to: node)
+        send(.requestPiece(copy, key: 0), to: node)
     }
 
     private mutating func readPiece(of copy: Copy, from key: Int, for node: SpreadNode) {
-        let giver = copy.giver
-        guard node.copying?.number == copy.number, node.hears(giver),
-            giver.replica.epoch == copy.epoch, giver.replica.canContinueSendingCopy(copy.head)
+        let source = copy.source
+        guard node.copying?.number == copy.number, node.receives(from: source),
+            source.replica.epoch == copy.epoch, source.replica.canContinueSendingCopy(copy.head)
         else { return }
         node.copying?.endMs = now + 8000
         let entries = slice(from: key).compactMap { key -> Entry? in
-            guard let entry = giver.records.entry(of: key) else { return nil }
+            guard let entry = source.records.entry(of: key) else { return nil }
             guard let part = copy.head.part else { return entry }
-            let isAsked = SpreadKeys.group(of: key, under: giver.replica.map).map(
+            let isRequested = SpreadKeys.group(of: key, under: source.replica.map).map(
                 part.requested.has)
-            return entry.stamp > part.after && isAsked ?? !part.isGain ? entry : nil
+            return entry.stamp > part.after && isRequested ?? !part.isGain ? entry : nil
         }
         send(.piece(copy, key: key, entries), to: node)
     }
 
-    private mutating func take(
+    private mutating func receivePiece(
         _ entries: [Entry], of copy: Copy, from key: Int, on node: SpreadNode
     ) {
         guard node.copying?.number == copy.number else { return }
-        tell?("\(now) \(node.origin) copies \(entries.map(text))")
+        trace?("\(now) \(node.origin) copies \(entries.map(describe))")
         guard node.replica.merge(copied: entries, &node.records) else { return node.copying = nil }
         let next = slice(from: key).upperBound
-        guard next == SpreadKeys.count else { return send(.askPiece(copy, key: next), to: node) }
+        guard next == SpreadKeys.count else {
+            return send(.requestPiece(copy, key: next), to: node)
+        }
         node.copying = nil
         node.replica.finishReceivingCopy(&node.records)
         if copy.head.part?.isGain == true { counts.gains += 1 } else { counts.otherCopies += 1 }
-        if let agreed = node.replica.strongLogPosition(after: copy.agreed),
-            agreed.sequence > node.records.next.sequence
+        if let committed = node.replica.strongLogPosition(after: copy.committed),
+            committed.sequence > node.records.next.sequence
         {
-            node.records.next.sequence = agreed.sequence
-            node.records.next.agreedStamp = agreed.entries[0].stamp
+            node.records.next.sequence = committed.sequence
+            node.records.next.committedStamp = committed.entries[0].stamp
         }
-        tell?("\(now) \(node.origin) has \(Array(node.replica.whole.prefix(SpreadKeys.groups)))")
+        trace?("\(now) \(node.origin) has \(Array(node.replica.whole.prefix(SpreadKeys.groups)))")
     }
 
     // MARK: Walks
@@ -237,7 +245,7 @@ extension SpreadTrial {
                 ? node.records.versions[key]?.stamp : nil
         }
         for key in slice(from: key) where stampToSweep(key).map({ $0 <= stamp }) ?? false {
-            tell?("\(now) \(node.origin) sweeps \(text(node.records.entry(of: key)!))")
+            trace?("\(now) \(node.origin) sweeps \(describe(node.records.entry(of: key)!))")
             node.records.set(key, nil)
         }
         let next = slice(from: key).upperBound
@@ -247,15 +255,17 @@ extension SpreadTrial {
         node.replica.didSweep(isClean: (0..<next).allSatisfy { stampToSweep($0) == nil })
     }
 
-    // MARK: The story
+    // MARK: Tracing
 
-    func text(_ stamp: Stamp) -> String { "\(stamp.milliseconds).\(stamp.counter).\(stamp.origin)" }
-
-    func text(_ entry: Entry) -> String {
-        "\(entry.key[0])\(entry.isTombstone ? "-" : entry.isSplice ? "+" : "=")\(text(entry.stamp))"
+    func describe(_ stamp: Stamp) -> String {
+        "\(stamp.milliseconds).\(stamp.counter).\(stamp.origin)"
     }
 
-    func text(_ map: Placement) -> String {
+    func describe(_ entry: Entry) -> String {
+        "\(entry.key[0])\(entry.isTombstone ? "-" : entry.isSplice ? "+" : "=")\(describe(entry.stamp))"
+    }
+
+    func describe(_ map: Placement) -> String {
         let groups = map.groups.map { group in
             group.roles.sorted { $0.key < $1.key }.map {
                 "\(["+", "", "-"][Int($1.rawValue)])\($0)"
@@ -266,18 +276,18 @@ extension SpreadTrial {
             "map \(map.number) of \(map.replicas) copies, \(map.exceptions.count) exceptions: \(groups)"
     }
 
-    private func text(_ batch: Batch) -> String {
-        "\(batch.origin):\(batch.epoch).\(batch.previous)-\(batch.last) \(batch.entries.map(text))"
+    private func describe(_ batch: Batch) -> String {
+        "\(batch.origin):\(batch.epoch).\(batch.previous)-\(batch.last) \(batch.entries.map(describe))"
             + " claim \(batch.claim.milliseconds)"
     }
 
-    private func text(_ copy: Copy) -> String {
+    private func describe(_ copy: Copy) -> String {
         let marks = copy.head.cursors.sorted { $0.key < $1.key }.map {
             "\($0):\($1.mark.epoch).\($1.mark.position)"
         }
         let part = copy.head.part.map { "\($0.isGain ? "gain" : "part") \(Array($0.requested))" }
         return
-            "a copy (\(part ?? "all")) from \(copy.giver.origin) at \(marks), \(copy.agreed.sequence), "
-            + "horizon \(text(copy.head.horizon))"
+            "a copy (\(part ?? "all")) from \(copy.source.origin) at \(marks), \(copy.committed.sequence), "
+            + "horizon \(describe(copy.head.horizon))"
     }
 }

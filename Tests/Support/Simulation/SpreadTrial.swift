@@ -31,7 +31,7 @@ public struct SpreadTrial {
         var key: Int
         var version: SpreadRecords.Version
         var node: SpreadNode
-        /// Its place in its node's chain. For a strong write, epoch 0 and its sequence.
+        /// Its position in its node's chain. For a strong write, epoch 0 and its sequence.
         var mark: Mark
         var isSplice = false
         /// It was synced, or agreed, and its only copy was not destroyed.
@@ -40,7 +40,7 @@ public struct SpreadTrial {
         var isOrphan = false
     }
 
-    struct Agreed {
+    struct Committed {
         var stamp: Stamp
         var entry: Entry?
         var map: Placement?
@@ -51,10 +51,10 @@ public struct SpreadTrial {
     var random: Random
     var now: Int64 = 1_000_000
     var nodes: [SpreadNode] = []
-    var flights: [Flight] = []
+    var flights: [InFlight] = []
     var engine: [Origin: SimulatedSubject<Batch>] = [:]
     /// The strong log. The first message has sequence 1.
-    var log: [Agreed] = []
+    var log: [Committed] = []
     var trimmed: UInt64 = 0
     var map: Placement?
     var planner: Planner
@@ -72,16 +72,16 @@ public struct SpreadTrial {
     var copyCount = 0
     var counts = Counts()
     var found: String?
-    var tell: ((String) -> Void)?
+    var trace: ((String) -> Void)?
 
-    /// `tell` receives one line per event, to trace a replayed seed.
+    /// `trace` receives one line per event, to trace a replayed seed.
     public static func run(
-        seed: UInt64, flaw: Flaw? = nil, tell: ((String) -> Void)? = nil
+        seed: UInt64, flaw: Flaw? = nil, trace: ((String) -> Void)? = nil
     ) throws(Finding) -> Counts {
         var trial = SpreadTrial(seed: seed, flaw: flaw)
-        trial.tell = tell
-        try trial.storm()
-        try trial.mend()
+        trial.trace = trace
+        try trial.runWithFaults()
+        try trial.healAndVerify()
         if trial.cutsLinks {
             try trial.planWithoutOneLink()
         } else if seed % 4 == 3 {
@@ -112,7 +112,7 @@ public struct SpreadTrial {
         guard one !== other else { return }
         one.cutLinks.insert(other.origin)
         other.cutLinks.insert(one.origin)
-        tell?("\(now) the link between \(one.origin) and \(other.origin) is cut")
+        trace?("\(now) the link between \(one.origin) and \(other.origin) is cut")
     }
 
     @discardableResult private mutating func addNode(isNew: Bool) -> SpreadNode {
@@ -128,12 +128,12 @@ public struct SpreadTrial {
     func start(_ node: SpreadNode) {
         node.start(among: nodes.map(\.origin), flaw: flaw)
         if seed % 3 == 0 { node.replica.batchBytesMax = 1 + Int(seed % 4) }
-        tell?("\(now) \(node.origin) starts epoch \(node.replica.epoch)")
+        trace?("\(now) \(node.origin) starts epoch \(node.replica.epoch)")
     }
 
     // MARK: Faults
 
-    private mutating func storm() throws(Finding) {
+    private mutating func runWithFaults() throws(Finding) {
         let faultRate = [1, 2, 3, 8][random.below(4)]
         let adminRate = 2 + random.below(4)
         let writeRate = 2 + random.below(6)
@@ -145,7 +145,7 @@ public struct SpreadTrial {
                 if random.once(in: 2) { reviveAll() }
             }
             if random.once(in: adminRate) { administer() }
-            try round(writes: random.below(writeRate), faultRate: faultRate)
+            try runRound(writes: random.below(writeRate), faultRate: faultRate)
         }
     }
 
@@ -156,16 +156,16 @@ public struct SpreadTrial {
         }
     }
 
-    mutating func round(writes: Int = 0, faultRate: Int = 0) throws(Finding) {
+    mutating func runRound(writes: Int = 0, faultRate: Int = 0) throws(Finding) {
         now += 500
         let faultAt = faultRate > 0 && random.once(in: faultRate) ? random.below(nodes.count) : -1
         let first = random.below(nodes.count)
-        for place in nodes.indices {
-            let node = nodes[(first + place) % nodes.count]
+        for index in nodes.indices {
+            let node = nodes[(first + index) % nodes.count]
             for _ in 0..<writes where random.once(in: nodes.count) { write(node) }
             if node.isUp, !isFaulty { turn(node) }
             if lossRate > 0, random.once(in: 3) { deliverAll() }
-            if place == faultAt { injectFault() }
+            if index == faultAt { injectFault() }
         }
         deliverAll()
         plan()
@@ -194,13 +194,13 @@ public struct SpreadTrial {
             nodes.first(where: \.isCut)?.isCut = false
         case 7, 8:
             node.isCut.toggle()
-            tell?("\(now) \(node.origin) is cut off: \(node.isCut)")
+            trace?("\(now) \(node.origin) is cut off: \(node.isCut)")
         case 9: node.clockMs = Int64(random.below(4000)) - 2000
         case 10:
-            tell?("\(now) the chain of \(node.origin) is trimmed")
+            trace?("\(now) the chain of \(node.origin) is trimmed")
             engine[node.origin]?.trim(to: random.below(3))
         case 11: trimLog()
-        case 12: if node.isUp { askCopy(node, of: nodes[random.below(nodes.count)].origin) }
+        case 12: if node.isUp { requestCopy(node, of: nodes[random.below(nodes.count)].origin) }
         case 13:
             for node in nodes where !node.isReachable || !node.cutLinks.isEmpty {
                 node.isLost = true
@@ -208,14 +208,14 @@ public struct SpreadTrial {
         default:
             let kind = SpreadNode.Ailment.allCases[choice % 4]
             node.ailment = (kind, now + Int64(random.below(8000)))
-            tell?("\(now) \(node.origin) \(node.ailment!)")
+            trace?("\(now) \(node.origin) \(node.ailment!)")
         }
     }
 
     mutating func crash(_ node: SpreadNode) {
         guard node.isUp else { return }
         counts.crashes += 1
-        tell?("\(now) \(node.origin) crashes")
+        trace?("\(now) \(node.origin) crashes")
         node.isUp = false
         node.records.crash(&random)
     }
@@ -231,7 +231,7 @@ public struct SpreadTrial {
         else { return }
         let first = min(end, map?.firstSequenceToKeep(synced: synced, waitsForAll: true) ?? end)
         trimmed = max(trimmed + 1, first) - 1
-        tell?("\(now) the strong log is trimmed up to \(trimmed)")
+        trace?("\(now) the strong log is trimmed up to \(trimmed)")
     }
 
     private mutating func administer() {
@@ -261,16 +261,16 @@ public struct SpreadTrial {
                 }
             })
         else { return }
-        tell?("\(now) \(gone.origin) is forgotten")
+        trace?("\(now) \(gone.origin) is forgotten")
         counts.forgotten += 1
         let horizon = newestHorizon
         let stored = engine[gone.origin]!.messages.flatMap(\.message.entries).filter {
             !$0.isSplice
         }
-        for (place, write) in writes.enumerated()
+        for (index, write) in writes.enumerated()
         where write.node === gone && write.mark.epoch > 0 && write.version.stamp > horizon {
             if !stored.contains(where: { $0.stamp == write.version.stamp }) {
-                writes[place].mustSurvive = false
+                writes[index].mustSurvive = false
             }
         }
         gone.isUp = false
@@ -285,23 +285,23 @@ public struct SpreadTrial {
         guard survivors.count > 1, survivors.count < nodes.count,
             !survivors.contains(where: \.records.written.found.isNew)
         else { return }
-        tell?("\(now) \(survivors.map(\.origin)) regroup")
+        trace?("\(now) \(survivors.map(\.origin)) regroup")
         counts.forgotten += nodes.count - survivors.count
         for node in nodes { node.isUp = false }
         nodes = survivors
         (flights, log, trimmed, reports) = ([], [], 0, [:])
         map = nodes.compactMap(\.replica.map).max { $0.number < $1.number }
-        for (place, write) in writes.enumerated() {
-            let isThere = nodes.contains {
+        for (index, write) in writes.enumerated() {
+            let isPresent = nodes.contains {
                 $0.records.versions[write.key].map { $0.stamp >= write.version.stamp } ?? false
             }
-            if isOrphan(write.key) || !isThere && write.version.stamp > newestHorizon {
-                writes[place].mustSurvive = false
+            if isOrphan(write.key) || !isPresent && write.version.stamp > newestHorizon {
+                writes[index].mustSurvive = false
             }
-            writes[place].mark.position = .max
+            writes[index].mark.position = .max
         }
-        let stamp = nodes.map(\.records.next.agreedStamp).max()!
-        log = [Agreed(stamp: stamp, map: map)]
+        let stamp = nodes.map(\.records.next.committedStamp).max()!
+        log = [Committed(stamp: stamp, map: map)]
         for node in nodes {
             engine[node.origin] = SimulatedSubject()
             node.records.regroup(after: stamp)
@@ -333,19 +333,19 @@ public struct SpreadTrial {
             node.serves(key) || !isStrong && key != SpreadKeys.changing
         else { return }
         if isStrong { follow(node) }
-        let there = node.records.versions[key].flatMap { $0.isTombstone ? nil : $0 }
-        let isDelete = there != nil && (key == SpreadKeys.changing || random.once(in: 2))
+        let existing = node.records.versions[key].flatMap { $0.isTombstone ? nil : $0 }
+        let isDelete = existing != nil && (key == SpreadKeys.changing || random.once(in: 2))
         var entry = Entry(
-            key: SpreadKeys.names[key], value: [], stamp: nextAgreedStamp(by: node),
+            key: SpreadKeys.names[key], value: [], stamp: nextCommittedStamp(by: node),
             isTombstone: isDelete)
         if isStrong {
             guard canAppend(node), node.serves(key) else { return }
-            log.append(Agreed(stamp: entry.stamp, entry: entry))
+            log.append(Committed(stamp: entry.stamp, entry: entry))
         } else {
             guard let stamp = node.replica.nextStamp(at: now + node.clockMs) else { return }
             entry.stamp = stamp
-            if seed % 4 == 1, !isDelete, let there, there.stamp < stamp {
-                entry = entry.splice(on: there.stamp)
+            if seed % 4 == 1, !isDelete, let existing, existing.stamp < stamp {
+                entry = entry.splice(on: existing.stamp)
                 node.spliced.append(key)
             }
             node.replica.writeLocalChange(entry, &node.records)
@@ -356,27 +356,27 @@ public struct SpreadTrial {
                 key: key, version: .init(stamp: entry.stamp, isTombstone: isDelete), node: node,
                 mark: isStrong ? Mark(0, UInt64(log.count)) : node.replica.end,
                 isSplice: entry.isSplice, mustSurvive: isStrong, isOrphan: isOrphan(key)))
-        tell?("\(now) \(node.origin) writes \(text(entry)) at \(writes.last!.mark)")
+        trace?("\(now) \(node.origin) writes \(describe(entry)) at \(writes.last!.mark)")
     }
 
     private func canAppend(_ node: SpreadNode) -> Bool {
         node.isReachable && !node.replica.isNew && node.records.next.sequence == log.count
     }
 
-    private func nextAgreedStamp(by node: SpreadNode) -> Stamp {
+    private func nextCommittedStamp(by node: SpreadNode) -> Stamp {
         var clock = HybridClock(origin: node.origin, last: log.last?.stamp ?? Stamp(rawValue: 0))
         return clock.next(at: now + node.clockMs)
     }
 
-    private func ballots(heardBy node: SpreadNode) -> [Origin: Ballot] {
-        let heard = nodes.filter { $0 !== node && node.hears($0) }
-        return Dictionary(uniqueKeysWithValues: heard.map { ($0.origin, $0.ballot) })
+    private func ballots(seenBy node: SpreadNode) -> [Origin: Ballot] {
+        let reachable = nodes.filter { $0 !== node && node.receives(from: $0) }
+        return Dictionary(uniqueKeysWithValues: reachable.map { ($0.origin, $0.ballot) })
     }
 
     func isElected(_ node: SpreadNode) -> Bool {
         node.isReachable
             && node.ballot.electsAsPlanner(
-                node.origin, reachable: ballots(heardBy: node), members: nodes.count, flaw: flaw)
+                node.origin, reachable: ballots(seenBy: node), members: nodes.count, flaw: flaw)
     }
 
     /// Each node that plans appends the next map. Without one, the log gets an empty message.
@@ -384,7 +384,7 @@ public struct SpreadTrial {
         if let node = nodes.first(where: \.isReachable) { follow(node) }
         guard let first = nodes.first(where: canAppend) else { return }
         guard cutsLinks else { return plan(on: first) }
-        log.append(Agreed(stamp: nextAgreedStamp(by: first)))
+        log.append(Committed(stamp: nextCommittedStamp(by: first)))
         for node in nodes.filter(isElected) {
             follow(node)
             if canAppend(node) { plan(on: node) }
@@ -395,7 +395,7 @@ public struct SpreadTrial {
         planner.members.removeAll(keepingCapacity: true)
         for node in nodes {
             planner.members[node.origin] = Planner.Member(
-                state: leader.hears(node) ? .living : node.isLost ? .lost : .silent,
+                state: leader.receives(from: node) ? .living : node.isLost ? .lost : .silent,
                 zone: ["a", "b", "c"][Int(node.origin) % zones], report: reports[node.origin])
             if cutsLinks { planner.members[node.origin]?.isReady = node.ballot.isReady }
         }
@@ -404,9 +404,9 @@ public struct SpreadTrial {
         }
         planner.emptyTables = isEmpty ? planner.tablesToStopSpreading(map) : []
         let next = planner.nextMap(after: leader.replica.map)
-        log.append(Agreed(stamp: nextAgreedStamp(by: leader), map: next))
+        log.append(Committed(stamp: nextCommittedStamp(by: leader), map: next))
         guard let next else { return }
-        tell?("\(now) at \(log.count) \(text(next))")
+        trace?("\(now) at \(log.count) \(describe(next))")
         check(next)
         map = next
         counts.maps += 1
@@ -417,7 +417,7 @@ public struct SpreadTrial {
     mutating func turn(_ node: SpreadNode) {
         follow(node)
         endSync(node)
-        carryOut(node.replica.tick(at: now, &node.records), of: node)
+        execute(node.replica.tick(at: now, &node.records), of: node)
         if node.isRepeatDue, node.replica.isFenced {
             node.isRepeatDue = false
             send(.walk(after: node.records.next.storedStamp, isRelay: false, key: 0), to: node)
@@ -425,24 +425,24 @@ public struct SpreadTrial {
         if now >= node.copying?.endMs ?? now, !node.replica.isSweeping { node.copying = nil }
         var living = Set<Origin>(minimumCapacity: nodes.count)
         for other in nodes where other !== node && !node.isCut {
-            if node.hears(other) {
+            if node.receives(from: other) {
                 living.insert(other.origin)
             } else {
-                carryOut(node.replica.pollChain(of: other.origin), of: node)
+                execute(node.replica.pollChain(of: other.origin), of: node)
             }
         }
         if cutsLinks {
             let isWell = !node.replica.isNew && now >= node.ailment?.endMs ?? now
             node.ballot = Ballot(
                 of: node.origin, isReady: isWell && 2 * (living.count + 1) > nodes.count,
-                reachable: ballots(heardBy: node))
+                reachable: ballots(seenBy: node))
         }
         for move in node.replica.advanceMoves(
             at: now, living: living, reports: reports, sequence: node.records.next.sequence,
             &node.records)
         {
             switch move {
-            case .copy(let request, let source): askCopy(node, of: source, request)
+            case .copy(let request, let source): requestCopy(node, of: source, request)
             case .sweep(let groups, let stamp): send(.sweep(groups, upTo: stamp, key: 0), to: node)
             case .sync: break
             }
@@ -451,7 +451,7 @@ public struct SpreadTrial {
             for (origin, mark) in node.replica.gaps.sorted(by: { $0.key < $1.key })
             where living.contains(origin) && !node.suffers(.readsNoChain, at: now) {
                 let other = nodes.first { $0.origin == origin }!
-                carryOut(other.replica.resendChanges(after: mark, to: node.origin), of: other)
+                execute(other.replica.resendChanges(after: mark, to: node.origin), of: other)
             }
         }
         // The others need a round or two to have a splice on their disks.
@@ -468,10 +468,10 @@ public struct SpreadTrial {
     private mutating func endSync(_ node: SpreadNode) {
         guard let count = node.sync?.writes, !isFaulty else { return }
         node.endSync()
-        for place in (0..<count).reversed() where writes[place].node === node {
-            if writes[place].mark.epoch == 0 || writes[place].isOrphan { continue }
-            if writes[place].mustSurvive || writes[place].mark.epoch != node.replica.epoch { break }
-            writes[place].mustSurvive = true
+        for index in (0..<count).reversed() where writes[index].node === node {
+            if writes[index].mark.epoch == 0 || writes[index].isOrphan { continue }
+            if writes[index].mustSurvive || writes[index].mark.epoch != node.replica.epoch { break }
+            writes[index].mustSurvive = true
         }
     }
 
@@ -501,12 +501,12 @@ public struct SpreadTrial {
             node.replica.recordStrongLogTrim(upTo: trimmed)
             guard now >= node.strongCopyDueMs else { return }
             node.strongCopyDueMs = now + 1000
-            return askCopy(node, of: nodes[random.below(nodes.count)].origin)
+            return requestCopy(node, of: nodes[random.below(nodes.count)].origin)
         }
         while node.records.next.sequence < log.count, !isFaulty {
             let message = log[Int(node.records.next.sequence)]
             node.records.next.sequence += 1
-            node.records.next.agreedStamp = message.stamp
+            node.records.next.committedStamp = message.stamp
             if let map = message.map { node.replica.adoptMap(map, &node.records) }
             guard let entry = message.entry else { continue }
             let group = SpreadKeys.group(of: Int(entry.key[0]), under: node.replica.map)

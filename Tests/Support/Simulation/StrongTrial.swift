@@ -49,14 +49,14 @@ public struct StrongTrial {
         }
     }
 
-    private struct Answer: Sendable {
+    private struct Reply: Sendable {
         var list: [UInt8]
         var hasWritten: Bool
     }
 
     /// A request, and whether its node held the group when it came. An answer of nil says "not here".
     private typealias Request = (operation: Operation, wasHeld: Bool)
-    private typealias Group = StrongGroup<Request, Answer?>
+    private typealias Group = StrongGroup<Request, Reply?>
 
     /// Under a map these lists follow the three of the clients. The first has the roles, by group and
     /// node. The second is the node's own, and marks the groups that it has copied.
@@ -117,16 +117,16 @@ public struct StrongTrial {
         var operation: Operation
         var begun: Int
         var ended = Int.max
-        var answer: Answer?
+        var reply: Reply?
     }
 
-    private enum Flight {
+    private enum InFlight {
         case append(Int, UInt32, Proposal, expecting: UInt64)
         case appended(Int, UInt32, Proposal.ID, Appended)
         case live(Int, Proposal, UInt64, previous: UInt64)
         case read(Int, UInt32, after: UInt64)
         case wasRead(Int, UInt32, [(sequence: UInt64, previous: UInt64, proposal: Proposal)])
-        case ask(Int, UInt32)
+        case requestCopy(Int, UInt32)
         case copy(Int, UInt32, GroupCopy)
         case gain(Int, UInt32, key: Int, [UInt8], sequence: UInt64)
         case report(Int, LogReport, from: Origin)
@@ -144,10 +144,10 @@ public struct StrongTrial {
     private var moment = 0
     private var nodes: [Node] = []
     private var subject = SimulatedSubject<Proposal>()
-    private var flights: [Flight] = []
+    private var flights: [InFlight] = []
     private var calls: [Call] = []
     private var token: UInt8 = 0
-    private var isMended = false
+    private var isHealed = false
     private var counts = Counts()
 
     public static func run(
@@ -155,7 +155,7 @@ public struct StrongTrial {
     ) throws(Finding) -> Counts {
         var trial = StrongTrial(seed: seed, flaw: flaw, isSpread: isSpread, losesTail: losesTail)
         for _ in 0..<50 + trial.random.below(isSpread || losesTail ? 1000 : 400) { trial.step() }
-        try trial.mend()
+        try trial.healAndVerify()
         return trial.counts
     }
 
@@ -238,7 +238,7 @@ public struct StrongTrial {
     private func decide(_ requests: [Request], on disk: Disk) -> Group.Decision {
         var lists = disk.lists
         var changed: Set<Int> = []
-        var answers: [Answer?] = []
+        var replies: [Reply?] = []
         for (operation, wasHeld) in requests {
             let key = operation.key
             if case .move = operation {
@@ -246,12 +246,12 @@ public struct StrongTrial {
                 if !changed.contains(Self.mapKey), changeRole(key, on: disk, &lists) {
                     changed.insert(Self.mapKey)
                 }
-                answers.append(nil)
+                replies.append(nil)
                 continue
             }
             guard flaw == .draftsByOldMap ? wasHeld : Self.hasAll(key, disk.index, disk.lists)
             else {
-                answers.append(nil)
+                replies.append(nil)
                 continue
             }
             var hasWritten = false
@@ -267,23 +267,23 @@ public struct StrongTrial {
                 }
             }
             if hasWritten { changed.insert(key) }
-            answers.append(Answer(list: lists[key], hasWritten: hasWritten))
+            replies.append(Reply(list: lists[key], hasWritten: hasWritten))
         }
         let entries = changed.sorted().map {
             Entry(key: [UInt8($0)], value: lists[$0], stamp: Stamp(rawValue: 0))
         }
-        return Group.Decision(entries: entries, replies: answers)
+        return Group.Decision(entries: entries, replies: replies)
     }
 
     private mutating func tick(_ index: Int) {
         guard nodes[index].isUp else { return }
         if losesTail { watchLog(index) }
-        take(index) { _, _ in [] }
+        withGroup(index) { _, _ in [] }
         let disk = nodes[index].disk
         var group = nodes[index].group
         let outputs = group.tick(at: now, disk) { decide($0, on: disk) }
         nodes[index].group = group
-        carryOut(outputs, of: index)
+        execute(outputs, of: index)
     }
 
     private mutating func crash(_ index: Int) {
@@ -301,7 +301,7 @@ public struct StrongTrial {
         nodes[index].group = Group(origin, epoch: nodes[index].epoch, flaw: flaw)
         nodes[index].monitor = LogMonitor(origin, silenceMaxMs: Self.silenceMaxMs)
         let furthest = nodes[index].furthest.position
-        if losesTail { take(index) { $0.recordPosition(furthest, of: origin, &$1) } }
+        if losesTail { withGroup(index) { $0.recordPosition(furthest, of: origin, &$1) } }
     }
 
     /// Trims the messages that all members have. One lagging member may be ignored.
@@ -346,7 +346,7 @@ public struct StrongTrial {
         report.fault = node.monitor.fault
         report.wantsRecovery = node.monitor.wantsRecovery
         for other in nodes.indices where other != index {
-            let flight = Flight.report(other, report, from: Origin(index + 1))
+            let flight = InFlight.report(other, report, from: Origin(index + 1))
             if random.once(in: 4) { flights.append(flight) } else { deliver(flight) }
         }
     }
@@ -423,18 +423,18 @@ public struct StrongTrial {
 
     // MARK: The network and the engine
 
-    private mutating func carryOut(_ outputs: [Group.Output], of index: Int) {
+    private mutating func execute(_ outputs: [Group.Output], of index: Int) {
         let epoch = nodes[index].epoch
         for output in outputs {
             switch output {
             case .append(let proposal, let expected):
                 flights.append(.append(index, epoch, proposal, expecting: expected))
             case .read(let sequence): flights.append(.read(index, epoch, after: sequence))
-            case .requestCopy: flights.append(.ask(index, epoch))
-            case .reply(let ticket, .completed(let answer)):
+            case .requestCopy: flights.append(.requestCopy(index, epoch))
+            case .reply(let ticket, .completed(let reply)):
                 guard calls[Int(ticket)].ended == .max else { continue }
                 counts.answered += 1
-                calls[Int(ticket)].answer = answer
+                calls[Int(ticket)].reply = reply
                 calls[Int(ticket)].ended = moment
             case .reply(_, .unknown): counts.unknown += 1
             }
@@ -443,58 +443,60 @@ public struct StrongTrial {
 
     private mutating func deliverOne() {
         guard !flights.isEmpty else { return }
-        let place = random.below(random.once(in: 3) ? flights.count : min(3, flights.count))
-        let flight = flights[place]
-        if isMended || !random.once(in: 12) { flights.remove(at: place) }
+        let position = random.below(random.once(in: 3) ? flights.count : min(3, flights.count))
+        let flight = flights[position]
+        if isHealed || !random.once(in: 12) { flights.remove(at: position) }
         deliver(flight)
     }
 
-    private func isThere(_ index: Int, _ epoch: UInt32) -> Bool {
+    private func isRunning(_ index: Int, _ epoch: UInt32) -> Bool {
         nodes[index].isUp && nodes[index].epoch == epoch
     }
 
-    private mutating func take(
+    private mutating func withGroup(
         _ index: Int, _ body: (inout Group, inout Disk) -> [Group.Output]
     ) {
         var node = nodes[index]
-        let hears =
+        let reachesMajority =
             !losesTail
             || node.monitor.hasRecentReportsFromMajority(of: others(than: index), at: now)
-        var outputs = hears ? [] : node.group.update(reachesMajority: false, &node.disk)
+        var outputs = reachesMajority ? [] : node.group.update(reachesMajority: false, &node.disk)
         outputs += body(&node.group, &node.disk)
-        outputs += node.group.update(reachesMajority: hears, &node.disk)
+        outputs += node.group.update(reachesMajority: reachesMajority, &node.disk)
         if node.disk.sequence > node.furthest.position.sequence {
             node.furthest = (node.disk.position, node.disk.lists)
         }
         nodes[index] = node
-        carryOut(outputs, of: index)
+        execute(outputs, of: index)
     }
 
-    private mutating func deliver(_ flight: Flight) {
+    private mutating func deliver(_ flight: InFlight) {
         switch flight {
         case .append(let index, let epoch, let proposal, let expected):
             append(index, epoch, proposal, expected)
         case .appended(let index, let epoch, let id, let result):
-            if isThere(index, epoch) {
-                take(index) { $0.handleAppendResult(of: id, result, in: &$1) }
+            if isRunning(index, epoch) {
+                withGroup(index) { $0.handleAppendResult(of: id, result, in: &$1) }
             }
         case .report(let index, let report, let sender):
             guard nodes[index].isUp, !nodes[index].isCut else { return }
             nodes[index].monitor.receive(report, from: sender, at: now)
-            take(index) { $0.recordPosition(report.position, of: sender, &$1) }
+            withGroup(index) { $0.recordPosition(report.position, of: sender, &$1) }
         case .live(let index, let proposal, let sequence, let previous):
             guard nodes[index].isUp, !nodes[index].isCut else { return }
-            take(index) { $0.receive(proposal, sequence: sequence, after: previous, &$1) }
+            withGroup(index) { $0.receive(proposal, sequence: sequence, after: previous, &$1) }
         case .read(let index, let epoch, let sequence):
-            guard isThere(index, epoch), !nodes[index].isCut else { return }
+            guard isRunning(index, epoch), !nodes[index].isCut else { return }
             var messages = subject.messages.filter { $0.sequence > sequence }
             // A lagging server may answer the read.
-            if !isMended, random.once(in: 4) { messages.removeLast(random.below(messages.count)) }
+            if !isHealed, random.once(in: 4) { messages.removeLast(random.below(messages.count)) }
             flights.append(
                 .wasRead(index, epoch, messages.map { ($0.sequence, $0.previous, $0.message) }))
         case .wasRead(let index, let epoch, let messages):
-            if isThere(index, epoch) { take(index) { $0.receiveStoredProposals(messages, &$1) } }
-        case .ask(let index, let epoch):
+            if isRunning(index, epoch) {
+                withGroup(index) { $0.receiveStoredProposals(messages, &$1) }
+            }
+        case .requestCopy(let index, let epoch):
             let other = random.below(nodes.count)
             guard other != index, nodes[other].isUp, !nodes[other].isCut else { return }
             let disk = nodes[other].disk
@@ -504,12 +506,12 @@ public struct StrongTrial {
             flights.append(
                 .copy(index, epoch, GroupCopy(position: disk.position, entries: entries)))
         case .copy(let index, let epoch, let copy):
-            guard isThere(index, epoch) else { return }
+            guard isRunning(index, epoch) else { return }
             counts.copies += 1
-            take(index) { $0.applyCopy(copy, &$1) }
+            withGroup(index) { $0.applyCopy(copy, &$1) }
         case .gain(let index, let epoch, let key, let list, let sequence):
             let disk = nodes[index].disk
-            guard isThere(index, epoch),
+            guard isRunning(index, epoch),
                 disk.states.allSatisfy({
                     $0.position.sequence < sequence || Self.role(key, index, $0.lists) == .gains
                 })
@@ -526,7 +528,7 @@ public struct StrongTrial {
     private mutating func append(
         _ index: Int, _ epoch: UInt32, _ proposal: Proposal, _ expected: UInt64
     ) {
-        if !isMended, nodes[index].isCut || random.once(in: 6) {
+        if !isHealed, nodes[index].isCut || random.once(in: 6) {
             // No answer in time. The message is lost, or arrives later.
             flights.append(.appended(index, epoch, proposal.id, .unknown))
             if random.once(in: 2) {
@@ -536,18 +538,18 @@ public struct StrongTrial {
         }
         let result = subject.append(proposal, expecting: expected)
         if case .stored(let sequence) = result {
-            for other in nodes.indices where isMended || !random.once(in: 5) {
+            for other in nodes.indices where isHealed || !random.once(in: 5) {
                 flights.append(.live(other, proposal, sequence, previous: expected))
             }
         }
-        let isLost = !isMended && random.once(in: 6)
+        let isLost = !isHealed && random.once(in: 6)
         flights.append(.appended(index, epoch, proposal.id, isLost ? .unknown : result))
     }
 
     // MARK: Final checks
 
-    private mutating func mend() throws(Finding) {
-        isMended = true
+    private mutating func healAndVerify() throws(Finding) {
+        isHealed = true
         for index in nodes.indices {
             nodes[index].isCut = false
             start(index)
@@ -565,13 +567,13 @@ public struct StrongTrial {
             if last.allSatisfy({ $0.ended != .max }),
                 nodes.allSatisfy({ $0.disk.sequence == subject.last })
             {
-                return try compare()
+                return try compareReplicas()
             }
         }
         throw finding("a read was never answered")
     }
 
-    private func compare() throws(Finding) {
+    private func compareReplicas() throws(Finding) {
         if hasRecoveredNeedlessly { throw finding("the nodes gave up a log that was sound") }
         var lists: [[UInt8]] = []
         for key in 0..<Self.mapKey {
@@ -585,19 +587,19 @@ public struct StrongTrial {
             guard Set(lists[key]).count == lists[key].count else {
                 throw finding("an operation took effect twice")
             }
-            let answered = calls.filter { $0.operation.key == key && $0.answer != nil }
-            for call in answered {
-                let answer = call.answer!
-                guard lists[key].starts(with: answer.list) else {
+            let replied = calls.filter { $0.operation.key == key && $0.reply != nil }
+            for call in replied {
+                let reply = call.reply!
+                guard lists[key].starts(with: reply.list) else {
                     throw finding("an acknowledged write was lost")
                 }
             }
             // Each operation must see at least the longest list seen by those that ended before it
             // began.
-            for call in answered {
-                let before = answered.lazy.filter { $0.ended < call.begun }
-                let seen = before.map { $0.answer!.list.count }.max() ?? 0
-                guard call.answer!.list.count >= seen + (call.answer!.hasWritten ? 1 : 0) else {
+            for call in replied {
+                let before = replied.lazy.filter { $0.ended < call.begun }
+                let seen = before.map { $0.reply!.list.count }.max() ?? 0
+                guard call.reply!.list.count >= seen + (call.reply!.hasWritten ? 1 : 0) else {
                     throw finding("an operation did not see one that had ended before it began")
                 }
             }

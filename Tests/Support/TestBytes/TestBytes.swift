@@ -14,8 +14,8 @@ public func text(_ bytes: UnsafeRawBufferPointer) -> String {
 public func text(_ bytes: RawSpan) -> String { text(bytes.unsafeBuffer) }
 
 /// Bytes in memory of exactly their length, so that a step past the end is seen by the sanitizer.
-public func withExact<Answer>(_ bytes: [UInt8], _ body: (UnsafeRawBufferPointer) -> Answer)
-    -> Answer
+public func withExact<Reply>(_ bytes: [UInt8], _ body: (UnsafeRawBufferPointer) -> Reply)
+    -> Reply
 {
     let copy = UnsafeMutableRawBufferPointer.allocate(byteCount: bytes.count, alignment: 1)
     defer { copy.deallocate() }
@@ -23,19 +23,19 @@ public func withExact<Answer>(_ bytes: [UInt8], _ body: (UnsafeRawBufferPointer)
     return body(UnsafeRawBufferPointer(copy))
 }
 
-/// Room for a function to decode into, of exactly the size it asks for.
-public func withScratch<Answer>(_ count: Int, _ body: (UnsafeMutablePointer<UInt8>) -> Answer)
-    -> Answer
+/// A buffer for a function to decode into, of exactly the size it asks for.
+public func withScratch<Reply>(_ count: Int, _ body: (UnsafeMutablePointer<UInt8>) -> Reply)
+    -> Reply
 {
     let scratch = UnsafeMutablePointer<UInt8>.allocate(capacity: count)
     defer { scratch.deallocate() }
     return body(scratch)
 }
 
-/// What `body` writes; `room` is all it has.
-public func written(_ room: Int = 8192, _ body: (inout ByteWriter) -> Void) -> String {
-    withScratch(max(1, room)) { base in
-        var writer = ByteWriter(base, capacity: room)
+/// What `body` writes; `capacity` is all it has.
+public func written(_ capacity: Int = 8192, _ body: (inout ByteWriter) -> Void) -> String {
+    withScratch(max(1, capacity)) { base in
+        var writer = ByteWriter(base, capacity: capacity)
         body(&writer)
         return text(UnsafeRawBufferPointer(writer.written))
     }

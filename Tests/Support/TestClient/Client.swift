@@ -13,10 +13,10 @@ public enum Ending: Equatable, Sendable {
 
 /// One TCP connection to the server under test.
 ///
-/// Says what a test tells it to say and no more: no header is added, no mistake repaired. Every
+/// Sends what a test gives it and no more: no header is added, no mistake repaired. Every
 /// wait ends at a deadline.
 ///
-/// One thread may say while another hears: they share only the descriptor and a locked report.
+/// One thread may send while another receives: they share only the descriptor and a locked report.
 public final class Client: @unchecked Sendable {
     public private(set) var fd: Int32
     private var unread: [UInt8] = []
@@ -25,7 +25,7 @@ public final class Client: @unchecked Sendable {
     private let node: NodeProcess?
     private let history = Guarded(ConnectionReport())
     let port: UInt16
-    /// The second connection, which carries `ask` under `NEEDLETAIL_VIA=h2`.
+    /// The second connection, which carries `request` under `NEEDLETAIL_VIA=h2`.
     var http2: HTTP2Link?
 
     /// - Parameter receiveBuffer: A small one makes the server feel back-pressure early. It has
@@ -33,11 +33,12 @@ public final class Client: @unchecked Sendable {
     ///   - tls: Speaks TLS, of this version if one is given.
     ///   - host: Connects from 127.0.0.`host`, which the server takes for another client.
     public init(
-        port: UInt16, receiveBuffer: Int32? = nil, tls: TLSWish? = .ofAll, from host: UInt32? = nil
+        port: UInt16, receiveBuffer: Int32? = nil, tls: TLSOptions? = .suiteDefault,
+        from host: UInt32? = nil
     ) throws(ClientError) {
         self.port = port
         node = NodeProcess.listening(on: port)
-        node?.noteCurrentTest()
+        node?.recordCurrentTest()
         fd = socket(
             AF_INET, Int32(SOCK_STREAM.rawValue) | Int32(SOCK_CLOEXEC.rawValue), 0)
         guard fd >= 0 else { throw .system("socket", errno) }
@@ -76,7 +77,7 @@ public final class Client: @unchecked Sendable {
     }
 
     /// How a client speaks TLS.
-    public struct TLSWish: Sendable {
+    public struct TLSOptions: Sendable {
         public var version: Int32?
         public var applications: [String]
 
@@ -86,7 +87,7 @@ public final class Client: @unchecked Sendable {
         }
 
         /// What clients do that are not told otherwise.
-        public static let ofAll = SecureChannel.isUsedByAll ? TLSWish() : nil
+        public static let suiteDefault = SecureChannel.isUsedByAll ? TLSOptions() : nil
     }
 
     /// `TLSv1.3`, say.
@@ -94,29 +95,29 @@ public final class Client: @unchecked Sendable {
 
     deinit { close() }
 
-    // MARK: Saying
+    // MARK: Sending
 
     public func send(_ text: String, file: String = #fileID, line: Int = #line) throws(ClientError)
     {
-        noteCall(file: file, line: line)
+        recordCallSite(file: file, line: line)
         try send(Array(text.utf8))
     }
 
     /// Sends all of it, waiting while the server does not read.
     public func send(
-        _ bytes: [UInt8], withinMs: Int = patienceMs, file: String = #fileID, line: Int = #line
+        _ bytes: [UInt8], withinMs: Int = waitMsMax, file: String = #fileID, line: Int = #line
     ) throws(ClientError) {
-        noteCall(file: file, line: line)
-        noteRequest(bytes)
+        recordCallSite(file: file, line: line)
+        recordRequest(bytes)
         try transmit(bytes, withinMs: withinMs)
     }
 
-    /// Like `send`, but a failure names the request that was noted before.
-    func transmit(_ bytes: [UInt8], withinMs: Int = patienceMs) throws(ClientError) {
+    /// Like `send`, but a failure names the request that was recorded before.
+    func transmit(_ bytes: [UInt8], withinMs: Int = waitMsMax) throws(ClientError) {
         let deadline = Deadline.after(ms: withinMs)
         var sent = 0
         while sent < bytes.count {
-            let count = push(bytes[sent...])
+            let count = sendOnce(bytes[sent...])
             if count >= 0 {
                 sent += count
             } else if errno == EAGAIN {
@@ -129,8 +130,8 @@ public final class Client: @unchecked Sendable {
 
     /// Sends as much as the kernel takes at once; how much that was.
     public func sendWhatFits(_ bytes: [UInt8]) throws(ClientError) -> Int {
-        noteRequest(bytes)
-        let count = push(bytes[...])
+        recordRequest(bytes)
+        let count = sendOnce(bytes[...])
         if count >= 0 { return count }
         if errno == EAGAIN { return 0 }
         throw systemError(in: "send")
@@ -141,7 +142,7 @@ public final class Client: @unchecked Sendable {
     /// The server may refuse half-way and close: what is left is then not sent. In the middle of something very long the pieces are
     /// larger: the thousandth filler byte shows nothing that the first hundred did not.
     public func sendByteByByte(_ bytes: [UInt8], ends: Int = 600) throws(ClientError) {
-        noteRequest(bytes)
+        recordRequest(bytes)
         var at = 0
         while at < bytes.count {
             let inMiddle = at >= ends && at < bytes.count - ends
@@ -155,7 +156,7 @@ public final class Client: @unchecked Sendable {
         }
     }
 
-    /// Half-closes: the server sees the end of what we say, and can still answer.
+    /// Half-closes: the server sees the end of what we send, and can still answer.
     public func finishSending() {
         channel?.finishSending()
         if channel == nil { shutdown(fd, Int32(SHUT_WR)) }
@@ -173,23 +174,23 @@ public final class Client: @unchecked Sendable {
         fd = -1
     }
 
-    // MARK: Hearing
+    // MARK: Receiving
 
     /// Reads one answer, with the interim ones before it.
     public func reply(
-        toHead: Bool = false, withinMs: Int = patienceMs, file: String = #fileID, line: Int = #line
+        toHead: Bool = false, withinMs: Int = waitMsMax, file: String = #fileID, line: Int = #line
     ) throws(ClientError) -> Reply {
-        noteCall(file: file, line: line)
+        recordCallSite(file: file, line: line)
         let deadline = Deadline.after(ms: withinMs)
         var interim: [Int] = []
         while true {
             let head = try readHead(deadline)
             if (100...199).contains(head.status) && head.status != 101 {
-                _ = try head.framing(answersHead: false)
+                _ = try head.framing(toHead: false)
                 interim.append(head.status)
                 continue
             }
-            let body = try readBody(head.framing(answersHead: toHead), deadline)
+            let body = try readBody(head.framing(toHead: toHead), deadline)
             return Reply(
                 status: head.status, version: head.version, headers: head.headers, body: body,
                 interim: interim)
@@ -197,7 +198,7 @@ public final class Client: @unchecked Sendable {
     }
 
     /// Reads a head and nothing of what follows: the start of a stream. The body is empty.
-    public func replyHead(withinMs: Int = patienceMs) throws(ClientError) -> Reply {
+    public func replyHead(withinMs: Int = waitMsMax) throws(ClientError) -> Reply {
         let head = try readHead(Deadline.after(ms: withinMs))
         return Reply(
             status: head.status, version: head.version, headers: head.headers, body: [],
@@ -205,7 +206,8 @@ public final class Client: @unchecked Sendable {
     }
 
     /// Whatever has arrived, waiting for something if nothing has; empty at the end.
-    public func heard(withinMs: Int, waitingFor what: String = "anything") throws(ClientError)
+    public func readAvailable(withinMs: Int, waitingFor what: String = "anything")
+        throws(ClientError)
         -> [UInt8]
     {
         if start == unread.count { _ = try receive(.after(ms: withinMs), what) }
@@ -214,7 +216,7 @@ public final class Client: @unchecked Sendable {
     }
 
     /// Waits until something has arrived, and leaves it to be read; false at the end.
-    public func hears(withinMs: Int = patienceMs, waitingFor what: String = "anything")
+    public func waitForData(withinMs: Int = waitMsMax, waitingFor what: String = "anything")
         throws(ClientError) -> Bool
     {
         guard start == unread.count else { return true }
@@ -224,7 +226,7 @@ public final class Client: @unchecked Sendable {
     /// Reads one answer of any size without keeping it; nil where a byte of its body was not
     /// `filler`.
     public func replySize(
-        of filler: UInt8, withinMs: Int = patienceMs
+        of filler: UInt8, withinMs: Int = waitMsMax
     ) throws(ClientError) -> (status: Int, bytes: Int?) {
         let deadline = Deadline.after(ms: withinMs)
         let head = try readHead(deadline)
@@ -233,16 +235,16 @@ public final class Client: @unchecked Sendable {
         func count(_ size: Int) throws(ClientError) {
             var left = size
             while left > 0 {
-                let piece = try take(min(left, 65536), deadline)
+                let piece = try readBytes(min(left, 65536), deadline)
                 left -= piece.count
                 total += piece.count
                 if !isAll(piece, filler) { isPure = false }
             }
         }
-        switch try head.framing(answersHead: false) {
+        switch try head.framing(toHead: false) {
         case .none: break
         case .length(let size): try count(size)
-        case .chunked: try eachChunk(deadline, count)
+        case .chunked: try forEachChunk(deadline, count)
         case .untilEnd:
             while true {
                 let ready = unread.count - start
@@ -254,23 +256,26 @@ public final class Client: @unchecked Sendable {
     }
 
     /// Reads one head and nothing of what follows: an interim answer, or the start of a stream.
-    public func interimStatus(withinMs: Int = patienceMs) throws(ClientError) -> Int {
+    public func interimStatus(withinMs: Int = waitMsMax) throws(ClientError) -> Int {
         try readHead(Deadline.after(ms: withinMs)).status
     }
 
     /// Sends a request without a body and reads its answer.
-    public func ask(
+    public func request(
         _ method: String = "GET", _ target: String, _ headers: String = "",
-        withinMs: Int = patienceMs, file: String = #fileID, line: Int = #line
+        withinMs: Int = waitMsMax, file: String = #fileID, line: Int = #line
     ) throws(ClientError) -> Reply {
-        noteCall(file: file, line: line)
-        if Self.asksByHTTP2 { return try askByHTTP2(method, target, headers, nil, withinMs) }
+        recordCallSite(file: file, line: line)
+        if Self.usesHTTP2 {
+            return try requestOverHTTP2(
+                method, target, headers: headers, body: nil, withinMs: withinMs)
+        }
         try send("\(method) \(target) HTTP/1.1\r\nHost: localhost\r\n\(headers)\r\n")
         return try reply(toHead: method == "HEAD", withinMs: withinMs)
     }
 
-    /// Waits for the server to close; anything else it does in that time is told.
-    public func ending(withinMs: Int = patienceMs) -> Ending {
+    /// Waits for the server to close; anything else it does in that time is reported.
+    public func waitForEnd(withinMs: Int = waitMsMax) -> Ending {
         let deadline = Deadline.after(ms: withinMs)
         while true {
             if start < unread.count {
@@ -289,15 +294,15 @@ public final class Client: @unchecked Sendable {
     }
 
     /// Drops what has arrived, waiting for something if nothing has; how many bytes, 0 at the end.
-    public func drop(withinMs: Int = patienceMs) throws(ClientError) -> Int {
+    public func discardAvailable(withinMs: Int = waitMsMax) throws(ClientError) -> Int {
         if start == unread.count { _ = try receive(.after(ms: withinMs), "anything") }
         defer { start = unread.count }
         return unread.count - start
     }
 
     /// The next bytes, as many as are asked for.
-    public func take(_ count: Int, withinMs: Int = patienceMs) throws(ClientError) -> [UInt8] {
-        try take(count, .after(ms: withinMs))
+    public func readBytes(_ count: Int, withinMs: Int = waitMsMax) throws(ClientError) -> [UInt8] {
+        try readBytes(count, .after(ms: withinMs))
     }
 
     // MARK: Explaining a failure
@@ -306,13 +311,15 @@ public final class Client: @unchecked Sendable {
     ///
     /// The methods take `#fileID` and `#line`, because `#_sourceLocation` would expand a macro for
     /// each of thousands of calls.
-    func noteCall(file: String, line: Int) {
+    func recordCallSite(file: String, line: Int) {
         if file.hasPrefix("TestClient/") { return }
         history.withLock { $0.call = (file, line) }
     }
 
     /// Remembers the start of a request, in the form that a failure shows.
-    func noteRequest(_ bytes: some Sequence<UInt8>) { history.withLock { $0.noteRequest(bytes) } }
+    func recordRequest(_ bytes: some Sequence<UInt8>) {
+        history.withLock { $0.recordRequest(bytes) }
+    }
 
     func report() -> ConnectionReport {
         var report = history.withLock { $0 }
@@ -323,8 +330,8 @@ public final class Client: @unchecked Sendable {
 
     // MARK: Private parts
 
-    private func noteReceived(count: Int) {
-        history.withLock { $0.noteReceived(unread.suffix(count)) }
+    private func recordReceived(count: Int) {
+        history.withLock { $0.recordReceived(unread.suffix(count)) }
     }
 
     private func systemError(in call: String) -> ClientError {
@@ -333,7 +340,7 @@ public final class Client: @unchecked Sendable {
         return isReset ? .reset(report()) : .system(call, code, report())
     }
 
-    private func push(_ bytes: ArraySlice<UInt8>) -> Int {
+    private func sendOnce(_ bytes: ArraySlice<UInt8>) -> Int {
         bytes.withUnsafeBytes {
             if let channel { return channel.send($0) }
             return Glibc.send(
@@ -375,7 +382,7 @@ public final class Client: @unchecked Sendable {
             return count
         }
         if count < 0 { throw systemError(in: "recv") }
-        noteReceived(count: count)
+        recordReceived(count: count)
         return count > 0
     }
 
@@ -392,7 +399,7 @@ public final class Client: @unchecked Sendable {
                 return count
             }
             if count >= 0 {
-                noteReceived(count: count)
+                recordReceived(count: count)
                 return count > 0
             }
             guard errno == EAGAIN else {
@@ -440,7 +447,7 @@ public final class Client: @unchecked Sendable {
     ) throws(ClientError) -> [UInt8] {
         switch framing {
         case .none: return []
-        case .length(let count): return try take(count, deadline)
+        case .length(let count): return try readBytes(count, deadline)
         case .chunked: return try readChunks(deadline)
         case .untilEnd:
             while try receive(deadline, "the end of a body") {}
@@ -451,22 +458,26 @@ public final class Client: @unchecked Sendable {
 
     private func readChunks(_ deadline: Deadline) throws(ClientError) -> [UInt8] {
         var body: [UInt8] = []
-        try eachChunk(deadline) { size throws(ClientError) in body += try take(size, deadline) }
+        try forEachChunk(deadline) { size throws(ClientError) in
+            body += try readBytes(size, deadline)
+        }
         return body
     }
 
-    private func eachChunk(
+    private func forEachChunk(
         _ deadline: Deadline, _ data: (Int) throws(ClientError) -> Void
     ) throws(ClientError) {
         while true {
-            let line = try takeLine(deadline)
+            let line = try readLine(deadline)
             guard let size = Int(line, radix: 16), size >= 0, line.first != "+"
             else { throw .malformed("chunk size \(line)", report()) }
             if size == 0 { break }
             try data(size)
-            guard try take(2, deadline) == [13, 10] else { throw .malformed("chunk end", report()) }
+            guard try readBytes(2, deadline) == [13, 10] else {
+                throw .malformed("chunk end", report())
+            }
         }
-        while try !takeLine(deadline).isEmpty {}
+        while try !readLine(deadline).isEmpty {}
     }
 
     private func isAll(_ bytes: [UInt8], _ filler: UInt8) -> Bool {
@@ -477,10 +488,10 @@ public final class Client: @unchecked Sendable {
         }
     }
 
-    private func takeLine(_ deadline: Deadline) throws(ClientError) -> String {
+    private func readLine(_ deadline: Deadline) throws(ClientError) -> String {
         var line: [UInt8] = []
         while true {
-            let byte = try take(1, deadline)[0]
+            let byte = try readBytes(1, deadline)[0]
             if byte == 10 && line.last == 13 {
                 return String(decoding: line.dropLast(), as: UTF8.self)
             }
@@ -488,7 +499,7 @@ public final class Client: @unchecked Sendable {
         }
     }
 
-    func take(_ count: Int, _ deadline: Deadline) throws(ClientError) -> [UInt8] {
+    func readBytes(_ count: Int, _ deadline: Deadline) throws(ClientError) -> [UInt8] {
         while unread.count - start < count {
             guard try receive(deadline, "\(count) bytes of a body") else {
                 throw .ended(unfinished: "\(unread.count - start) of \(count) body bytes", report())

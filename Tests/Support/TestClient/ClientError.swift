@@ -43,14 +43,14 @@ public struct ConnectionReport: Sendable {
     private var receivedSinceRequestCount = 0
     private var lastReceived: [UInt8] = []
 
-    mutating func noteRequest(_ bytes: some Sequence<UInt8>) {
+    mutating func recordRequest(_ bytes: some Sequence<UInt8>) {
         let start = Array(bytes.prefix(Self.shownBytesMax + 1))
         let isShortened = start.count > Self.shownBytesMax
         request = (Array(start.prefix(Self.shownBytesMax)), isShortened, monotonicMs())
         receivedSinceRequestCount = 0
     }
 
-    mutating func noteReceived(_ bytes: ArraySlice<UInt8>) {
+    mutating func recordReceived(_ bytes: ArraySlice<UInt8>) {
         receivedCount += bytes.count
         receivedSinceRequestCount += bytes.count
         lastReceived += bytes.suffix(Self.shownBytesMax)

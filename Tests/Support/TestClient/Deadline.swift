@@ -1,8 +1,8 @@
 import Glibc
 
 /// How long to wait for what has to come. On a busy machine everything is late, and waiting costs a test that
-/// passes nothing. The server's own patience is 30 seconds: what comes only then has come too late.
-public let patienceMs = 25_000
+/// passes nothing. The server's own timeout is 30 seconds: what comes only then has come too late.
+public let waitMsMax = 25_000
 
 /// A moment after which waiting is a failure.
 ///
@@ -33,7 +33,7 @@ public func nap(ms: Int = 1) { usleep(UInt32(ms) * 1000) }
 
 /// Waits for a thing to become so; false when it did not in time.
 public func becomes(
-    withinMs limit: Int = patienceMs, everyMs: Int = 2, _ condition: () throws -> Bool
+    withinMs limit: Int = waitMsMax, everyMs: Int = 2, _ condition: () throws -> Bool
 ) rethrows -> Bool {
     let deadline = Deadline.after(ms: limit)
     while !deadline.isOver {

@@ -2,11 +2,11 @@ import Testing
 
 /// Fails the test unless a condition holds in time.
 public func eventually(
-    at place: SourceLocation = #_sourceLocation,
+    at location: SourceLocation = #_sourceLocation,
     _ condition: () throws -> Bool
 ) throws {
     if try becomes(condition) { return }
-    let summary = "Late: the condition was still false after \(patienceMs) ms."
+    let summary = "Late: the condition was still false after \(waitMsMax) ms."
     let lines = [summary] + NodeProcess.ofCurrentTest.map(\.description)
-    Issue.record("\(lines.joined(separator: "\n  "))", sourceLocation: place)
+    Issue.record("\(lines.joined(separator: "\n  "))", sourceLocation: location)
 }

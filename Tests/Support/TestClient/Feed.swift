@@ -26,7 +26,7 @@ public final class Feed {
     public private(set) var lastID: String?
     public private(set) var retryMs: Int?
     public private(set) var comments = 0
-    /// The answer's end was said, by a last chunk or by closing.
+    /// The reply has ended, with a last chunk or by closing.
     public private(set) var hasEnded = false
     private let isChunked: Bool
     private var wire: [UInt8] = []
@@ -38,15 +38,15 @@ public final class Feed {
     /// Asks for a stream and reads its head.
     public convenience init(
         _ client: Client, _ target: String, _ headers: String = "", version: String = "1.1",
-        withinMs: Int = patienceMs
+        withinMs: Int = waitMsMax
     ) throws(ClientError) {
         try client.send("GET \(target) HTTP/\(version)\r\nHost: localhost\r\n\(headers)\r\n")
-        try self.init(hearing: client, withinMs: withinMs)
+        try self.init(readingFrom: client, withinMs: withinMs)
     }
 
     /// Reads the stream that the client has asked for already.
     public init(
-        hearing client: Client, withinMs: Int = patienceMs
+        readingFrom client: Client, withinMs: Int = waitMsMax
     ) throws(ClientError) {
         self.client = client
         head = try client.replyHead(withinMs: withinMs)
@@ -58,17 +58,17 @@ public final class Feed {
     }
 
     /// The next message with data; nil at the end, or when none came in time.
-    public func next(withinMs: Int = patienceMs, file: String = #fileID, line: Int = #line)
+    public func next(withinMs: Int = waitMsMax, file: String = #fileID, line: Int = #line)
         throws(ClientError) -> Message?
     {
-        client.noteCall(file: file, line: line)
+        client.recordCallSite(file: file, line: line)
         let deadline = Deadline.after(ms: withinMs)
         while true {
             if let message = try takeMessage() { return message }
             if hasEnded { return nil }
             let piece: [UInt8]
             do throws(ClientError) {
-                piece = try client.heard(withinMs: Int(deadline.leftMs))
+                piece = try client.readAvailable(withinMs: Int(deadline.leftMs))
             } catch {
                 if case .timedOut = error { return nil }
                 throw error
@@ -80,17 +80,17 @@ public final class Feed {
                 hasEnded = true
             }
             wire += piece
-            try unwrap()
+            try decodeChunks()
         }
     }
 
     /// The next messages, which all have to come.
     public func next(
-        _ count: Int, withinMs: Int = patienceMs, file: String = #fileID, line: Int = #line
+        _ count: Int, withinMs: Int = waitMsMax, file: String = #fileID, line: Int = #line
     ) throws(ClientError)
         -> [Message]
     {
-        client.noteCall(file: file, line: line)
+        client.recordCallSite(file: file, line: line)
         var messages: [Message] = []
         while messages.count < count {
             guard let message = try next(withinMs: withinMs) else {
@@ -107,9 +107,9 @@ public final class Feed {
     /// Reads on without a message being due, for so long.
     public func isQuiet(forMs ms: Int) throws(ClientError) -> Bool { try next(withinMs: ms) == nil }
 
-    /// Where to resume from, which comes once every shard has told its state; nil: it did not come,
+    /// Where to resume from, which comes once every shard has sent its state; nil: it did not come,
     /// or a message did that was not due.
-    public func placeToResume(withinMs: Int = patienceMs) throws(ClientError) -> String? {
+    public func waitForResumeID(withinMs: Int = waitMsMax) throws(ClientError) -> String? {
         let deadline = Deadline.after(ms: withinMs)
         while try isQuiet(forMs: 5) {
             if let lastID { return lastID }
@@ -122,7 +122,7 @@ public final class Feed {
 
     // MARK: Private parts
 
-    private func unwrap() throws(ClientError) {
+    private func decodeChunks() throws(ClientError) {
         guard isChunked else {
             text += wire
             wire = []

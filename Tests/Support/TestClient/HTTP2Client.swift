@@ -8,7 +8,7 @@ public final class HTTP2Client {
 
         public var status = ""
         /// Of heads before the last: 100, 103.
-        public var earlier: [String] = []
+        public var interimStatuses: [String] = []
         public var fields: [String: String] = [:]
         public var body: [UInt8] = []
         public var text: String { String(decoding: body, as: UTF8.self) }
@@ -31,9 +31,9 @@ public final class HTTP2Client {
     public private(set) var handle: OpaquePointer!
     public var replies: [Int32: Reply] = [:]
     private var uploads: [Int32: Upload] = [:]
-    public private(set) var goneAway: UInt32?
+    public private(set) var goAwayCode: UInt32?
     public private(set) var settings: [Int32: UInt32] = [:]
-    /// Whether what arrives makes room for more.
+    /// Whether received data is consumed, which opens the flow-control window again.
     public var reads = true
     /// The method and path of the last request, until a link sends it.
     fileprivate var unsentRequest: String?
@@ -43,7 +43,7 @@ public final class HTTP2Client {
         nghttp2_session_callbacks_new(&callbacks)
         nghttp2_session_callbacks_set_on_header_callback(callbacks) {
             _, frame, name, nameCount, value, valueCount, _, data in
-            let client = HTTP2Client.of(data)
+            let client = HTTP2Client.fromUserData(data)
             let id = frame!.pointee.hd.stream_id
             let name = String(
                 decoding: UnsafeBufferPointer(start: name, count: nameCount), as: UTF8.self)
@@ -51,7 +51,7 @@ public final class HTTP2Client {
                 decoding: UnsafeBufferPointer(start: value, count: valueCount), as: UTF8.self)
             if name == ":status" {
                 if let before = client.replies[id]?.status, !before.isEmpty {
-                    client.replies[id]?.earlier.append(before)
+                    client.replies[id]?.interimStatuses.append(before)
                 }
                 client.replies[id, default: Reply()].status = value
             } else {
@@ -61,21 +61,21 @@ public final class HTTP2Client {
         }
         nghttp2_session_callbacks_set_on_data_chunk_recv_callback(callbacks) {
             _, _, id, bytes, count, data in
-            let client = HTTP2Client.of(data)
+            let client = HTTP2Client.fromUserData(data)
             client.replies[id, default: Reply()].body += UnsafeBufferPointer(
                 start: bytes, count: count)
             if client.reads { nghttp2_session_consume(client.handle, id, count) }
             return 0
         }
         nghttp2_session_callbacks_set_on_frame_recv_callback(callbacks) { _, frame, data in
-            let client = HTTP2Client.of(data)
+            let client = HTTP2Client.fromUserData(data)
             let head = frame!.pointee.hd
             if UInt32(head.type) == NGHTTP2_GOAWAY.rawValue {
-                client.goneAway = frame!.pointee.goaway.error_code
+                client.goAwayCode = frame!.pointee.goaway.error_code
             }
             if UInt32(head.type) == NGHTTP2_SETTINGS.rawValue {
-                for place in 0..<frame!.pointee.settings.niv {
-                    let entry = frame!.pointee.settings.iv[place]
+                for index in 0..<frame!.pointee.settings.niv {
+                    let entry = frame!.pointee.settings.iv[index]
                     client.settings[entry.settings_id] = entry.value
                 }
             }
@@ -86,7 +86,7 @@ public final class HTTP2Client {
             return 0
         }
         nghttp2_session_callbacks_set_on_stream_close_callback(callbacks) { _, id, code, data in
-            HTTP2Client.of(data).replies[id, default: Reply()].code = code
+            HTTP2Client.fromUserData(data).replies[id, default: Reply()].code = code
             return 0
         }
         var options: OpaquePointer?
@@ -101,13 +101,14 @@ public final class HTTP2Client {
 
     deinit { nghttp2_session_del(handle) }
 
-    private static func of(_ data: UnsafeMutableRawPointer?) -> HTTP2Client {
+    private static func fromUserData(_ data: UnsafeMutableRawPointer?) -> HTTP2Client {
         Unmanaged.fromOpaque(data!).takeUnretainedValue()
     }
 
-    /// Submits a request; with `body` it sends that, and goes on while `ends` is false.
+    /// Submits a request; with `body` it sends that, and keeps the stream open while `ends` is
+    /// false.
     @discardableResult
-    public func ask(
+    public func submit(
         _ method: String, _ path: String?, _ fields: [(String, String)] = [],
         body: [UInt8]? = nil, ends: Bool = true
     ) -> Int32 {
@@ -120,13 +121,13 @@ public final class HTTP2Client {
             return nghttp2_submit_request(handle, nil, lines.all, lines.all.count, nil, nil)
         }
         var provider = nghttp2_data_provider()
-        provider.read_callback = { _, id, room, count, flags, _, data in
-            let client = HTTP2Client.of(data)
+        provider.read_callback = { _, id, buffer, count, flags, _, data in
+            let client = HTTP2Client.fromUserData(data)
             guard let upload = client.uploads[id] else {
                 return Int(NGHTTP2_ERR_DEFERRED.rawValue)
             }
             let part = min(count, upload.bytes.count)
-            for place in 0..<part { room![place] = upload.bytes[place] }
+            for index in 0..<part { buffer![index] = upload.bytes[index] }
             upload.bytes.removeFirst(part)
             if upload.bytes.isEmpty, upload.ends {
                 flags!.pointee |= NGHTTP2_DATA_FLAG_EOF.rawValue
@@ -140,16 +141,16 @@ public final class HTTP2Client {
         return id
     }
 
-    public func goOn(_ id: Int32, _ body: [UInt8], ends: Bool = false) {
+    public func continueUpload(_ id: Int32, _ body: [UInt8], ends: Bool = false) {
         uploads[id]!.bytes += body
         uploads[id]!.ends = ends
         nghttp2_session_resume_data(handle, id)
     }
 
-    public func output(most: Int = .max) -> [UInt8] {
+    public func output(limit: Int = .max) -> [UInt8] {
         var all: [UInt8] = []
         var frame: UnsafePointer<UInt8>?
-        while all.count < most {
+        while all.count < limit {
             let count = nghttp2_session_mem_send(handle, &frame)
             guard count > 0 else { break }
             all += UnsafeBufferPointer(start: frame, count: count)
@@ -198,35 +199,35 @@ public final class HTTP2Link {
 
     /// Sends what is to be sent and takes what arrives, until a condition holds. False: it did not in time, or
     /// the server has ended the connection.
-    public func runs(
-        withinMs: Int = patienceMs, until isDone: (HTTP2Client) -> Bool
+    public func run(
+        withinMs: Int = waitMsMax, until isDone: (HTTP2Client) -> Bool
     ) throws(ClientError) -> Bool {
         let deadline = Deadline.after(ms: withinMs)
         while true {
             let output = http.output()
-            if let request = http.unsentRequest.take() { client.noteRequest(request.utf8) }
+            if let request = http.unsentRequest.take() { client.recordRequest(request.utf8) }
             if !output.isEmpty { try client.transmit(output) }
             if isDone(http) { return true }
-            guard !deadline.isOver, try client.hears(withinMs: Int(deadline.leftMs)) else {
+            guard !deadline.isOver, try client.waitForData(withinMs: Int(deadline.leftMs)) else {
                 return false
             }
-            http.receive(try client.heard(withinMs: 0))
+            http.receive(try client.readAvailable(withinMs: 0))
         }
     }
 
     /// The reply to one request, once it is whole.
-    public func ask(
+    public func request(
         _ method: String = "GET", _ path: String, _ fields: [(String, String)] = [],
         body: String? = nil, file: String = #fileID, line: Int = #line
     ) throws(ClientError) -> HTTP2Client.Reply {
-        client.noteCall(file: file, line: line)
-        let id = http.ask(method, path, fields, body: body.map { Array($0.utf8) })
-        return try reply(to: id, withinMs: patienceMs)
+        client.recordCallSite(file: file, line: line)
+        let id = http.submit(method, path, fields, body: body.map { Array($0.utf8) })
+        return try reply(to: id, withinMs: waitMsMax)
     }
 
     func reply(to id: Int32, withinMs: Int) throws(ClientError) -> HTTP2Client.Reply {
         let deadline = Deadline.after(ms: withinMs)
-        let isWhole = try runs(withinMs: withinMs) { $0.replies[id]?.code != nil }
+        let isWhole = try run(withinMs: withinMs) { $0.replies[id]?.code != nil }
         guard isWhole, let reply = http.replies[id] else {
             if deadline.isOver { throw .timedOut("a reply for \(withinMs) ms", client.report()) }
             throw .ended(unfinished: "stream \(id)", client.report())

@@ -138,19 +138,19 @@ private struct Reader {
 
     private mutating func kind() -> JSON.Kind? {
         switch bytes[at] {
-        case UInt8(ascii: "n"): return take("null") ? .null : nil
-        case UInt8(ascii: "t"): return take("true") ? .bool(true) : nil
-        case UInt8(ascii: "f"): return take("false") ? .bool(false) : nil
+        case UInt8(ascii: "n"): return consume("null") ? .null : nil
+        case UInt8(ascii: "t"): return consume("true") ? .bool(true) : nil
+        case UInt8(ascii: "f"): return consume("false") ? .bool(false) : nil
         case UInt8(ascii: "\""): return string().map { .string($0) }
         case UInt8(ascii: "["): return array()
         case UInt8(ascii: "{"): return object()
-        default: return passNumber() ? .number : nil
+        default: return skipNumber() ? .number : nil
         }
     }
 
-    private mutating func take(_ word: String) -> Bool {
-        guard bytes[at...].starts(with: word.utf8) else { return false }
-        at += word.utf8.count
+    private mutating func consume(_ token: String) -> Bool {
+        guard bytes[at...].starts(with: token.utf8) else { return false }
+        at += token.utf8.count
         return true
     }
 
@@ -158,13 +158,13 @@ private struct Reader {
         at += 1
         var elements: [JSON] = []
         skipSpace()
-        if take("]") { return .array([]) }
+        if consume("]") { return .array([]) }
         while true {
             guard let element = value() else { return nil }
             elements.append(element)
             skipSpace()
-            if take("]") { return .array(elements) }
-            guard take(",") else { return nil }
+            if consume("]") { return .array(elements) }
+            guard consume(",") else { return nil }
         }
     }
 
@@ -172,36 +172,36 @@ private struct Reader {
         at += 1
         var members: [(name: String, value: JSON)] = []
         skipSpace()
-        if take("}") { return .object([]) }
+        if consume("}") { return .object([]) }
         while true {
             skipSpace()
             guard at < bytes.count, bytes[at] == UInt8(ascii: "\""), let name = string()
             else { return nil }
             skipSpace()
-            guard take(":"), let value = value() else { return nil }
+            guard consume(":"), let value = value() else { return nil }
             members.append((name, value))
             skipSpace()
-            if take("}") { return .object(members) }
-            guard take(",") else { return nil }
+            if consume("}") { return .object(members) }
+            guard consume(",") else { return nil }
         }
     }
 
-    private mutating func passNumber() -> Bool {
-        _ = take("-")
-        if !take("0") {
-            guard at < bytes.count, bytes[at] != UInt8(ascii: "0"), passDigits() else {
+    private mutating func skipNumber() -> Bool {
+        _ = consume("-")
+        if !consume("0") {
+            guard at < bytes.count, bytes[at] != UInt8(ascii: "0"), skipDigits() else {
                 return false
             }
         }
-        if take("."), !passDigits() { return false }
-        if take("e") || take("E") {
-            if !take("+") { _ = take("-") }
-            return passDigits()
+        if consume("."), !skipDigits() { return false }
+        if consume("e") || consume("E") {
+            if !consume("+") { _ = consume("-") }
+            return skipDigits()
         }
         return true
     }
 
-    private mutating func passDigits() -> Bool {
+    private mutating func skipDigits() -> Bool {
         let start = at
         while at < bytes.count, (0x30...0x39).contains(bytes[at]) { at += 1 }
         return at > start
@@ -244,7 +244,7 @@ private struct Reader {
         case UInt8(ascii: "u"):
             guard let unit = fourDigits() else { return nil }
             if let scalar = Unicode.Scalar(unit) { return scalar }
-            guard (0xD800..<0xDC00).contains(unit), take("\\u"), let low = fourDigits(),
+            guard (0xD800..<0xDC00).contains(unit), consume("\\u"), let low = fourDigits(),
                 (0xDC00..<0xE000).contains(low)
             else { return nil }
             return Unicode.Scalar(0x10000 + (unit - 0xD800) << 10 + (low - 0xDC00))

@@ -29,16 +29,17 @@ public func inOneOfSeveralTries(_ body: () throws -> Void) throws {
 
 /// When measuring, throws `MissedDeadline` unless the condition holds. Use it only for what a stall
 /// can make false.
-public func requireInTime(_ condition: Bool, at place: SourceLocation = #_sourceLocation) throws {
-    if isMeasuring, !condition { throw MissedDeadline(description: "too late at \(place)") }
+public func requireInTime(_ condition: Bool, at location: SourceLocation = #_sourceLocation) throws
+{
+    if isMeasuring, !condition { throw MissedDeadline(description: "too late at \(location)") }
 }
 
 /// Runs a step. When measuring, throws `MissedDeadline` if it took too long.
 public func within<Value>(
-    ms: Int, at place: SourceLocation = #_sourceLocation, _ step: () throws -> Value
+    ms: Int, at location: SourceLocation = #_sourceLocation, _ step: () throws -> Value
 ) throws -> Value {
     let deadline = Deadline.after(ms: ms)
     let result = Result(catching: step)
-    try requireInTime(!deadline.isOver, at: place)
+    try requireInTime(!deadline.isOver, at: location)
     return try result.get()
 }

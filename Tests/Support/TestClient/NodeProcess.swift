@@ -26,7 +26,7 @@ final class NodeProcess: Sendable, CustomStringConvertible {
         self.pid = pid
         self.arguments = arguments
         self.logFile = logFile
-        noteCurrentTest()
+        recordCurrentTest()
     }
 
     static func listening(on port: UInt16) -> NodeProcess? { byPort.withLock { $0[port] } }
@@ -43,7 +43,7 @@ final class NodeProcess: Sendable, CustomStringConvertible {
     func register(port: UInt16) { Self.byPort.withLock { $0[port] = self } }
 
     /// Tells the runner that the current test uses this node.
-    func noteCurrentTest() {
+    func recordCurrentTest() {
         guard let test = Test.current?.id else { return }
         let isFirstUse = state.withLock { $0.tests.insert(test).inserted }
         guard isFirstUse, let folder = Self.logFolder else { return }
@@ -56,7 +56,7 @@ final class NodeProcess: Sendable, CustomStringConvertible {
         Self.append(line: "{\(fields.joined(separator: ","))}", to: folder + "/index.jsonl")
     }
 
-    func exitNow() -> Exit {
+    func pollExit() -> Exit {
         state.withLock { state in
             var status: Int32 = 0
             if state.exit == .stillRunning, waitpid(pid, &status, WNOHANG) == pid {
@@ -70,11 +70,11 @@ final class NodeProcess: Sendable, CustomStringConvertible {
     /// Kills the process if it still runs. If it has ended badly, its log says so.
     func release() {
         Self.byPort.withLock { nodes in nodes = nodes.filter { $0.value !== self } }
-        if exitNow() == .stillRunning {
+        if pollExit() == .stillRunning {
             state.withLock { $0.wasKilledOnRelease = true }
             kill(pid, SIGKILL)
-            _ = becomes { exitNow() != .stillRunning }
-        } else if exitNow() != .code(0) {
+            _ = becomes { pollExit() != .stillRunning }
+        } else if pollExit() != .code(0) {
             Self.append(line: "tests: \(self)", to: logFile)
         }
     }
@@ -82,12 +82,12 @@ final class NodeProcess: Sendable, CustomStringConvertible {
     var description: String {
         // A dying process loses its command line, then closes its sockets, and then has a status.
         if contents("/proc/\(pid)/cmdline") == "" {
-            _ = becomes(withinMs: 1000) { exitNow() != .stillRunning }
+            _ = becomes(withinMs: 1000) { pollExit() != .stillRunning }
         }
         let node = "The node (pid \(pid))"
-        switch exitNow() {
+        switch pollExit() {
         case .stillRunning:
-            let usedMs = ProcessFigures(pid: pid).ticks * 10
+            let usedMs = ProcessStats(pid: pid).ticks * 10
             return "\(node) still runs. It has used \(usedMs) ms of processor time."
         case .signal(SIGKILL) where state.withLock({ $0.wasKilledOnRelease }):
             return "\(node) was killed, because the test released its Server."

@@ -17,25 +17,25 @@ public func noise(_ count: Int) -> [UInt8] {
 
 /// Compares without printing megabytes where they differ.
 public func expectSame(
-    _ got: [UInt8], _ sent: [UInt8], _ what: String, at place: SourceLocation = #_sourceLocation
+    _ got: [UInt8], _ sent: [UInt8], _ what: String, at location: SourceLocation = #_sourceLocation
 ) {
     if got == sent { return }
     let index = zip(got, sent).enumerated().first { $0.element.0 != $0.element.1 }?.offset
     Issue.record(
         "\(what): \(got.count) of \(sent.count) bytes, the first wrong one at \(index ?? got.count)",
-        sourceLocation: place)
+        sourceLocation: location)
 }
 
 extension Client {
     /// Sends on a thread of its own, so that an answer that begins early can't block both sides.
-    public func sendWhileHearing(_ bytes: [UInt8]) throws(ClientError) {
+    public func sendConcurrently(_ bytes: [UInt8]) throws(ClientError) {
         if bytes.count < 65536 { return try send(bytes) }
         background { try? self.send(bytes, withinMs: 60_000) }
     }
 }
 
 extension String {
-    /// Takes the place of the standard library's, which appends one repetition at a time. That was
+    /// Replaces the standard library's, which appends one repetition at a time. That was
     /// a quarter of the time of the tests with long values.
     public init(repeating text: String, count: Int) {
         let total = text.utf8.count * count

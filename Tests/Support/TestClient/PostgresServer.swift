@@ -29,7 +29,7 @@ public final class PostgresServer: @unchecked Sendable {
     public func start() throws {
         pid = try spawn(
             "postgres", ["-D", home + "/data", "-k", home, "-h", "", "-F", "-B", "16MB"], "log")
-        guard becomes(withinMs: 60_000, everyMs: 50, { (try? ask("SELECT 1")) == "1" }) else {
+        guard becomes(withinMs: 60_000, everyMs: 50, { (try? query("SELECT 1")) == "1" }) else {
             throw StartError(
                 description: "PostgreSQL did not start: \(contents(home + "/log") ?? "")")
         }
@@ -45,8 +45,8 @@ public final class PostgresServer: @unchecked Sendable {
 
     /// The URL of a new database.
     public func makeDatabase(isMigrated: Bool = true) throws -> String {
-        let name = next("db")
-        try ask("CREATE DATABASE \(name)")
+        let name = uniqueName("db")
+        try query("CREATE DATABASE \(name)")
         guard isMigrated else { return url(name) }
         let ran = try Server.run(["migrate"], environment: ["DATABASE_URL=\(url(name))"])
         guard ran.exit == .code(0) else { throw StartError(description: "\(ran)") }
@@ -55,13 +55,13 @@ public final class PostgresServer: @unchecked Sendable {
 
     /// What psql prints for a statement.
     @discardableResult
-    public func ask(_ sql: String, in database: String? = nil) throws -> String {
+    public func query(_ sql: String, in database: String? = nil) throws -> String {
         try run("psql", ["-XAtq", "-c", sql, database ?? url("postgres")])
     }
 
     private func url(_ name: String) -> String { "postgres://tests@/\(name)?host=\(home)" }
 
-    private func next(_ name: String) -> String {
+    private func uniqueName(_ name: String) -> String {
         count.withLock {
             $0 += 1
             return "\(name)\($0)"
@@ -70,7 +70,7 @@ public final class PostgresServer: @unchecked Sendable {
 
     @discardableResult
     private func run(_ program: String, _ arguments: [String]) throws -> String {
-        let output = next("output")
+        let output = uniqueName("output")
         let child = try spawn(program, arguments, output)
         var status: Int32 = 0
         while waitpid(child, &status, 0) < 0, errno == EINTR {}
@@ -81,7 +81,7 @@ public final class PostgresServer: @unchecked Sendable {
 
     /// PostgreSQL refuses to run as root, and a change of the user would undo what `leash` sets.
     private func spawn(_ program: String, _ arguments: [String], _ output: String) throws -> pid_t {
-        var command = [Server.beside("leash"), "/usr/bin/env", "-C", home, "setpriv"]
+        var command = [Server.builtProgram("leash"), "/usr/bin/env", "-C", home, "setpriv"]
         if getuid() == 0 { command += ["--reuid=65534", "--regid=65534", "--clear-groups"] }
         command += ["--pdeathsig=QUIT", "\(programs)/\(program)"]
         return try Spawner.shared.spawn(

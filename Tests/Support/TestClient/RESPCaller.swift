@@ -9,28 +9,30 @@ public final class RESPCaller: @unchecked Sendable {
 
     public init(port: UInt16) throws { client = try Client(port: port) }
 
-    public static func bytes(_ words: [[UInt8]]) -> [UInt8] {
-        var bytes = Array("*\(words.count)\r\n".utf8)
-        for word in words { bytes += Array("$\(word.count)\r\n".utf8) + word + [0x0D, 0x0A] }
+    public static func bytes(_ command: [[UInt8]]) -> [UInt8] {
+        var bytes = Array("*\(command.count)\r\n".utf8)
+        for argument in command {
+            bytes += Array("$\(argument.count)\r\n".utf8) + argument + [0x0D, 0x0A]
+        }
         return bytes
     }
 
-    public func say(_ words: String..., file: String = #fileID, line: Int = #line) throws {
-        try say(words, file: file, line: line)
+    public func send(_ command: String..., file: String = #fileID, line: Int = #line) throws {
+        try send(command, file: file, line: line)
     }
 
-    public func say(_ words: [String], file: String = #fileID, line: Int = #line) throws {
-        let arguments = words.map { Array($0.utf8) }
-        client.noteCall(file: file, line: line)
-        client.noteRequest(arguments.joined(separator: [UInt8(ascii: " ")]))
+    public func send(_ command: [String], file: String = #fileID, line: Int = #line) throws {
+        let arguments = command.map { Array($0.utf8) }
+        client.recordCallSite(file: file, line: line)
+        client.recordRequest(arguments.joined(separator: [UInt8(ascii: " ")]))
         try client.transmit(Self.bytes(arguments))
     }
 
     /// The next reply, whatever it is. `withinMs` limits the wait for each of its pieces.
-    public func hear(withinMs: Int = patienceMs, file: String = #fileID, line: Int = #line) throws
+    public func receive(withinMs: Int = waitMsMax, file: String = #fileID, line: Int = #line) throws
         -> RESPValue
     {
-        client.noteCall(file: file, line: line)
+        client.recordCallSite(file: file, line: line)
         var receivedCount = 0
         while true {
             switch parser.nextReply() {
@@ -38,7 +40,7 @@ public final class RESPCaller: @unchecked Sendable {
             case .violation(let sentence): throw ClientError.malformed(sentence, client.report())
             case .needMore: break
             }
-            let piece = try client.heard(withinMs: withinMs, waitingFor: "a reply")
+            let piece = try client.readAvailable(withinMs: withinMs, waitingFor: "a reply")
             guard !piece.isEmpty else {
                 let unfinished = receivedCount == 0 ? "" : "\(receivedCount) bytes"
                 throw ClientError.ended(unfinished: unfinished, client.report())
@@ -49,26 +51,31 @@ public final class RESPCaller: @unchecked Sendable {
     }
 
     /// Whether a reply has come already; it is taken.
-    public func isHeardNow() throws -> Bool {
+    public func pollReply() throws -> Bool {
         while true {
             switch parser.nextReply() {
             case .reply: return true
             case .violation(let sentence): throw ClientError.malformed(sentence, client.report())
             case .needMore: break
             }
-            guard let piece = try? client.heard(withinMs: 0), !piece.isEmpty else { return false }
+            guard let piece = try? client.readAvailable(withinMs: 0), !piece.isEmpty else {
+                return false
+            }
             parser.feed(piece)
         }
     }
 
-    public func ask(_ words: [String], file: String = #fileID, line: Int = #line) throws -> String {
-        try say(words, file: file, line: line)
-        return Self.text(try hear())
+    public func call(_ command: [String], file: String = #fileID, line: Int = #line) throws
+        -> String
+    {
+        try send(command, file: file, line: line)
+        return Self.text(try receive())
     }
 
-    public func ask(_ words: String..., file: String = #fileID, line: Int = #line) throws -> String
+    public func call(_ command: String..., file: String = #fileID, line: Int = #line) throws
+        -> String
     {
-        try ask(words, file: file, line: line)
+        try call(command, file: file, line: line)
     }
 
     /// A reply as `redis-cli` would show it on one line.

@@ -43,7 +43,7 @@ public final class RedisServer {
         var ended = false
         _ = becomes {
             if server.fd < 0 { server.fd = (try? server.dial()) ?? -1 }
-            if server.fd >= 0 { loaded = (try? server.ask("PING"))?.bytes == Array("PONG".utf8) }
+            if server.fd >= 0 { loaded = (try? server.call("PING"))?.bytes == Array("PONG".utf8) }
             if !loaded { ended = kill(server.pid, 0) != 0 || server.hasEnded }
             return loaded || ended
         }
@@ -62,7 +62,7 @@ public final class RedisServer {
         if let dump { try write(dump, to: directory + "/dump.rdb") }
         pid = try Spawner.shared.spawn(
             [
-                Server.beside("leash"), binary, "--port", "\(port)", "--bind", "127.0.0.1",
+                Server.builtProgram("leash"), binary, "--port", "\(port)", "--bind", "127.0.0.1",
                 "--unixsocket",
                 directory + "/socket",
                 "--dir", directory, "--save", "", "--daemonize", "no",
@@ -89,28 +89,28 @@ public final class RedisServer {
         return isReaped
     }
 
-    // MARK: Asking
+    // MARK: Commands
 
     @discardableResult
-    public func ask(_ words: String...) throws(ClientError) -> RedisReply {
-        try ask(words.map { Array($0.utf8) })
+    public func call(_ arguments: String...) throws(ClientError) -> RedisReply {
+        try call(arguments.map { Array($0.utf8) })
     }
 
     @discardableResult
-    public func ask(_ words: [[UInt8]]) throws(ClientError) -> RedisReply {
-        try ask(all: [words])[0]
+    public func call(_ arguments: [[UInt8]]) throws(ClientError) -> RedisReply {
+        try call(all: [arguments])[0]
     }
 
-    /// Says all of it at once and then reads the answers: a round trip each would take most of a
+    /// Sends all of it at once and then reads the answers: a round trip each would take most of a
     /// busy machine's minute.
     @discardableResult
-    public func ask(all commands: [[[UInt8]]]) throws(ClientError) -> [RedisReply] {
+    public func call(all commands: [[[UInt8]]]) throws(ClientError) -> [RedisReply] {
         var request: [UInt8] = []
-        for words in commands {
-            request += Array("*\(words.count)\r\n".utf8)
-            for word in words {
-                request += Array("$\(word.count)\r\n".utf8)
-                request += word
+        for arguments in commands {
+            request += Array("*\(arguments.count)\r\n".utf8)
+            for argument in arguments {
+                request += Array("$\(argument.count)\r\n".utf8)
+                request += argument
                 request += [13, 10]
             }
         }
@@ -157,7 +157,7 @@ public final class RedisServer {
         case UInt8(ascii: ":"): return .number(Int64(rest) ?? 0)
         case UInt8(ascii: "$"):
             guard let count = Int(rest), count >= 0 else { return .none }
-            let bytes = try take(count + 2, deadline)
+            let bytes = try readBytes(count + 2, deadline)
             return .text(Array(bytes.dropLast(2)))
         case UInt8(ascii: "*"):
             guard let count = Int(rest), count >= 0 else { return .none }
@@ -169,20 +169,20 @@ public final class RedisServer {
     }
 
     private func line(_ deadline: Deadline) throws(ClientError) -> [UInt8] {
-        var looked = start
+        var scanned = start
         while true {
-            if let end = unread[looked...].firstIndex(of: 10) {
+            if let end = unread[scanned...].firstIndex(of: 10) {
                 defer { start = end + 1 }
                 return Array(unread[start..<end - 1])
             }
-            looked = unread.count
+            scanned = unread.count
             let dropped = start
             try receive(deadline)
-            looked -= dropped
+            scanned -= dropped
         }
     }
 
-    private func take(_ count: Int, _ deadline: Deadline) throws(ClientError) -> [UInt8] {
+    private func readBytes(_ count: Int, _ deadline: Deadline) throws(ClientError) -> [UInt8] {
         while unread.count - start < count { try receive(deadline) }
         defer { start += count }
         return Array(unread[start..<start + count])

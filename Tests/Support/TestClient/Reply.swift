@@ -16,11 +16,11 @@ public struct Reply: Sendable {
     public var text: String { String(decoding: body, as: UTF8.self) }
 
     /// Whether the server said that it will close.
-    public var saysClose: Bool { header("connection")?.lowercased() == "close" }
+    public var announcesClose: Bool { header("connection")?.lowercased() == "close" }
 
-    /// The sentence of an error answer, or nil where the body is not `{"error":"…"}` as
+    /// The message of an error answer, or nil where the body is not `{"error":"…"}` as
     /// docs/reference/http.md promises it.
-    public var errorSentence: String? {
+    public var errorMessage: String? {
         guard text.hasPrefix("{\"error\":\""), let sentence = json?["error"]?.string else {
             return nil
         }
@@ -61,7 +61,7 @@ struct ReplyHead {
     enum Framing: Equatable { case none, length(Int), chunked, untilEnd }
 
     /// RFC 9112 6.3, from the client's side.
-    func framing(answersHead: Bool) throws(ClientError) -> Framing {
+    func framing(toHead: Bool) throws(ClientError) -> Framing {
         let lengths = headers.filter { $0.name.lowercased() == "content-length" }
         let codings = headers.filter { $0.name.lowercased() == "transfer-encoding" }
         guard lengths.count <= 1, codings.count <= 1, lengths.isEmpty || codings.isEmpty
@@ -71,7 +71,7 @@ struct ReplyHead {
             else { throw .malformed("a length in a \(status)") }
             return .none
         }
-        if answersHead { return .none }
+        if toHead { return .none }
         if let coding = codings.first {
             guard coding.value.lowercased() == "chunked"
             else { throw .malformed("coding \(coding.value)") }

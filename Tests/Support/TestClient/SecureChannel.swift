@@ -38,8 +38,8 @@ final class SecureChannel {
             SSL_set_alpn_protos(handle, names, UInt32(names.count))
         }
         pthread_mutex_init(&lock, nil)
-        var patience = timeval(tv_sec: patienceMs / 1000, tv_usec: 0)
-        setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &patience, socklen_t(MemoryLayout<timeval>.size))
+        var timeout = timeval(tv_sec: waitMsMax / 1000, tv_usec: 0)
+        setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &timeout, socklen_t(MemoryLayout<timeval>.size))
         SSL_set_fd(handle, fd)
         ERR_clear_error()
         errno = 0
@@ -73,8 +73,8 @@ final class SecureChannel {
         return -1
     }
 
-    func receive(_ room: UnsafeMutableRawBufferPointer) -> Int {
-        locked { outcome(SSL_read(handle, room.baseAddress, Int32(clamping: room.count))) }
+    func receive(_ buffer: UnsafeMutableRawBufferPointer) -> Int {
+        locked { outcome(SSL_read(handle, buffer.baseAddress, Int32(clamping: buffer.count))) }
     }
 
     func finishSending() { locked { _ = SSL_shutdown(handle) } }

@@ -55,7 +55,7 @@ public final class Server {
         if !options.contains("--shards") { arguments += ["--shards", "1"] }
         if let io { arguments += ["--io", io.rawValue] }
         let hasCertificate = options.contains("--tls-cert") || options.contains("--tls-p12")
-        if Client.TLSWish.ofAll != nil, !hasCertificate {
+        if Client.TLSOptions.suiteDefault != nil, !hasCertificate {
             arguments += try TestCertificate.options()
         }
         // With an admin only they make accounts, and most tests want some.
@@ -73,13 +73,13 @@ public final class Server {
             arguments + options,
             directory: directory, refusingURing: refusingURing, softFiles: softFiles,
             environment: environment)
-        let listens = becomes(withinMs: patienceMs) {
+        let listens = becomes(withinMs: waitMsMax) {
             server.port = server.announcedPort("listening") ?? 0
-            return server.port != 0 || server.exitNow() != .stillRunning
+            return server.port != 0 || server.pollExit() != .stillRunning
         }
         guard listens, server.port != 0 else {
             throw StartError(
-                description: "needletail did not start (\(server.exitNow())): \(server.log)")
+                description: "needletail did not start (\(server.pollExit())): \(server.log)")
         }
         server.process.register(port: server.port)
         return server
@@ -93,7 +93,7 @@ public final class Server {
         let server = try Server(
             arguments, directory: directory, refusingURing: refusingURing, softFiles: nil,
             environment: environment)
-        let exit = server.waitForExit(withinMs: patienceMs)
+        let exit = server.waitForExit(withinMs: waitMsMax)
         return (exit, contents(server.home + "/stdout") ?? "", server.logLines)
     }
 
@@ -105,7 +105,7 @@ public final class Server {
         self.directory = directory ?? home + "/data"
         let name = home.dropFirst(Self.parent(home).count + 1)
         logFile = "\(NodeProcess.logFolder ?? home)/\(name).log"
-        var command = [Self.beside("leash")]
+        var command = [Self.builtProgram("leash")]
         if let refusingURing { command += ["--refuse-uring", "\(refusingURing.rawValue)"] }
         if let softFiles { command += ["--soft-files", "\(softFiles)"] }
         command += [Self.binary] + arguments
@@ -122,14 +122,14 @@ public final class Server {
     deinit {
         process.release()
         // This checks the log of a clean stop.
-        exitNow()
+        pollExit()
         Self.removeTree(home)
     }
 
     // MARK: Talking to it
 
     public func connect(
-        receiveBuffer: Int32? = nil, tls: Client.TLSWish? = .ofAll
+        receiveBuffer: Int32? = nil, tls: Client.TLSOptions? = .suiteDefault
     ) throws(ClientError) -> Client {
         try Client(port: port, receiveBuffer: receiveBuffer, tls: tls)
     }
@@ -147,13 +147,13 @@ public final class Server {
     }
 
     /// One request on a connection of its own.
-    public func ask(
+    public func request(
         _ method: String = "GET", _ target: String, file: String = #fileID, line: Int = #line
     ) throws(ClientError) -> Reply {
-        try connect().ask(method, target, file: file, line: line)
+        try connect().request(method, target, file: file, line: line)
     }
 
-    public var answers: Bool { (try? ask("GET", "/health"))?.status == 200 }
+    public var isHealthy: Bool { (try? request("GET", "/health"))?.status == 200 }
 
     // MARK: With --test-routes
 
@@ -163,7 +163,7 @@ public final class Server {
     /// Idle connections expire too.
     @discardableResult
     public func advanceClock(ms: Int) throws -> Int {
-        let clock = try askTestRoute("clock?ms=\(ms)")
+        let clock = try getTestRoute("clock?ms=\(ms)")
         guard let aheadMs = clock["ahead_ms"]?.int, let nowMs = clock["now_ms"]?.int else {
             throw ClientError.malformed("the clock's reply \(clock.text)")
         }
@@ -172,7 +172,7 @@ public final class Server {
     }
 
     /// `heap_bytes`, `rendered_bytes`, `shard_sleep_ms` and `main_sleep_ms`.
-    public func testCounts() throws -> JSON { try askTestRoute("counts") }
+    public func testCounts() throws -> JSON { try getTestRoute("counts") }
 
     /// One number of `testCounts`.
     public func testCount(_ name: String) throws -> Int {
@@ -184,7 +184,7 @@ public final class Server {
 
     // MARK: Looking at it
 
-    public var figures: ProcessFigures { ProcessFigures(pid: pid) }
+    public var stats: ProcessStats { ProcessStats(pid: pid) }
 
     /// Everything it wrote to stderr so far.
     public var log: String { contents(logFile) ?? "" }
@@ -197,16 +197,16 @@ public final class Server {
 
     public func signal(_ number: Int32) { kill(pid, number) }
 
-    public func waitForExit(withinMs: Int = patienceMs) -> Exit {
-        _ = becomes(withinMs: withinMs) { exitNow() != .stillRunning }
+    public func waitForExit(withinMs: Int = waitMsMax) -> Exit {
+        _ = becomes(withinMs: withinMs) { pollExit() != .stillRunning }
         return exit
     }
 
     /// How it ended, if it has.
     @discardableResult
-    public func exitNow() -> Exit {
+    public func pollExit() -> Exit {
         guard exit == .stillRunning else { return exit }
-        exit = process.exitNow()
+        exit = process.pollExit()
         guard exit == .code(0) else { return exit }
         // The node checks at each clean stop that its clients have left nothing behind.
         for line in logLines where line.contains("not at rest") { Issue.record("\(line)") }
@@ -215,8 +215,8 @@ public final class Server {
 
     // MARK: Private parts
 
-    private func askTestRoute(_ name: String) throws -> JSON {
-        let reply = try ask("GET", "/_test/\(name)")
+    private func getTestRoute(_ name: String) throws -> JSON {
+        let reply = try request("GET", "/_test/\(name)")
         guard reply.status == 200, let json = reply.json else {
             throw ClientError.malformed("/_test/\(name): \(reply.status) \(reply.text)")
         }
@@ -232,9 +232,10 @@ public final class Server {
     }
 
     /// The binary under test: `NEEDLETAIL_BINARY`, or the one that was built with the tests.
-    public static let binary: String = environment("NEEDLETAIL_BINARY") ?? beside("needletail")
+    public static let binary: String =
+        environment("NEEDLETAIL_BINARY") ?? builtProgram("needletail")
 
-    public static func beside(_ name: String) -> String {
+    public static func builtProgram(_ name: String) -> String {
         var path = [CChar](repeating: 0, count: 4096)
         let count = readlink("/proc/self/exe", &path, path.count - 1)
         var bundle = String(

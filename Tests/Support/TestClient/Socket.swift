@@ -1,10 +1,10 @@
-/// A WebSocket connection to the server under test: a `Client` that has said its opening.
+/// A WebSocket connection to the server under test: a `Client` that has sent its handshake.
 ///
 /// It reads the server's frames strictly: a mask, a reserved bit, a length that is not the
 /// shortest or a fragmented message is an error, since our server sends none of them.
 public final class Socket: Sendable {
-    /// What the server said.
-    public enum Heard: Equatable, Sendable, CustomStringConvertible {
+    /// What the server sent.
+    public enum Message: Equatable, Sendable, CustomStringConvertible {
         case text(String)
         case bytes([UInt8])
         case ping([UInt8])
@@ -28,12 +28,12 @@ public final class Socket: Sendable {
 
     public init(_ client: Client) { self.client = client }
 
-    public static func opening(_ target: String, _ headers: String = "") -> String {
+    public static func handshake(_ target: String, _ headers: String = "") -> String {
         "GET \(target) HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
             + "Sec-WebSocket-Key: \(key)\r\nSec-WebSocket-Version: 13\r\n\(headers)\r\n"
     }
 
-    // MARK: Saying
+    // MARK: Sending
 
     /// A client's frame, whatever is wrong with it.
     public static func frame(
@@ -64,36 +64,36 @@ public final class Socket: Sendable {
         frame(8, (code.map { [UInt8($0 >> 8), UInt8($0 & 255)] } ?? []) + Array(reason.utf8))
     }
 
-    public func say(_ text: String) throws(ClientError) {
-        client.noteRequest(text.utf8)
+    public func send(_ text: String) throws(ClientError) {
+        client.recordRequest(text.utf8)
         try client.transmit(Self.frame(1, Array(text.utf8)))
     }
 
-    // MARK: Hearing
+    // MARK: Receiving
 
-    public func hear(withinMs: Int = patienceMs, file: String = #fileID, line: Int = #line)
-        throws(ClientError) -> Heard
+    public func receive(withinMs: Int = waitMsMax, file: String = #fileID, line: Int = #line)
+        throws(ClientError) -> Message
     {
-        client.noteCall(file: file, line: line)
+        client.recordCallSite(file: file, line: line)
         let deadline = Deadline.after(ms: withinMs)
-        guard try client.hears(withinMs: withinMs, waitingFor: "a frame") else {
+        guard try client.waitForData(withinMs: withinMs, waitingFor: "a frame") else {
             throw .ended(unfinished: "", client.report())
         }
-        let head = try client.take(2, deadline)
+        let head = try client.readBytes(2, deadline)
         guard head[0] & 0xF0 == 0x80 else {
             throw .malformed("a frame that begins \(head[0])", client.report())
         }
         guard head[1] < 0x80 else { throw .malformed("a masked frame", client.report()) }
         var count = Int(head[1])
         if count >= 126 {
-            let least = count == 126 ? 126 : 65536
-            let digits = try client.take(count == 126 ? 2 : 8, deadline)
+            let minimum = count == 126 ? 126 : 65536
+            let digits = try client.readBytes(count == 126 ? 2 : 8, deadline)
             count = digits.reduce(0) { $0 << 8 | Int($1) }
-            guard count >= least else {
+            guard count >= minimum else {
                 throw .malformed("a length that is not the shortest", client.report())
             }
         }
-        let payload = try client.take(count, deadline)
+        let payload = try client.readBytes(count, deadline)
         switch head[0] & 15 {
         case 1:
             guard let text = String(validating: payload, as: UTF8.self) else {
@@ -116,27 +116,27 @@ public final class Socket: Sendable {
     }
 
     /// The next text message, as JSON. Pings before it are answered.
-    public func json(withinMs: Int = patienceMs, file: String = #fileID, line: Int = #line)
+    public func json(withinMs: Int = waitMsMax, file: String = #fileID, line: Int = #line)
         throws(ClientError) -> JSON
     {
-        client.noteCall(file: file, line: line)
-        var heard = try hear(withinMs: withinMs)
-        while case .ping(let payload) = heard {
+        client.recordCallSite(file: file, line: line)
+        var received = try receive(withinMs: withinMs)
+        while case .ping(let payload) = received {
             try client.transmit(Self.frame(10, payload))
-            heard = try hear(withinMs: withinMs)
+            received = try receive(withinMs: withinMs)
         }
-        guard case .text(let text) = heard, let json = JSON(text) else {
-            throw .malformed("\(heard) where JSON was due", client.report())
+        guard case .text(let text) = received, let json = JSON(text) else {
+            throw .malformed("\(received) where JSON was due", client.report())
         }
         return json
     }
 
-    /// Says an operation and hears one message.
-    public func ask(_ operation: String, file: String = #fileID, line: Int = #line)
+    /// Sends an operation and receives one message.
+    public func request(_ operation: String, file: String = #fileID, line: Int = #line)
         throws(ClientError) -> JSON
     {
-        client.noteCall(file: file, line: line)
-        try say(operation)
+        client.recordCallSite(file: file, line: line)
+        try send(operation)
         return try json()
     }
 }
@@ -147,7 +147,7 @@ extension Server {
         _ target: String, _ headers: String = "", receiveBuffer: Int32? = nil
     ) throws(ClientError) -> Socket {
         let client = try connect(receiveBuffer: receiveBuffer)
-        try client.send(Socket.opening(target, headers))
+        try client.send(Socket.handshake(target, headers))
         let reply = try client.reply()
         guard reply.status == 101 else {
             throw .malformed("\(reply.status) \(reply.text) where 101 was due", client.report())

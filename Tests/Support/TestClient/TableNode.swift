@@ -4,22 +4,23 @@ import Testing
 
 /// What the tests of tables and accounts run on: each way to the kernel, on one shard and on two.
 /// On two, half of all keys belong to another shard than the connection that asks for them.
-public struct NodeShape: CaseIterable, Hashable, Sendable, CustomTestStringConvertible {
+public struct NodeConfig: CaseIterable, Hashable, Sendable, CustomTestStringConvertible {
     public var io: IODriver
     public var shards: Int
 
-    /// Without io_uring, every shape uses epoll. A test about io_uring itself has `.needsURing`.
+    /// Without io_uring, every configuration uses epoll. A test about io_uring itself has
+    /// `.needsURing`.
     public init(io: IODriver, shards: Int) {
         self.io = hasURing ? io : .epoll
         self.shards = shards
     }
 
     public static let allCases = IODriver.allCases.flatMap { io in
-        [1, 2].map { NodeShape(io: io, shards: $0) }
+        [1, 2].map { NodeConfig(io: io, shards: $0) }
     }
 
     /// Each of the four things once: for what takes long and is decided above the driver.
-    public static let few = [NodeShape(io: .uring, shards: 1), NodeShape(io: .epoll, shards: 2)]
+    public static let few = [NodeConfig(io: .uring, shards: 1), NodeConfig(io: .epoll, shards: 2)]
 
     public var testDescription: String { "\(io.rawValue), \(shards) shards" }
 
@@ -54,29 +55,29 @@ public final class TableNode: @unchecked Sendable {
 
     /// A node of one's own, for a test that changes the rules of the table `default`, moves the clock,
     /// or causes megabytes of events. Those would push other tests' events out of the history.
-    public init(_ shape: NodeShape, _ options: [String] = []) throws {
-        server = try shape.start(
+    public init(_ config: NodeConfig, _ options: [String] = []) throws {
+        server = try config.start(
             ["--scripts", "everyone"] + options,
             environment: [
                 "ADMIN_PASSWORD=\(Self.adminPassword)", "JWT_SECRET=\(Self.jwtSecret)",
             ])
-        device = try Server.signed("device-7", "--read", "sight*", "--write", "sight*")
-        otherDevice = try Server.signed("device-8", "--read", "else/*", "--write", "else/*")
-        backend = try Server.signed("backend")
+        device = try Server.signedToken("device-7", "--read", "sight*", "--write", "sight*")
+        otherDevice = try Server.signedToken("device-8", "--read", "else/*", "--write", "else/*")
+        backend = try Server.signedToken("backend")
         alice = try server.token("alice", "alice's secret")
         bob = try server.token("bob", "bob's secret")
         admin = try server.token("admin", Self.adminPassword)
     }
 
-    private static let nodes = Guarded<[NodeShape: TableNode]>([:])
+    private static let nodes = Guarded<[NodeConfig: TableNode]>([:])
     private static let tables = Atomic<Int>(0)
 
-    public static func shared(_ shape: NodeShape) throws -> TableNode {
+    public static func shared(_ config: NodeConfig) throws -> TableNode {
         try nodes.withLock { nodes in
-            if let node = nodes[shape], node.server.answers { return node }
+            if let node = nodes[config], node.server.isHealthy { return node }
             if nodes.isEmpty { atexit { TableNode.nodes.withLock { $0.removeAll() } } }
-            let node = try TableNode(shape)
-            nodes[shape] = node
+            let node = try TableNode(config)
+            nodes[config] = node
             return node
         }
     }
@@ -89,7 +90,7 @@ public final class TableNode: @unchecked Sendable {
     public func asAlice() throws -> Caller { Caller(try server.connect(), alice) }
     public func asBob() throws -> Caller { Caller(try server.connect(), bob) }
     public func asAdmin() throws -> Caller { Caller(try server.connect(), admin) }
-    public func asStranger() throws -> Caller { Caller(try server.connect(), nil) }
+    public func asAnonymous() throws -> Caller { Caller(try server.connect(), nil) }
 }
 
 extension TableNode {
@@ -99,13 +100,13 @@ extension TableNode {
 
     private func overRESP(_ name: String, _ secret: String) throws -> RESPCaller {
         let caller = try RESPCaller(server)
-        let answer = try caller.ask("AUTH", name, secret)
-        guard answer == "OK" else { throw StartError(description: "AUTH \(name): \(answer)") }
+        let reply = try caller.call("AUTH", name, secret)
+        guard reply == "OK" else { throw StartError(description: "AUTH \(name): \(reply)") }
         return caller
     }
 
     public func setRule(_ rule: String, _ table: String, _ kind: String = "read") throws {
-        expect(200, try asAdmin().say("PUT", "/\(table)", "{\"\(kind)\":\"\(rule)\"}"))
+        expect(200, try asAdmin().request("PUT", "/\(table)", "{\"\(kind)\":\"\(rule)\"}"))
     }
 
     /// A stream of its own connection.
@@ -115,10 +116,10 @@ extension TableNode {
         try Feed(try server.connect(), target, headers, version: version)
     }
 
-    /// Waits until so many listen to a key: then what is written next is told to them.
-    public func listeners(_ count: Int, of target: String) throws -> Bool {
-        let asker = try asAlice()
-        return try becomes { try asker.get(target).text == "{\"count\":\(count)}" }
+    /// Waits until a key has this many subscribers. They then receive what is written next.
+    public func waitForSubscribers(_ count: Int, of target: String) throws -> Bool {
+        let caller = try asAlice()
+        return try becomes { try caller.get(target).text == "{\"count\":\(count)}" }
     }
 
     /// `/ws` on behalf of somebody.
@@ -143,15 +144,15 @@ public final class Caller: Sendable {
     public func get(
         _ target: String, _ headers: String = "", file: String = #fileID, line: Int = #line
     ) throws -> Reply {
-        client.noteCall(file: file, line: line)
-        return try client.ask("GET", target, credentials + headers)
+        client.recordCallSite(file: file, line: line)
+        return try client.request("GET", target, credentials + headers)
     }
 
     public func head(
         _ target: String, _ headers: String = "", file: String = #fileID, line: Int = #line
     ) throws -> Reply {
-        client.noteCall(file: file, line: line)
-        return try client.ask("HEAD", target, credentials + headers)
+        client.recordCallSite(file: file, line: line)
+        return try client.request("HEAD", target, credentials + headers)
     }
 
     /// PUT of `{"value":…}`, or of another body.
@@ -159,8 +160,8 @@ public final class Caller: Sendable {
         _ target: String, _ value: String, _ headers: String = "", file: String = #fileID,
         line: Int = #line
     ) throws -> Reply {
-        client.noteCall(file: file, line: line)
-        return try say("PUT", target, "{\"value\":\(value)}", headers)
+        client.recordCallSite(file: file, line: line)
+        return try request("PUT", target, "{\"value\":\(value)}", headers)
     }
 
     public func patch(
@@ -168,37 +169,37 @@ public final class Caller: Sendable {
         _ headers: String = "Content-Type: application/merge-patch+json\r\n",
         file: String = #fileID, line: Int = #line
     ) throws -> Reply {
-        client.noteCall(file: file, line: line)
-        return try say("PATCH", target, patch, headers)
+        client.recordCallSite(file: file, line: line)
+        return try request("PATCH", target, patch, headers)
     }
 
     public func delete(
         _ target: String, _ headers: String = "", file: String = #fileID, line: Int = #line
     ) throws -> Reply {
-        client.noteCall(file: file, line: line)
-        return try client.ask("DELETE", target, credentials + headers)
+        client.recordCallSite(file: file, line: line)
+        return try client.request("DELETE", target, credentials + headers)
     }
 
     public func post(
         _ target: String, _ body: String, _ headers: String = "", file: String = #fileID,
         line: Int = #line
     ) throws -> Reply {
-        client.noteCall(file: file, line: line)
-        return try say("POST", target, body, headers)
+        client.recordCallSite(file: file, line: line)
+        return try request("POST", target, body, headers)
     }
 
-    public func say(
+    public func request(
         _ method: String, _ target: String, _ body: String, _ headers: String = "",
         file: String = #fileID, line: Int = #line
     ) throws -> Reply {
-        client.noteCall(file: file, line: line)
-        return try client.ask(method, target, credentials + headers, body: body)
+        client.recordCallSite(file: file, line: line)
+        return try client.request(method, target, credentials + headers, body: body)
     }
 }
 
 extension Server {
     /// A token as an application's backend makes one.
-    public static func signed(_ subject: String, _ options: String...) throws -> String {
+    public static func signedToken(_ subject: String, _ options: String...) throws -> String {
         let made = try run(
             ["token", "--sub", subject] + options,
             environment: ["JWT_SECRET=\(TableNode.jwtSecret)"])
@@ -220,7 +221,7 @@ extension Server {
 
     public func login(_ user: String, _ secret: String) throws -> Reply {
         // Hashes run at a low priority, so on a busy machine they wait for everything else.
-        try connect().ask(
+        try connect().request(
             "POST", "/auth/\(user)", body: "{\"secret\":\(JSON.quoted(secret))}",
             withinMs: 120_000)
     }
@@ -237,24 +238,24 @@ public func wallClockMs() -> Int {
 @discardableResult
 public func expect(
     _ status: Int, _ reply: Reply, _ what: String = "",
-    at place: SourceLocation = #_sourceLocation
+    at location: SourceLocation = #_sourceLocation
 ) -> Reply {
-    expect([status], reply, what, at: place)
+    expect([status], reply, what, at: location)
 }
 
 @discardableResult
 public func expect(
     _ statuses: [Int], _ reply: Reply, _ what: String = "",
-    at place: SourceLocation = #_sourceLocation
+    at location: SourceLocation = #_sourceLocation
 ) -> Reply {
     let isKnown = statuses.contains(reply.status)
     #expect(
         isKnown, "\(what): \(reply.status) \(reply.text.prefix(200)), not \(statuses)",
-        sourceLocation: place)
+        sourceLocation: location)
     if isKnown, reply.status >= 400, reply.status != 412 {
         #expect(
-            reply.errorSentence != nil, "\(what): \(reply.status) \(reply.text.prefix(200))",
-            sourceLocation: place)
+            reply.errorMessage != nil, "\(what): \(reply.status) \(reply.text.prefix(200))",
+            sourceLocation: location)
     }
     return reply
 }
@@ -262,13 +263,14 @@ public func expect(
 /// Expects a record of the value, as its text, and the version.
 public func expectRecord(
     _ reply: Reply, _ value: String, version: Int? = nil, owner: String? = nil,
-    at place: SourceLocation = #_sourceLocation
+    at location: SourceLocation = #_sourceLocation
 ) {
     guard let record = reply.json else {
-        Issue.record("no record: \(reply.status) \(reply.text.prefix(200))", sourceLocation: place)
+        Issue.record(
+            "no record: \(reply.status) \(reply.text.prefix(200))", sourceLocation: location)
         return
     }
-    #expect(record["value"]?.text == value, sourceLocation: place)
-    if let version { #expect(record["version"]?.int == version, sourceLocation: place) }
-    if let owner { #expect(record["owner"]?.string == owner, sourceLocation: place) }
+    #expect(record["value"]?.text == value, sourceLocation: location)
+    if let version { #expect(record["version"]?.int == version, sourceLocation: location) }
+    if let owner { #expect(record["owner"]?.string == owner, sourceLocation: location) }
 }

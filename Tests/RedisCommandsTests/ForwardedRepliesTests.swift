@@ -2,7 +2,7 @@ import Testing
 
 @testable import RedisCommands
 
-@Suite("Replies and cursors of other nodes") struct PassedRepliesTests {
+@Suite("Replies and cursors of other nodes") struct ForwardedRepliesTests {
     static let replies = [
         "+OK\r\n", "-ERR no\r\n", "$-1\r\n", "$0\r\n\r\n", "$6\r\n\r\n*1\r\n\r\n", "*-1\r\n",
         "*0\r\n", "*2\r\n*1\r\n:1\r\n$1\r\na\r\n", "%1\r\n+a\r\n~1\r\n_\r\n", "=5\r\ntxt:a\r\n",

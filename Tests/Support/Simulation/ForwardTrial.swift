@@ -1,12 +1,12 @@
 import Keyspace
 public import Cluster
 
-/// A node passes numbered requests about one key to two replicas. The engine drops and delays
+/// A node forwards numbered requests about one key to two replicas. The engine drops and delays
 /// batches, links are cut, replicas refuse and restart.
 ///
 /// A flow must deliver without a gap, a write must run at most once and in its order, its answer
 /// must be true, and requests must succeed again when the faults are over.
-public struct PassTrial {
+public struct ForwardTrial {
     public struct Counts: Sendable {
         public var answered = 0
         public var failed = 0
@@ -50,10 +50,10 @@ public struct PassTrial {
     private var firstCalmRequest = Int.max
     private var ran: Set<Int> = []
     private var notRun: Set<Int> = []
-    private var lastAnswered = -1
+    private var lastReplied = -1
 
     public static func run(seed: UInt64, flaw: Flaw? = nil) throws(Finding) -> Counts {
-        var trial = PassTrial(seed: seed)
+        var trial = ForwardTrial(seed: seed)
         trial.queue.flaw = flaw
         for origin in 1...3 { trial.start(Origin(origin)) }
         while trial.nowMs < endMs { try trial.step() }
@@ -97,10 +97,10 @@ public struct PassTrial {
             guard let batch = FlowBatch(packed: bytes) else {
                 return try expect(false, "a batch is unreadable")
             }
-            try carryOut(nodes[origin]!.links.receive(batch, at: nowMs), on: origin)
+            try execute(nodes[origin]!.links.receive(batch, at: nowMs), on: origin)
         }
         for origin in Origin(1)...3 {
-            try carryOut(nodes[origin]!.links.tick(at: nowMs) { _ in true }, on: origin)
+            try execute(nodes[origin]!.links.tick(at: nowMs) { _ in true }, on: origin)
         }
     }
 
@@ -130,7 +130,7 @@ public struct PassTrial {
         }
     }
 
-    private mutating func carryOut(_ outputs: [FlowLinks.Output], on origin: Origin) throws(Finding)
+    private mutating func execute(_ outputs: [FlowLinks.Output], on origin: Origin) throws(Finding)
     {
         for output in outputs {
             switch output {
@@ -146,7 +146,11 @@ public struct PassTrial {
                 if origin == 1, flow?.replica == peer { try endFlow(isRefused: false) }
             case .deliver(let packets, _):
                 for packet in packets {
-                    if origin == 1 { try takeAnswer(packet) } else { try serve(packet, on: origin) }
+                    if origin == 1 {
+                        try receiveReply(packet)
+                    } else {
+                        try serve(packet, on: origin)
+                    }
                 }
             }
         }
@@ -167,7 +171,7 @@ public struct PassTrial {
         send(.message, packet.flow, next, request: request, from: replica, to: 1)
     }
 
-    private mutating func takeAnswer(_ packet: FlowPacket) throws(Finding) {
+    private mutating func receiveReply(_ packet: FlowPacket) throws(Finding) {
         guard packet.flow == flow?.number else { return }
         guard packet.kind == .message else { return try endFlow(isRefused: true) }
         var from = Unpacker(packet.bytes)
@@ -175,8 +179,8 @@ public struct PassTrial {
         try expect(
             queue.completeRequest(number: packet.value) == request,
             "an answer went to another request")
-        try expect(request > lastAnswered, "a request overtook an earlier one")
-        lastAnswered = request
+        try expect(request > lastReplied, "a request overtook an earlier one")
+        lastReplied = request
         counts.answered += 1
     }
 

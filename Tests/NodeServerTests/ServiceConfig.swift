@@ -11,23 +11,23 @@ extension Trait where Self == ConditionTrait {
 }
 
 /// What the tests of the service run on: a node's shape, and one of the two stores for accounts.
-struct ServiceShape: Hashable, Sendable, CustomTestStringConvertible {
-    var node: NodeShape
+struct ServiceConfig: Hashable, Sendable, CustomTestStringConvertible {
+    var node: NodeConfig
     var usesPostgres = false
     /// The node is one of three, of which another was killed.
     var isInCluster = false
 
     static let all =
-        NodeShape.few.map { ServiceShape(node: $0) }
-        + (hasPostgres ? [ServiceShape(node: twoShards, usesPostgres: true)] : [])
+        NodeConfig.few.map { ServiceConfig(node: $0) }
+        + (hasPostgres ? [ServiceConfig(node: twoShards, usesPostgres: true)] : [])
         + (isSoak ? stores : []).map {
-            ServiceShape(node: twoShards, usesPostgres: $0, isInCluster: true)
+            ServiceConfig(node: twoShards, usesPostgres: $0, isInCluster: true)
         }
 
     /// The values of `usesPostgres` that can run here.
     static let stores = hasPostgres ? [false, true] : [false]
 
-    private static let twoShards = NodeShape(io: .uring, shards: 2)
+    private static let twoShards = NodeConfig(io: .uring, shards: 2)
 
     var testDescription: String {
         node.testDescription + (usesPostgres ? ", PostgreSQL" : "")
@@ -41,7 +41,7 @@ struct ServiceShape: Hashable, Sendable, CustomTestStringConvertible {
     static func postgres() throws -> PostgresServer {
         try server.withLock { server in
             if let server { return server }
-            atexit { ServiceShape.server.withLock { $0 = nil } }
+            atexit { ServiceConfig.server.withLock { $0 = nil } }
             let started = try PostgresServer()
             server = started
             return started
@@ -70,7 +70,7 @@ struct ServiceShape: Hashable, Sendable, CustomTestStringConvertible {
         let second = try Self.member(joining, environment)
         try Self.member(joining, environment).signal(SIGKILL)
         Self.clusters.withLock {
-            if $0.seconds.isEmpty { atexit { ServiceShape.clusters.withLock { $0.seconds = [] } } }
+            if $0.seconds.isEmpty { atexit { ServiceConfig.clusters.withLock { $0.seconds = [] } } }
             $0.seconds.append(second)
             if let directory { $0.ports[directory] = first.port }
         }
@@ -92,7 +92,7 @@ struct ServiceShape: Hashable, Sendable, CustomTestStringConvertible {
             environment: environment + ["CLUSTER_SECRET=a secret of the tests"],
             on: "127.0.0.1:\(port)")
         try #require(
-            becomes(withinMs: 60_000) { (try? node.ask("GET", "/ready"))?.status == 200 },
+            becomes(withinMs: 60_000) { (try? node.request("GET", "/ready"))?.status == 200 },
             "\(node.log)")
         return node
     }
@@ -118,7 +118,7 @@ struct Tenant: Sendable {
 
     func redis(_ server: Server) throws -> RESPCaller {
         let redis = try RESPCaller(server)
-        #expect(try redis.ask("AUTH", key) == "OK")
+        #expect(try redis.call("AUTH", key) == "OK")
         return redis
     }
 

@@ -1,5 +1,5 @@
 /// Values such as people store: JSON text of words, the common ones often.
-enum Words {
+enum SampleText {
     static let list: [String] = """
         the of and to in is was for that on with as by at from his it an were are which this be or \
         had first one their has its new after but who not they have her she two been other when \

@@ -1,11 +1,12 @@
 import Glibc
 
-/// With `NEEDLETAIL_VIA=h2` every `ask` travels over HTTP/2. Bytes that a test sends by itself stay HTTP/1.1.
+/// With `NEEDLETAIL_VIA=h2` every `request` travels over HTTP/2. Bytes that a test sends by itself
+/// stay HTTP/1.1.
 extension Client {
-    static let asksByHTTP2 = getenv("NEEDLETAIL_VIA").map { String(cString: $0) } == "h2"
+    static let usesHTTP2 = getenv("NEEDLETAIL_VIA").map { String(cString: $0) } == "h2"
 
-    func askByHTTP2(
-        _ method: String, _ target: String, _ headers: String, _ body: [UInt8]?, _ withinMs: Int
+    func requestOverHTTP2(
+        _ method: String, _ target: String, headers: String, body: [UInt8]?, withinMs: Int
     ) throws(ClientError) -> Reply {
         let link = if let http2 { http2 } else { HTTP2Link(try Client(port: port)) }
         http2 = link
@@ -17,7 +18,7 @@ extension Client {
             return (name.lowercased(), String(value))
         }
         if let body { fields.append(("content-length", "\(body.count)")) }
-        let id = link.http.ask(method, target, fields, body: body)
+        let id = link.http.submit(method, target, fields, body: body)
         let reply = try link.reply(to: id, withinMs: withinMs)
         link.http.replies[id] = nil
         guard let status = Int(reply.status) else {
@@ -25,6 +26,6 @@ extension Client {
         }
         return Reply(
             status: status, version: "HTTP/2", headers: reply.fields.map { ($0, $1) },
-            body: reply.body, interim: reply.earlier.compactMap { Int($0) })
+            body: reply.body, interim: reply.interimStatuses.compactMap { Int($0) })
     }
 }

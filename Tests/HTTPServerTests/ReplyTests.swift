@@ -1,25 +1,25 @@
 import TestClient
 import Testing
 
-@Suite(.serialized) struct `Answers` {
+@Suite(.serialized) struct Replies {
     @Test(arguments: IODriver.allCases)
     func `health says alive and which node`(_ io: IODriver) throws {
         let server = try Server.start(io: io, ["--node-id", "node-a"])
         let client = try server.connect()
-        let reply = try client.ask("GET", "/health")
+        let reply = try client.request("GET", "/health")
         #expect(reply.status == 200)
         #expect(reply.header("content-type")?.hasPrefix("application/json") == true)
         #expect(
             reply.text
                 == #"{"status":"healthy","node_id":"node-a","service":"needletail","queue_size":0}"#
         )
-        let head = try client.ask("HEAD", "/health")
+        let head = try client.request("HEAD", "/health")
         #expect(head.status == 200)
         #expect(head.header("content-length") == "\(reply.body.count)")
-        let options = try client.ask("OPTIONS", "/health")
+        let options = try client.request("OPTIONS", "/health")
         #expect([200, 204].contains(options.status))
         #expect(allowed(options) == ["GET", "HEAD", "OPTIONS"])
-        #expect(try client.ask("GET", "/ready").status == 200)
+        #expect(try client.request("GET", "/ready").status == 200)
     }
 
     @Test(arguments: IODriver.allCases)
@@ -28,7 +28,7 @@ import Testing
     ) throws {
         let server = try Server.start(io: io)
         for target in ["/health", "/nothing"] {
-            let date = try #require(try server.ask("GET", target).header("date"))
+            let date = try #require(try server.request("GET", target).header("date"))
             #expect(date.utf8.count == 29 && date.hasSuffix(" GMT"), "\(date)")
         }
     }
@@ -37,22 +37,22 @@ import Testing
     func `errors are one sentence of JSON and keep the connection`(_ io: IODriver) throws {
         let server = try Server.start(io: io)
         let client = try server.connect()
-        let missing = try client.ask("GET", "/nothing/here")
+        let missing = try client.request("GET", "/nothing/here")
         #expect(missing.status == 404)
-        #expect(missing.errorSentence != nil)
-        let wrong = try client.ask("DELETE", "/health")
+        #expect(missing.errorMessage != nil)
+        let wrong = try client.request("DELETE", "/health")
         #expect(wrong.status == 405)
-        #expect(wrong.errorSentence != nil)
+        #expect(wrong.errorMessage != nil)
         #expect(allowed(wrong) == ["GET", "HEAD", "OPTIONS"])
-        #expect(try client.ask("GET", "/health").status == 200)
+        #expect(try client.request("GET", "/health").status == 200)
     }
 
     @Test(arguments: IODriver.allCases)
     func `test routes are there only when asked for`(_ io: IODriver) throws {
         let server = try Server.start(io: io)
-        #expect(try server.ask("GET", "/_test/bytes?n=1").status == 404)
-        #expect(try server.ask("GET", "/_test/crash").status == 404)
-        #expect(server.answers)
+        #expect(try server.request("GET", "/_test/bytes?n=1").status == 404)
+        #expect(try server.request("GET", "/_test/crash").status == 404)
+        #expect(server.isHealthy)
     }
 
     @Test(arguments: IODriver.allCases)
@@ -61,13 +61,13 @@ import Testing
         for size in [0, 1, 4095, 4096, 4097, 65535, 65536, 1_000_000, 8 << 20] {
             let body = noise(size)
             let client = try server.connect()
-            try client.sendWhileHearing(
+            try client.sendConcurrently(
                 Array("PUT /_test/echo HTTP/1.1\r\nHost: t\r\nContent-Length: \(size)\r\n\r\n".utf8)
                     + body)
             let whole = try client.reply()
             #expect(whole.status == 200)
             expectSame(whole.body, body, "\(size) bytes with a length")
-            try client.sendWhileHearing(
+            try client.sendConcurrently(
                 Array(
                     "POST /_test/echo HTTP/1.1\r\nHost: t\r\nTransfer-Encoding: chunked\r\n\r\n"
                         .utf8)
@@ -111,8 +111,8 @@ import Testing
         try client.send(waiting + "Content-Length: 5\r\n\r\n")
         #expect(try client.interimStatus() == 100)
         try client.send("hello")
-        let asked = try client.reply()
-        #expect(asked.status == 200 && asked.text == "hello" && asked.interim.isEmpty)
+        let continued = try client.reply()
+        #expect(continued.status == 200 && continued.text == "hello" && continued.interim.isEmpty)
 
         try client.send(waiting + "Content-Length: 5\r\n\r\nhello")
         let together = try client.reply()
@@ -126,7 +126,7 @@ import Testing
         try old.send(
             "POST /_test/echo HTTP/1.0\r\nHost: t\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\n"
         )
-        #expect(old.ending(withinMs: 200) == .stillOpen)
+        #expect(old.waitForEnd(withinMs: 200) == .stillOpen)
         try old.send("hello")
         #expect(try old.reply().status == 200)
 
@@ -170,10 +170,10 @@ import Testing
         let fits = "X-A: " + String(repeating: "a", count: 800) + "\r\n"
         let isTooLong = "X-A: " + String(repeating: "a", count: 1100) + "\r\n"
         let ten = (2...10).map { "X-\($0): 1\r\n" }.joined()
-        #expect(try server.connect().ask("GET", "/health", fits).status == 200)
-        #expect(try server.connect().ask("GET", "/health", isTooLong).status == 431)
-        #expect(try server.connect().ask("GET", "/health", ten).status == 200)
-        #expect(try server.connect().ask("GET", "/health", ten + "X-11: 1\r\n").status == 431)
+        #expect(try server.connect().request("GET", "/health", fits).status == 200)
+        #expect(try server.connect().request("GET", "/health", isTooLong).status == 431)
+        #expect(try server.connect().request("GET", "/health", ten).status == 200)
+        #expect(try server.connect().request("GET", "/health", ten + "X-11: 1\r\n").status == 431)
     }
 
     /// Sends a mix of GET and HEAD in one go and half-closes; each answer's length tells which
@@ -199,8 +199,8 @@ import Testing
                 return
             }
         }
-        #expect(client.ending() == .closed)
-        #expect(server.answers)
+        #expect(client.waitForEnd() == .closed)
+        #expect(server.isHealthy)
     }
 }
 

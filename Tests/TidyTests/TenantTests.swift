@@ -9,7 +9,7 @@ private let filesWithBuffers = """
     Publishing StreamForms Shard+StrongWork TransferMemory
     """
 
-@Suite("Who pays") struct PayerTests {
+@Suite("Who pays") struct TenantTests {
     @Test func `only the listed files count client memory without naming a payer`() {
         let sources = Tree.files(below: "Sources", endingIn: [".swift"])
         let paths = sources.filter { path in

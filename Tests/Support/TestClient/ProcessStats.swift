@@ -1,7 +1,7 @@
 import Glibc
 
 /// What /proc tells about a child.
-public struct ProcessFigures: Sendable {
+public struct ProcessStats: Sendable {
     public let pid: pid_t
 
     /// Resident memory in KiB.

@@ -2,19 +2,21 @@ import Testing
 
 @testable import Bench
 
-@Suite("The command line and the results") struct WordsTests {
+@Suite("The command line and the results") struct CommandLineTests {
     private func settings(_ line: String) throws -> Settings {
-        guard case .run(let settings) = try Invocation.parse(words(line)) else {
+        guard case .run(let settings) = try Invocation.parse(arguments(line)) else {
             throw UsageError("not a run")
         }
         return settings
     }
 
-    private func words(_ line: String) -> [String] { line.split(separator: " ").map(String.init) }
+    private func arguments(_ line: String) -> [String] {
+        line.split(separator: " ").map(String.init)
+    }
 
     private func refusal(_ line: String) -> String {
         do throws(UsageError) {
-            _ = try Invocation.parse(words(line))
+            _ = try Invocation.parse(arguments(line))
             return "accepted"
         } catch {
             return error.description
@@ -85,10 +87,12 @@ import Testing
             ("verify --only speed", "is not of memory, disk"),
             ("verify h:1", "unexpected argument"),
         ])
-    func `a wrong word is answered with the word and what is right`(_ line: String, _ why: String) {
-        let answer = refusal(line)
-        #expect(answer.hasPrefix("needletail-bench: ") && answer.contains(why), "\(answer)")
-        #expect(!answer.contains("\n"))
+    func `a wrong word is answered with the word and what is right`(
+        _ line: String, _ reason: String
+    ) {
+        let reply = refusal(line)
+        #expect(reply.hasPrefix("needletail-bench: ") && reply.contains(reason), "\(reply)")
+        #expect(!reply.contains("\n"))
     }
 
     @Test func `a million listeners over HTTP2 need one source address`() throws {
@@ -110,16 +114,18 @@ import Testing
         #expect(text.contains("<h1>1,234 replies a second, 99 % of them within 2.5 ms.</h1>"))
         #expect(text.contains(">5 ms: promised") && text.contains("Caution: none"))
         #expect(text.contains("&lt;script&gt;"))
-        for word in ["<script", " src=", "href=\"http", "url("] { #expect(!text.contains(word)) }
+        for fragment in ["<script", " src=", "href=\"http", "url("] {
+            #expect(!text.contains(fragment))
+        }
         #expect(text.split(separator: "<figure>").count == 2 && !text.contains("<details open"))
     }
 
     @Test func `the answer comes first and names lost work, and details need verbose`() {
         var report = report(rate: 1234, latency: 2_500_000)
         report.add("requests", 3, note: "")
-        let answer = "3 requests failed. 1,234 replies a second, 99 % of them within 2.5 ms.\n"
-        #expect(report.text(isVerbose: false) == answer + "caution: none\n")
-        #expect(report.text(isVerbose: true) == answer + "\n" + report.table)
+        let reply = "3 requests failed. 1,234 replies a second, 99 % of them within 2.5 ms.\n"
+        #expect(report.text(isVerbose: false) == reply + "caution: none\n")
+        #expect(report.text(isVerbose: true) == reply + "\n" + report.table)
     }
 
     @Test func `listeners that stopped reading do not count as reached`() {

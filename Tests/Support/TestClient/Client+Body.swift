@@ -1,7 +1,7 @@
 /// Requests with a body, and many at once.
 extension Client {
     /// A request as bytes: nothing but what is asked for, and a length where there is a body.
-    public static func request(
+    public static func requestBytes(
         _ method: String, _ target: String, _ headers: String = "", body: [UInt8]? = nil
     ) -> [UInt8] {
         let length = body.map { "Content-Length: \($0.count)\r\n" } ?? ""
@@ -11,13 +11,16 @@ extension Client {
     }
 
     /// Sends a request with a body and reads its answer.
-    public func ask(
+    public func request(
         _ method: String, _ target: String, _ headers: String = "", body: [UInt8],
-        withinMs: Int = patienceMs, file: String = #fileID, line: Int = #line
+        withinMs: Int = waitMsMax, file: String = #fileID, line: Int = #line
     ) throws(ClientError) -> Reply {
-        noteCall(file: file, line: line)
-        if Self.asksByHTTP2 { return try askByHTTP2(method, target, headers, body, withinMs) }
-        let bytes = Self.request(method, target, headers, body: body)
+        recordCallSite(file: file, line: line)
+        if Self.usesHTTP2 {
+            return try requestOverHTTP2(
+                method, target, headers: headers, body: body, withinMs: withinMs)
+        }
+        let bytes = Self.requestBytes(method, target, headers, body: body)
         if bytes.count < 1 << 16 {
             try send(bytes)
         } else {
@@ -27,11 +30,11 @@ extension Client {
         return try reply(toHead: method == "HEAD", withinMs: withinMs)
     }
 
-    public func ask(
+    public func request(
         _ method: String, _ target: String, _ headers: String = "", body: String,
-        withinMs: Int = patienceMs, file: String = #fileID, line: Int = #line
+        withinMs: Int = waitMsMax, file: String = #fileID, line: Int = #line
     ) throws(ClientError) -> Reply {
-        noteCall(file: file, line: line)
-        return try ask(method, target, headers, body: Array(body.utf8), withinMs: withinMs)
+        recordCallSite(file: file, line: line)
+        return try request(method, target, headers, body: Array(body.utf8), withinMs: withinMs)
     }
 }
