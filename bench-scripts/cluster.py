@@ -42,9 +42,9 @@ from statistics import median
 from types import SimpleNamespace
 
 from harness import TOP
-from harness.http1 import Connection, request
+from harness.http1 import Connection, encode_request
 from harness.limits import limited
-from harness.members import ADMIN, ENVIRONMENT, Member, Redis, eventually, log_in, settle, together
+from harness.members import ADMIN, ENVIRONMENT, Member, Redis, await_replication, eventually, log_in, parallel_map
 from harness.node import Node, Server
 from harness.pauses import FAULTS, StrongCluster, Writers
 from harness.ports import ENGINE_OFFSET, free_port
@@ -78,7 +78,7 @@ def cluster(started=3, launchers=([], [], []), options=()):
         for node in nodes[:started]:
             node.start(None if node is nodes[0] else nodes[0]).wait_ready()
         if started > 1:
-            settle(nodes[:started])
+            await_replication(nodes[:started])
             make_strong(nodes[0])
             await_majority(nodes[:started])
         yield nodes
@@ -104,7 +104,9 @@ def load(kind, node, *options, launcher=()):
 
 def subscribe(node, key, last_id=None):
     stream = Connection(node)
-    stream.send(request("GET", f"/live/subscribe/{key}", headers=[f"Last-Event-ID: {last_id}"] if last_id else []))
+    stream.send(
+        encode_request("GET", f"/live/subscribe/{key}", headers=[f"Last-Event-ID: {last_id}"] if last_id else [])
+    )
     return stream
 
 
@@ -134,7 +136,7 @@ def delays_ms(nodes, admin, listeners, rate, seconds):
         while heard < count:
             if len(sent) < count and now() >= began + len(sent) / rate:
                 key = len(sent) % listeners
-                put = request("PUT", f"/live/key/{key}", {"value": len(sent)}, admin)
+                put = encode_request("PUT", f"/live/key/{key}", {"value": len(sent)}, admin)
                 sent.append(now())
                 writers[key % 3].send(put)
             # epoll waits for whole milliseconds, and select does not.
@@ -222,7 +224,7 @@ class Engine(Connection):
         while not (line := self.line()).startswith(b"MSG"):
             if line == b"PING":
                 self.send(b"PONG\r\n")
-        return b'"error"' not in self.take(int(line.split()[-1]) + 2)
+        return b'"error"' not in self.read_exactly(int(line.split()[-1]) + 2)
 
     def __call__(self, *message):
         self.post(*message)
@@ -299,7 +301,7 @@ class Etcd(Server):
     def call(self, path, wait_s=5, **texts):
         fields = {name: base64.b64encode(text.encode()).decode() for name, text in texts.items()}
         with closing(Connection(self, wait_s)) as http:
-            answer = http.ask("POST", "/v3/" + path, fields)
+            answer = http.request("POST", "/v3/" + path, fields)
         if answer.status != 200:
             raise ConnectionError(f"etcd answered {answer}")
         return answer.json
@@ -395,7 +397,7 @@ def strong():
 def append_request(inbox, token, has_key=True, table="inbox", value=VALUE):
     """Its key looks like those of our clients."""
     headers = [f"Idempotency-Key: {secrets.token_hex(8)}"] if has_key else []
-    return request("POST", f"/{table}/append/{inbox}", {"value": value}, token, headers)
+    return encode_request("POST", f"/{table}/append/{inbox}", {"value": value}, token, headers)
 
 
 def check_written(answer):
@@ -415,7 +417,7 @@ def report_append_times(nodes, admin):
     links = [Connection(node) for node in nodes]
     puts, appended = [], []
     for number, http in zip(range(3000 // SHARE), itertools.cycle(links)):
-        puts.append(write_ms(http, request("PUT", f"/db9/key/{number % 100}", {"value": VALUE}, admin)))
+        puts.append(write_ms(http, encode_request("PUT", f"/db9/key/{number % 100}", {"value": VALUE}, admin)))
         appended.append(write_ms(http, append_request(number % 100, admin)))
     report("strong PUT: one at a time, p50 ms", median(puts))
     report("append with a key: one at a time, p50 ms", median(appended))
@@ -460,7 +462,7 @@ def report_append_rates(nodes):
     puts, appended = [], []
     for node in nodes:
         puts.append(load("put", node, "--table", "db9", "--keys", INBOXES, "--connections", 64)["figures"]["rate"])
-        appended.append(sum(together(append_rate, range(len(nodes)))))
+        appended.append(sum(parallel_map(append_rate, range(len(nodes)))))
     report("strong PUTs a second: 64 connections to one node", median(puts))
     report("appends a second, without keys: 64 connections to all nodes", median(appended))
     report("  ratio", median(appended) / median(puts), ">= 0.6")
@@ -473,7 +475,7 @@ def single_node_costs(has_key):
         return [append_request(inbox, admin, has_key, value="x" * 100) for inbox in inboxes]
 
     def records_mib():
-        text = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
+        text = node.request("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
         return int(re.search(r"^needletail_keyspace_bytes\S* (\d+)", text, re.MULTILINE)[1]) / (1 << 20)
 
     count, batch = 100_000 // SHARE, 50
@@ -619,7 +621,7 @@ def rolling():
             for node in nodes:
                 node.drain()
                 node.start().wait_ready()
-                settle(nodes)
+                await_replication(nodes)
 
         def write():
             """Each write also makes a key of its own, so that a later write cannot hide its loss."""
@@ -630,7 +632,7 @@ def rolling():
                         number = len(acknowledged)
                         time.sleep(max(0, began + number / 250 - now()))
                         if (
-                            http.ask("POST", "/live/store", {number % count: number, f"w{number}": 1}, admin).status
+                            http.request("POST", "/live/store", {number % count: number, f"w{number}": 1}, admin).status
                             != 200
                         ):
                             break
@@ -646,11 +648,11 @@ def rolling():
         while not writes.done():
             audience.turn()
         restarts.result(), writes.result()
-        settle(nodes)
+        await_replication(nodes)
         last, end = {number % count: number for number in acknowledged.values()}, now() + 10
         while (behind := sum(one.value != last.get(one.key) for one in audience.all)) and now() < end:
             audience.turn()
-        lost = max(len(acknowledged.keys() - node.ask("GET", "/live/keys?prefix=w").json) for node in nodes)
+        lost = max(len(acknowledged.keys() - node.request("GET", "/live/keys?prefix=w").json) for node in nodes)
     report(f"rolling restart at 500 writes a second: lost of {len(acknowledged)} new keys", lost, "= 0")
     report(f"  listeners of {count} that lack their last write", behind, "= 0")
     report("  largest share of streams that reconnect", audience.away_max / count, "<= 0.1")
@@ -661,7 +663,7 @@ def turns(nodes):
 
     A turn includes the time in which other processes had its core.
     """
-    text = "".join(node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode() for node in nodes)
+    text = "".join(node.request("GET", "/metrics", headers=["Accept: text/plain"]).body.decode() for node in nodes)
     rows = re.findall(r'turn_duration_seconds_bucket{le="(.*)"} (\d+)', text)
     return [sum(int(count) for bound, count in rows if bound.startswith(wanted)) for wanted in ["0.00209", "+Inf"]]
 
@@ -689,9 +691,9 @@ def join():
             )
             others = nodes[: nodes.index(node)]
             favour_shards(others)
-            settle(others)
+            await_replication(others)
             eventually(
-                lambda: nodes[0].ask("GET", "/metrics").json.get("queue_size", 0) == 0, "the engine stays behind"
+                lambda: nodes[0].request("GET", "/metrics").json.get("queue_size", 0) == 0, "the engine stays behind"
             )
             before, began = turns(others), now()
             node.start(nodes[0]).wait_ready()
@@ -711,7 +713,7 @@ def start():
         sys.exit("the node does not start")
 
     def is_ready():
-        return third.ask("GET", "/ready").status == 200
+        return third.request("GET", "/ready").status == 200
 
     def join_seconds():
         # The engines' heartbeats come once a second, and a join that follows another at once would always meet the same phase.
@@ -731,12 +733,14 @@ def start():
             for first in range(0, count, 1000):
                 nodes[0].expect(200, "POST", "/shop/store", dict.fromkeys(range(first, first + 1000), "x" * 100), admin)
             for _ in range(3):
-                settle(nodes)
+                await_replication(nodes)
                 third.drain()
                 began = now()
                 third.start()
                 reads.append(
-                    seconds_until(lambda: third.ask("GET", f"/shop/key/{count - 1}", None, admin).status == 200, began)
+                    seconds_until(
+                        lambda: third.request("GET", f"/shop/key/{count - 1}", None, admin).status == 200, began
+                    )
                 )
                 ready.append(seconds_until(is_ready, began))
     report("an empty third node joins and is ready, median of 3, s", median(joins), "<= 1")
@@ -812,7 +816,7 @@ def failover():
         print(f"--hf {heartbeat_ms}" + (", the default" if heartbeat_ms == default_ms else ""))
         with cluster(options=["--hf", str(heartbeat_ms)]) as nodes:
             three = StrongCluster(nodes)
-            three.settle()
+            three.await_stable()
             report_idle_cost(nodes)
             for name, fault in FAULTS.items():
                 rounds = [rested_failover(three, fault) for _ in range(ROUNDS)]

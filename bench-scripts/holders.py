@@ -11,7 +11,7 @@ import tempfile
 import time
 
 from harness import until
-from harness.http1 import Connection, request
+from harness.http1 import Connection, encode_request
 from harness.node import Node, find_binary
 
 REST_S = 10
@@ -41,10 +41,10 @@ with (
     for first in range(0, count, 16):
         holds = "&".join(f"hold=online/user-{number}" for number in range(first, min(first + 16, count)))
         streams.append(Connection(node))
-        streams[-1].send(request("GET", f"/subscribe?linger=1s&{holds}", token=token))
+        streams[-1].send(encode_request("GET", f"/subscribe?linger=1s&{holds}", token=token))
         assert streams[-1].head().status == 200
     print(f"{count} keys held by {len(streams)} streams in {time.monotonic() - began:.1f} s")
-    assert node.ask("GET", "/online/count").json == {"count": count}
+    assert node.request("GET", "/online/count").json == {"count": count}
     time.sleep(5)
     before = usage(node)
     time.sleep(REST_S)
@@ -58,5 +58,5 @@ with (
     began = time.monotonic()
     for stream in streams:
         stream.close()
-    until(lambda: node.ask("GET", "/online/count").json == {"count": 0}, "the keys stay", seconds=300, pause=0.1)
+    until(lambda: node.request("GET", "/online/count").json == {"count": 0}, "the keys stay", seconds=300, pause=0.1)
     print(f"all expired {time.monotonic() - began:.1f} s after their streams closed, with a linger of 1 s")

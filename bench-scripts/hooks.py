@@ -19,7 +19,7 @@ import tempfile
 import time
 
 from harness import until
-from harness.http1 import Connection, request
+from harness.http1 import Connection, encode_request
 from harness.node import Node, find_binary
 from harness.receiver import PUSH_KEYS
 from harness.resp import Redis, encoded
@@ -87,7 +87,7 @@ def webhooks(node, admin):
     while received < count:
         if written < min(count, received + 2000):
             batch = range(written, min(count, written + 50))
-            writer.send(b"".join(request("PUT", f"/orders/key/{n}", {"value": "x" * 200}, admin) for n in batch))
+            writer.send(b"".join(encode_request("PUT", f"/orders/key/{n}", {"value": "x" * 200}, admin) for n in batch))
             written += sum(writer.read().status == 201 for _ in batch)
         if not (events := ready.select(30)):
             raise AssertionError(f"only {received} of {count} webhooks came")
@@ -114,7 +114,7 @@ def write_ns(node, prefix):
     rounds, busy = max(1, COUNT // 500), busy_s(node)
     for _ in range(rounds):
         redis.send(batch)
-        if redis.take(5000) != b"+OK\r\n" * 1000:
+        if redis.read_exactly(5000) != b"+OK\r\n" * 1000:
             raise AssertionError("a SET was refused")
     return (busy_s(node) - busy) / rounds * 1e6
 
@@ -128,15 +128,16 @@ def push_hooks(node, plain):
     def hook(number):
         push = {"endpoint": "https://fcm.googleapis.com/fcm/send/" + text(os.urandom(114)), "keys": PUSH_KEYS}
         body = {"topics": [f"default/inbox/user-{number}/*"], "push": push, "wait": "10s"}
-        return request("PUT", "/hooks/browser", body, user(number))
+        return encode_request("PUT", "/hooks/browser", body, user(number))
 
     empty = resident_mb(node)
-    ask_all(node, 200, lambda number: request("GET", "/hooks", token=user(number)))
+    ask_all(node, 200, lambda number: encode_request("GET", "/hooks", token=user(number)))
     known = resident_mb(node)
     ask_all(node, 201, hook)
     until(
         lambda: (
-            f"needletail_hooks {COUNT}\n".encode() in node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body
+            f"needletail_hooks {COUNT}\n".encode()
+            in node.request("GET", "/metrics", headers=["Accept: text/plain"]).body
         ),
         "the hooks are not counted",
         pause=0.1,
@@ -145,7 +146,7 @@ def push_hooks(node, plain):
     print(
         f"{COUNT:,} push hooks take {taken:.1f} MB (bar: 100 MB for 100,000); their users and tokens took {known - empty:.1f} MB before"
     )
-    ask_all(plain, 200, lambda number: request("GET", "/hooks", token=user(number)))
+    ask_all(plain, 200, lambda number: encode_request("GET", "/hooks", token=user(number)))
     for prefix in ["session/", "inbox/guest-"]:
         pairs = [(write_ns(node, prefix), write_ns(plain, prefix)) for _ in range(7)]
         beside, without = (statistics.median(times) for times in zip(*pairs))

@@ -21,8 +21,8 @@ from pathlib import Path
 
 from harness.http1 import Connection
 from harness.limits import limited
-from harness.listeners import SIGNING_KEY, granted
 from harness.node import Node, find_binary
+from harness.subscribers import SIGNING_KEY, make_token
 
 IS_SMOKE = "--smoke" in sys.argv
 USERS = 100 if IS_SMOKE else 10_000
@@ -55,7 +55,7 @@ NOTIFICATION = {"title": "x" * 188}
 CYCLE_ENTRIES = 160
 BATCH_KEYS_MAX = 10_000
 ERROR_MAX = 0.2
-BACKEND = granted("backend", needletail="backend", write=["inbox/*"])
+BACKEND = make_token("backend", needletail="backend", write=["inbox/*"])
 
 
 @contextmanager
@@ -67,7 +67,7 @@ def fresh_node(*options, launcher=()):
 
 
 def keyspace_bytes(node):
-    return node.ask("GET", "/metrics").json["keyspace_bytes"]
+    return node.request("GET", "/metrics").json["keyspace_bytes"]
 
 
 def retention(keep):
@@ -123,11 +123,11 @@ def send_steadily(node, keep):
             time.sleep(max(0, began + number / RATE - time.monotonic()))
             user = dice.randrange(USERS)
             headers = [f"Idempotency-Key: {number:016x}"]
-            appended = http.ask(
+            appended = http.request(
                 "POST", f"/inbox/append/{user}{retention(keep)}", {"value": NOTIFICATION}, BACKEND, headers
             )
-            token = granted(str(user), write=[f"read/{user}"], exp=2**32)
-            marked = http.ask("PUT", f"/read/key/{user}", {"value": appended.json.get("offset")}, token)
+            token = make_token(str(user), write=[f"read/{user}"], exp=2**32)
+            marked = http.request("PUT", f"/read/key/{user}", {"value": appended.json.get("offset")}, token)
             statuses.update([appended.status, marked.status])
             if number % RATE == 0:
                 peak_bytes = max(peak_bytes, keyspace_bytes(node))

@@ -217,8 +217,8 @@ def main():
             env={"ADMIN_PASSWORD": PASSWORD},
         ) as node,
     ):
-        token = node.wait_ready().ask("POST", "/auth/admin", {"secret": PASSWORD}).json["token"]
-        node.ask("PUT", "/default", {"read": "public"}, token)
+        token = node.wait_ready().request("POST", "/auth/admin", {"secret": PASSWORD}).json["token"]
+        node.request("PUT", "/default", {"read": "public"}, token)
         figures = measure(node)
     if os.environ.get("OUT"):
         with open(os.environ["OUT"], "w") as out:

@@ -1,7 +1,7 @@
 """One node with small limits, those who attack it, and one honest user whose records have to survive.
 
 A battle is a list of steps, a step some talks that happen at once, and a talk often some commands. Each is made from
-the seed and its place alone. So any part can be left out and the rest stays what it was: that is how a failure is
+the seed and its path alone. So any part can be left out and the rest stays what it was: that is how a failure is
 brought down to the few commands it takes.
 """
 
@@ -13,10 +13,10 @@ from contextlib import suppress
 
 from attacks import http2_talk, http_talk, redis_talk, socket_talk
 from attacks.crowds import Crowds
-from attacks.peer import Closed, Peer, carry_out, resident_bytes, unless_disconnected
+from attacks.peer import Closed, Peer, resident_bytes, run_talks, unless_disconnected
 from harness import scarcity, until
 from harness.bystander import SETTINGS, Bystander
-from harness.http1 import Connection, request
+from harness.http1 import Connection, encode_request
 from harness.node import Node
 from harness.resp import encoded
 
@@ -73,19 +73,19 @@ def commands_of(node):
         for _ in range(2):
             found.append((yield from redis.answer()))
 
-    carry_out(node, [learn()])
+    run_talks(node, [learn()])
     docs.close()
     return redis_talk.Commands(*found)
 
 
 class Choice:
-    """Which parts of a battle happen: all, or those at or below the given places, as in 12 or 12.0.3."""
+    """Which parts of a battle happen: all, or those at or below the given paths, as in 12 or 12.0.3."""
 
-    def __init__(self, places=None):
-        self.places = places
+    def __init__(self, paths=None):
+        self.paths = paths
 
-    def __contains__(self, place):
-        return self.places is None or any(one[: len(place)] == place or place[: len(one)] == one for one in self.places)
+    def __contains__(self, path):
+        return self.paths is None or any(one[: len(path)] == path or path[: len(one)] == one for one in self.paths)
 
 
 class Battle:
@@ -170,10 +170,10 @@ class Battle:
             self.put("open", f"big{number}", "b" * BIG_BYTES)
         # Strangers are connected, and listen, before the tables are closed to them.
         for number in range(REGULARS):
-            carry_out(self.node, [self.enter(self.redis_regular(number), number)])
+            run_talks(self.node, [self.enter(self.redis_regular(number), number)])
         for path in ("/default/subscribe", "/closed/subscribe?prefix=o", "/subscribe?topic=db1/*"):
             peer = self.hold("a stream from before")
-            peer.say(request("GET", path))
+            peer.say(encode_request("GET", path))
             peer.send_some()
         for table in CLOSED:
             self.honest.expect(200, "PUT", f"/{table}", {"read": "owner"}, self.cast.admin)
@@ -190,7 +190,7 @@ class Battle:
 
     def put(self, table, key, value):
         """A write of the honest user, who remembers what was acknowledged."""
-        answer = self.honest.ask("PUT", f"/{table}/key/{key}", {"value": value}, self.cast.owner)
+        answer = self.honest.request("PUT", f"/{table}/key/{key}", {"value": value}, self.cast.owner)
         if answer.status == 201:
             self.ledger[table, key] = value
         elif answer.status not in (429, 503, 507):
@@ -231,7 +231,7 @@ class Battle:
         kinds = rng.choices(
             [
                 self.redis,
-                self.unheard,
+                self.without_replies,
                 self.http,
                 self.socket,
                 self.stream,
@@ -250,9 +250,9 @@ class Battle:
         taken = set()
         # Those of this step are still busy.
         self.idle = list(self.held)
-        for place, kind in enumerate(kinds):
-            rng = random.Random(f"{self.seed}/{number}/{place}")
-            path = (number, place)
+        for index, kind in enumerate(kinds):
+            rng = random.Random(f"{self.seed}/{number}/{index}")
+            path = (number, index)
             if path in choice:
                 self.done.append(path)
                 talk = kind(rng, path, choice, taken)
@@ -263,7 +263,7 @@ class Battle:
         self.measure()
 
     def drive(self, talks):
-        carry_out(self.node, talks)
+        run_talks(self.node, talks)
 
     def measure(self):
         if self.node.process.poll() is not None:
@@ -280,9 +280,9 @@ class Battle:
 
     def chosen(self, path, choice, batch):
         """Those of the commands that happen."""
-        kept = [(path + (place,), words) for place, words in enumerate(batch) if path + (place,) in choice]
+        kept = [(path + (index,), arguments) for index, arguments in enumerate(batch) if path + (index,) in choice]
         self.done += [inner for inner, _ in kept]
-        return [words for _, words in kept]
+        return [arguments for _, arguments in kept]
 
     def redis(self, rng, path, choice, taken):
         number = rng.choice([one for one in range(REGULARS + 1) if one not in taken] or [REGULARS])
@@ -297,11 +297,11 @@ class Battle:
         self.note(path, f"{redis.peer.name}: " + "; ".join(map(redis_talk.shown, batch)))
         return redis.pipeline(batch)
 
-    def unheard(self, rng, path, choice, taken):
+    def without_replies(self, rng, path, choice, taken):
         redis = redis_talk.RedisPeer(self.peer("redis-unheard"))
-        batch = self.chosen(path, choice, redis_talk.unheard(rng, self.commands, path[0] * 17))
+        batch = self.chosen(path, choice, redis_talk.without_replies(rng, self.commands, path[0] * 17))
         self.note(path, "redis-unheard, between CLIENT REPLY OFF and ON: " + "; ".join(map(redis_talk.shown, batch)))
-        return redis.unheard(batch)
+        return redis.without_replies(batch)
 
     def http(self, rng, path, choice, taken):
         batch = self.chosen(path, choice, http_talk.requests(rng, [self.cast.mallory]))
@@ -346,7 +346,7 @@ class Battle:
             if is_redis and path[0] < STEPS_WITH_BYSTANDER:
                 peer.say(encoded("AUTH", GLUTTON, f"of {GLUTTON}"))
                 with suppress(Closed):
-                    carry_out(self.node, [self.expect_login(peer)])
+                    run_talks(self.node, [self.expect_login(peer)])
             peer.say(data)
             peer.send_some()
 
@@ -383,7 +383,7 @@ class Battle:
         self.is_verifying = True
         self.close()
         if not self.has_sanitizer:
-            self.node.check_books()
+            self.node.assert_self_checks()
         self.node.drain() if self.drains else self.node.kill()
         sound = subprocess.run([self.binary, "check", self.directory], capture_output=True, text=True)
         if sound.returncode != 0:
@@ -393,7 +393,7 @@ class Battle:
         self.start()
         self.honest = Connection(self.node)
         for (table, key), value in self.ledger.items():
-            answer = self.honest.ask("GET", f"/{table}/key/{key}", token=self.cast.owner)
+            answer = self.honest.request("GET", f"/{table}/key/{key}", token=self.cast.owner)
             # A stranger may have taken the key of an evicted record.
             if answer.status in (403, 404) and self.evicts:
                 continue
@@ -402,7 +402,7 @@ class Battle:
                     f"{table}/{key} was acknowledged as {str(value)[:100]}; after a kill it is {answer}"
                 )
         for table in CLOSED:
-            answer = self.honest.ask("GET", f"/{table}/key/owned1")
+            answer = self.honest.request("GET", f"/{table}/key/owned1")
             if answer.status not in (401, 403):
                 raise AssertionError(f"{table} was closed; after a kill a stranger's GET is answered {answer}")
         self.honest.expect(401, "POST", f"/auth/{OWNER}", {"secret": "a guess"})
@@ -430,7 +430,7 @@ class ScarceBattle(Battle):
     STEPS = 48
     #: A crowd comes in the first of so many steps, and leaves after the last.
     CROWD_STEPS = 4
-    #: The places of a step's hoarders and its crowd, after those of its other talks.
+    #: The indices of a step's hoarders and its crowd, after those of its other talks.
     HOARDERS, CROWD = 6, 7
 
     def __init__(self, *arguments):
@@ -492,9 +492,9 @@ class ScarceBattle(Battle):
             self.crowds.leave()
 
 
-def fight(battle, places=None, verifies=True):
-    """The failure, or None. Without places all steps happen."""
-    choice = Choice(places)
+def fight(battle, paths=None, verifies=True):
+    """The failure, or None. Without paths all steps happen."""
+    choice = Choice(paths)
     try:
         battle.set_the_scene()
         battle.run(choice)

@@ -10,13 +10,13 @@ import struct
 from collections import Counter
 
 from attacks import http_talk, socket_talk
-from attacks.peer import Closed, Peer, carry_out, unless_disconnected
+from attacks.peer import Closed, Peer, run_talks, unless_disconnected
 from attacks.redis_talk import Error, RedisPeer
 from harness import http2, websocket
-from harness.http1 import request
-from harness.listeners import granted
+from harness.http1 import encode_request
 from harness.resp import encoded
-from harness.scarcity import insist
+from harness.scarcity import request_with_retries
+from harness.subscribers import make_token
 
 PASSWORD = "of a crowd"
 #: Each role has its own account and address, because the node disconnects by those.
@@ -53,7 +53,7 @@ class Crowds:
 
     def __init__(self, node, admin_password):
         self.node, self.admin_password = node, admin_password
-        self.admin_token = granted("crowds", 86400, needletail="admin")
+        self.admin_token = make_token("crowds", 86400, needletail="admin")
         self.tokens = {role: self.log_in(role) for role in ("reader", "writer", "hoarder")}
         self.require("PUT", f"/{TABLE}", {"read": "authenticated", "write": "authenticated"})
         #: What nobody but the admin may see.
@@ -62,7 +62,7 @@ class Crowds:
         self.serial = 0
 
     def require(self, method, path, body=None, token=None):
-        answer = insist(self.node, method, path, body, token or self.admin_token)
+        answer = request_with_retries(self.node, method, path, body, token or self.admin_token)
         if answer.status >= 300:
             raise AssertionError(f"{method} {path} was answered {answer}")
         return answer
@@ -104,7 +104,7 @@ class Crowds:
         return redis
 
     def run(self, talks):
-        carry_out(self.node, map(unless_disconnected, talks))
+        run_talks(self.node, map(unless_disconnected, talks))
 
     def leave(self):
         for number, peer in enumerate(self.peers):
@@ -126,7 +126,7 @@ class Crowds:
                 peer.say(b"".join(encoded("GET", f"page-{key}") for key in KEYS) * 30)
             elif protocol == "http":
                 peer = self.connect("hoarder", protocol, is_slow=True)
-                peer.say(b"".join(request("GET", path, token=token) for path in paths) * 15)
+                peer.say(b"".join(encode_request("GET", path, token=token) for path in paths) * 15)
             elif protocol == "http/2":
                 peer = self.connect("hoarder", protocol, is_slow=True, application="h2")
                 peer.say(http2.preface(window=0))
@@ -243,7 +243,7 @@ class Broadcast:
         plan = self.plan(["POST publish/a", "POST publish/a", "PUT key/a", "PUT key/b", "POST append/log?keep=2"])
         for verb, _, value in plan:
             method, path = verb.split()
-            peer.say(request(method, f"/{TABLE}/{path}", {"value": value}, self.crowds.tokens["writer"]))
+            peer.say(encode_request(method, f"/{TABLE}/{path}", {"value": value}, self.crowds.tokens["writer"]))
         for _, name, _ in plan:
             status, _, _ = yield from http_talk.answer(peer, "POST")
             self.note(peer, name, status)
@@ -314,7 +314,7 @@ class LongPolls:
         self.path = f"{self.log_path}?offset={offset}&live=long-poll"
         lifetime_s = POLL_S // 2 if ending == "expiry" else 3600
         self.token = (
-            crowds.log_in("reader") if ending == "logout" else granted(self.name, crowds.node.ahead_s + lifetime_s)
+            crowds.log_in("reader") if ending == "logout" else make_token(self.name, crowds.node.ahead_s + lifetime_s)
         )
         self.readers = []
         #: The statuses of the polls over HTTP/1.1, and the number of HTTP/2 streams that ended without an answer.
@@ -326,7 +326,7 @@ class LongPolls:
     def open_sockets(self, count):
         for number in range(count):
             peer = self.crowds.connect("reader", f"long poll until {self.ending}")
-            peer.say(request("GET", self.path, token=self.token))
+            peer.say(encode_request("GET", self.path, token=self.token))
             peer.send_some()
             self.readers.append(self.read_answer(peer))
             if number % POLLS_AT_ONCE == 0:
@@ -363,9 +363,9 @@ class LongPolls:
         self.statuses.append(status)
 
     def read_frame(self, peer, pending):
-        start = yield from peer.take(9)
+        start = yield from peer.read_exactly(9)
         kind, flags, stream = struct.unpack(">BBI", start[3:])
-        yield from peer.take(int.from_bytes(start[:3], "big"))
+        yield from peer.read_exactly(int.from_bytes(start[:3], "big"))
         if kind == http2.RST_STREAM and stream in pending:
             self.resets += 1
             pending.remove(stream)

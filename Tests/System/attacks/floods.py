@@ -21,9 +21,9 @@ from functools import partial
 from typing import NamedTuple
 
 from harness import until
-from harness.http1 import Connection, Origin, request
+from harness.http1 import Connection, Origin, encode_request
 from harness.http2 import DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, RST_STREAM, frame, head, literal, preface
-from harness.listeners import granted
+from harness.subscribers import make_token
 
 #: The README's promise.
 WAIT_S_MAX = 0.1
@@ -32,7 +32,7 @@ SHARDS = (0, 1)
 SAMPLE_MS = 2
 #: How often each step is served beside one flood.
 ROUNDS = 3
-PATIENCE_S = 120
+LONG_TIMEOUT_S = 120
 TOKEN_S = 86400
 VALUE = "the bystander's value"
 #: Linux discards the bytes of a read with MSG_TRUNC, so this is never written.
@@ -123,7 +123,7 @@ class Shards:
         return self.are_in_state(b"S") and self.are_in_state(b"S") and self.processor_s() == before
 
     def await_idle(self):
-        until(self.are_idle, "the node does not become idle", seconds=PATIENCE_S, pause=0.0002)
+        until(self.are_idle, "the node does not become idle", seconds=LONG_TIMEOUT_S, pause=0.0002)
 
     @contextmanager
     def stopped(self):
@@ -209,7 +209,7 @@ class Flood:
                 select.select([], [], [], 0.0002)
             return was_idle
 
-        until(is_finished, "the attacker's requests have no end", seconds=PATIENCE_S, pause=0)
+        until(is_finished, "the attacker's requests have no end", seconds=LONG_TIMEOUT_S, pause=0)
 
     def send(self, number):
         unsent = self.unsent[number]
@@ -301,7 +301,7 @@ class HTTP2Session:
                 frames.append(frame(DATA, END_STREAM, stream, body))
         return b"".join(frames)
 
-    def ask(self, path, fields=()):
+    def request(self, path, fields=()):
         self.stream, self.body = next(self.streams), b""
         self.link.send(head(self.stream, b"GET", path.encode(), fields))
 
@@ -309,8 +309,8 @@ class HTTP2Session:
         """Whether the last stream has ended. The frames of other streams are dropped."""
         unread = received(self.link)
         while len(unread) >= 9 + int.from_bytes(unread[:3], "big"):
-            front = self.link.take(9)
-            payload = self.link.take(int.from_bytes(front[:3], "big"))
+            front = self.link.read_exactly(9)
+            payload = self.link.read_exactly(int.from_bytes(front[:3], "big"))
             kind, flags, stream = struct.unpack(">BBI", front[3:])
             if kind == GOAWAY or kind == RST_STREAM and stream == self.stream:
                 raise AssertionError(f"its stream has ended with {payload!r}")
@@ -327,8 +327,8 @@ class Bystander:
     def __init__(self, node, shards):
         self.shards = shards
         self.user, backend = Origin(node, "127.9.0.2"), Origin(node, "127.9.0.1")
-        self.token = granted("bystander", TOKEN_S, read=["default/*"])
-        self.backend_token = granted(
+        self.token = make_token("bystander", TOKEN_S, read=["default/*"])
+        self.backend_token = make_token(
             "bystander-backend", TOKEN_S, needletail="backend", read=["default/*"], write=["default/*"]
         )
         #: For the connections of each shard, a record and a log of the other one.
@@ -336,11 +336,13 @@ class Bystander:
         self.logs = [key_on(1 - shard, "bystander-log") for shard in SHARDS]
         self.readers = [connect_to(shard, self.user) for shard in SHARDS]
         self.writers = [connect_to(shard, backend) for shard in SHARDS]
-        self.listeners = [connect_to(shard, self.user) for shard in SHARDS]
+        self.subscribers = [connect_to(shard, self.user) for shard in SHARDS]
         for shard in SHARDS:
             self.writers[shard].expect(201, "PUT", self.paths[shard], {"value": VALUE}, self.backend_token)
-            self.listeners[shard].send(request("GET", f"/default/subscribe/{self.logs[shard]}", token=self.token))
-            assert self.listeners[shard].head().status == 200
+            self.subscribers[shard].send(
+                encode_request("GET", f"/default/subscribe/{self.logs[shard]}", token=self.token)
+            )
+            assert self.subscribers[shard].head().status == 200
 
     def reads(self):
         """Functions that each begin a step, by their names."""
@@ -352,7 +354,7 @@ class Bystander:
         return self.reads() | {f"append on shard {shard}": partial(self.append, shard) for shard in SHARDS}
 
     def read(self, link, shard, token, headers=()):
-        link.send(request("GET", self.paths[shard], token=token, headers=headers))
+        link.send(encode_request("GET", self.paths[shard], token=token, headers=headers))
         wait = yield from self.shards.wait_for(link, lambda: received(link))
         answer = link.read()
         if VALUE.encode() not in answer.body:
@@ -360,23 +362,25 @@ class Bystander:
         return wait
 
     def append(self, shard):
-        writer, listener = self.writers[shard], self.listeners[shard]
+        writer, subscriber = self.writers[shard], self.subscribers[shard]
         text = f"entry {next(serial_numbers)}."
-        writer.send(request("POST", f"/default/append/{self.logs[shard]}?keep=10", {"value": text}, self.backend_token))
+        writer.send(
+            encode_request("POST", f"/default/append/{self.logs[shard]}?keep=10", {"value": text}, self.backend_token)
+        )
 
         def has_arrived():
             reply = received(writer)
             if reply and not reply.startswith(b"HTTP/1.1 201"):
                 raise AssertionError(f"it got {writer.read()}")
-            return reply and text.encode() in received(listener)
+            return reply and text.encode() in received(subscriber)
 
         wait = yield from self.shards.wait_for(writer, has_arrived)
         writer.read()
-        listener.unread.clear()
+        subscriber.unread.clear()
         return wait
 
     def read_in_http2(self, session, shard, fields):
-        session.ask(self.paths[shard], fields)
+        session.request(self.paths[shard], fields)
         wait = yield from self.shards.wait_for(session.link, session.has_reply)
         if VALUE.encode() not in session.body:
             raise AssertionError(f"it got {session.body!r}")
@@ -391,13 +395,13 @@ class Bystander:
         def exchange():
             link.send(outgoing.read())
             more = yield from self.shards.wait_for(link, lambda: received(link))
-            incoming.write(link.take(len(link.unread)))
+            incoming.write(link.read_exactly(len(link.unread)))
             return wait.plus(more)
 
         with closing(Connection(Origin(self.user.node, "127.9.0.3"))) as link:
             while not has_shaken_hands(session):
                 wait = yield from exchange()
-            session.write(request("GET", self.paths[0], token=self.token))
+            session.write(encode_request("GET", self.paths[0], token=self.token))
             while VALUE.encode() not in reply:
                 wait = yield from exchange()
                 with suppress(ssl.SSLWantReadError):
@@ -423,7 +427,7 @@ class Watch:
         with self.shards.stopped():
             self.flood.release()
             self.advance_steps()
-        until(self.advance, "the bystander is not served", seconds=PATIENCE_S, pause=0)
+        until(self.advance, "the bystander is not served", seconds=LONG_TIMEOUT_S, pause=0)
         return self.longest
 
     def advance(self):

@@ -21,8 +21,8 @@ MEMBERS = 50_000
 TYPES = ["string", "json", "list", "hash", "set", "zset", "stream"]
 #: The large value, and where a command may put its result.
 KEY, TARGET = "large", "target"
-#: The costliest sensible words for an argument, by its keyword or its name. Any other argument is 1.
-WORDS = {
+#: The costliest sensible values for an argument, by its keyword or its name. Any other argument is 1.
+COSTLY_VALUES = {
     **dict.fromkeys(["key", "key1", "key2", "source", "sourcekey", "src"], [KEY]),
     **dict.fromkeys(["destination", "destkey", "dst", "newkey", "STORE", "STOREDIST"], [TARGET]),
     "start": [0],
@@ -52,7 +52,7 @@ WORDS = {
     "last-id": [MEMBERS],
 }
 #: For commands whose documented arguments do not make a valid command, or only a cheap one.
-#: `…` repeats the two words before it.
+#: `…` repeats the two tokens before it.
 EXAMPLES = {
     "replicaof": ["no one"],
     "slaveof": ["no one"],
@@ -81,10 +81,10 @@ QUERIES = {
 BODIES = {"PATCH": [{"b": 1}], "PUT": [{"value": 1}], "POST": [[KEY] * 100, {KEY: 1}]}
 
 
-def encoded(*words):
-    """Encodes each word once: some are repeated 300,000 times."""
-    bulks = {word: f"${len(str(word))}\r\n{word}\r\n" for word in set(words)}
-    return (f"*{len(words)}\r\n" + "".join(map(bulks.get, words))).encode()
+def encoded(*arguments):
+    """Encodes each argument once: some are repeated 300,000 times."""
+    bulks = {argument: f"${len(str(argument))}\r\n{argument}\r\n" for argument in set(arguments)}
+    return (f"*{len(arguments)}\r\n" + "".join(map(bulks.get, arguments))).encode()
 
 
 @cache
@@ -97,8 +97,10 @@ def collections_filling():
         numbers = range(start, start + 1000)
         yield encoded("RPUSH", "kept:list", *numbers)
         yield encoded("SADD", "kept:set", *numbers)
-        yield encoded("HSET", "kept:hash", *(word for number in numbers for word in (number, "v" * 20)))
-        yield encoded("GEOADD", "kept:zset", *(word for number in numbers for word in (number / 1e4, 1, number)))
+        yield encoded("HSET", "kept:hash", *(argument for number in numbers for argument in (number, "v" * 20)))
+        yield encoded(
+            "GEOADD", "kept:zset", *(argument for number in numbers for argument in (number / 1e4, 1, number))
+        )
 
 
 @cache
@@ -116,10 +118,10 @@ def keep_large_values(redis, http, token):
 
 
 def renamed(text, old, new):
-    """Replaces a word in encoded commands."""
+    """Replaces an argument in encoded commands."""
 
-    def bulk(word):
-        return f"${len(word)}\r\n{word}\r\n".encode()
+    def bulk(argument):
+        return f"${len(argument)}\r\n{argument}\r\n".encode()
 
     return text.replace(bulk(old), bulk(new))
 
@@ -134,20 +136,24 @@ def fill_stream(redis, key):
 
 
 def spellings(argument, repeats):
-    """Lists of words for one argument. The first is the plainest."""
+    """Lists of tokens for one argument. The first is the plainest."""
     if argument["type"] == "oneof":
-        found = [words for choice in argument["arguments"] for words in spellings(choice, repeats)]
+        found = [tokens for choice in argument["arguments"] for tokens in spellings(choice, repeats)]
     elif argument["type"] == "block":
         found = sequences(argument["arguments"], repeats)
     elif argument["type"] == "pure-token":
         found = [[]]
     else:
-        found = [[word] for word in WORDS.get(argument.get("token")) or WORDS.get(argument["name"], [1])]
+        found = [
+            [value] for value in COSTLY_VALUES.get(argument.get("token")) or COSTLY_VALUES.get(argument["name"], [1])
+        ]
     flags, token = argument.get("flags", []), [argument["token"]] if "token" in argument else []
     if "multiple" in flags:
-        found = [(token + words) * repeats if "multiple_token" in flags else token + words * repeats for words in found]
+        found = [
+            (token + tokens) * repeats if "multiple_token" in flags else token + tokens * repeats for tokens in found
+        ]
     else:
-        found = [token + words for words in found]
+        found = [token + tokens for tokens in found]
     return [[]] + found if "optional" in flags else found
 
 
@@ -173,7 +179,7 @@ def examples_of(name):
 
 def short_forms(name, docs):
     """Lists of a command's arguments in which nothing is repeated. The first is the plainest."""
-    examples = [[word for word in words if word != "…"] for words in examples_of(name)]
+    examples = [[token for token in tokens if token != "…"] for tokens in examples_of(name)]
     return examples or sequences(docs.get("arguments", []), 1)
 
 
@@ -185,9 +191,9 @@ def long_forms(name, docs, counts):
         if examples[0][-1] != "…":
             return []
         return [short[0] + short[0][-2:] * (repeats // 2) for repeats in counts]
-    # Repeating a word three times shows which forms can be long.
-    for at, words in enumerate(sequences(arguments, 3)):
-        if words not in short:
+    # Repeating a token three times shows which forms can be long.
+    for at, tokens in enumerate(sequences(arguments, 3)):
+        if tokens not in short:
             return [sequences(arguments, repeats, at + 1)[at] for repeats in counts]
     return []
 
@@ -217,7 +223,7 @@ def read_tables():
             redis.kinds = Redis.RESP3
             redis("HELLO", 3)
             documented = redis("COMMAND", "DOCS")
-        paths = node.ask("GET", "/openapi.json").json["paths"]
+        paths = node.request("GET", "/openapi.json").json["paths"]
     commands = []
     for name, docs in documented.items():
         commands += [(docs.get("group"), *row) for row in docs.get("subcommands", {name: docs}).items()]

@@ -37,15 +37,15 @@ def streams(peer, batch):
     """Sends all requests at once, and waits for the end of each stream."""
     peer.say(preface())
     pending, sent = {}, 0
-    for place, (_, request) in enumerate(batch):
+    for index, (_, request) in enumerate(batch):
         sent += len(request)
         if sent <= FIRST_WINDOW_BYTES:
-            pending[2 * place + 1] = request
-            peer.say(translated(2 * place + 1, request))
+            pending[2 * index + 1] = request
+            peer.say(translated(2 * index + 1, request))
     while pending:
-        start = yield from peer.take(9)
+        start = yield from peer.read_exactly(9)
         kind, flags, stream = struct.unpack(">BBI", start[3:])
-        payload = yield from peer.take(int.from_bytes(start[:3], "big"))
+        payload = yield from peer.read_exactly(int.from_bytes(start[:3], "big"))
         if kind == GOAWAY:
             raise AssertionError(
                 f"{peer.name}: GOAWAY {payload!r} instead of {[*map(http_talk.shown, pending.values())]}"

@@ -166,19 +166,19 @@ def answer(peer, method):
         pass
     elif fields.get("transfer-encoding") == "chunked":
         while count := int((yield from peer.line()), 16):
-            body += yield from peer.take(count)
-            yield from peer.take(2)
-        yield from peer.take(2)
+            body += yield from peer.read_exactly(count)
+            yield from peer.read_exactly(2)
+        yield from peer.read_exactly(2)
     else:
-        body = yield from peer.take(int(fields["content-length"]))
+        body = yield from peer.read_exactly(int(fields["content-length"]))
     return status, fields, body
 
 
 def requests(random, tokens):
     """Requests for one connection, with records between them whose value tells whose answer it is."""
     batch = [request(random, tokens) for _ in range(random.choice([1, 2, 5, 15]))]
-    for place in range(len(batch), 0, -3):
-        batch.insert(place, mark(random.randrange(MARKS)))
+    for index in range(len(batch), 0, -3):
+        batch.insert(index, mark(random.randrange(MARKS)))
     return batch
 
 

@@ -82,9 +82,9 @@ class Peer:
     def line(self):
         while (end := self.unread.find(b"\r\n")) < 0:
             yield from self.more()
-        return (yield from self.take(end + 2))[:-2]
+        return (yield from self.read_exactly(end + 2))[:-2]
 
-    def take(self, count):
+    def read_exactly(self, count):
         while len(self.unread) < count:
             yield from self.more()
         taken = bytes(self.unread[:count])
@@ -131,9 +131,9 @@ class Peer:
         start = max(0, len(self.unread) - 64)
         self.unread += piece
         for secret in self.secrets:
-            place = self.unread.find(secret, start)
-            if place >= 0:
-                around = bytes(self.unread[max(0, place - 200) : place + 60])
+            offset = self.unread.find(secret, start)
+            if offset >= 0:
+                around = bytes(self.unread[max(0, offset - 200) : offset + 60])
                 raise AssertionError(f"{self.name} sees what is private: {around!r}")
         return True
 
@@ -150,7 +150,7 @@ def unless_disconnected(talk):
         yield from talk
 
 
-def carry_out(node, talks):
+def run_talks(node, talks):
     """Drives all of them until each has ended. `talks` are generators that yield the peer they wait for."""
     waiting = {}
     with selectors.DefaultSelector() as selector:
@@ -170,11 +170,11 @@ def carry_out(node, talks):
 
         for talk in talks:
             go_on(talk)
-        heard_at = time.monotonic()
+        received_at = time.monotonic()
         while waiting:
             for key, events in selector.select(1):
                 peer = key.data
-                heard_at = time.monotonic()
+                received_at = time.monotonic()
                 if events & selectors.EVENT_READ:
                     peer.receive_some()
                 talk = waiting.pop(peer)
@@ -182,7 +182,7 @@ def carry_out(node, talks):
                 go_on(talk)
             if node.process.poll() is not None:
                 raise AssertionError(f"the node ended with {node.process.returncode}")
-            if time.monotonic() - heard_at > SILENCE_S_MAX:
+            if time.monotonic() - received_at > SILENCE_S_MAX:
                 names = ", ".join(peer.name for peer in waiting)
                 raise AssertionError(f"no answer for {SILENCE_S_MAX} s: {names}")
 

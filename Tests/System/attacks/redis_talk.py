@@ -68,9 +68,9 @@ SCRIPTS = [
 ]
 # Commands that make a collection with pages, whose members other commands name.
 FILLERS = [
-    [b"HSET", b"c", *(word for name in STRINGS for word in (name, b"1"))],
+    [b"HSET", b"c", *(argument for name in STRINGS for argument in (name, b"1"))],
     [b"SADD", b"{t}x", *STRINGS],
-    [b"ZADD", b"{t}y", *(word for name in STRINGS for word in (b"1", name))],
+    [b"ZADD", b"{t}y", *(argument for name in STRINGS for argument in (b"1", name))],
     [b"HPEXPIRE", b"c", b"3", b"FIELDS", b"8", *STRINGS[:8]],
 ]
 
@@ -91,15 +91,15 @@ class Error(bytes):
     """A reply that begins with a minus sign."""
 
 
-def shown(words):
+def shown(arguments):
     """The command as a person would type it."""
 
-    def one(word):
-        text = repr(word)[2:-1]
-        text = text if len(text) < 40 else f"{text[:12]}…({len(word)} bytes)"
+    def one(argument):
+        text = repr(argument)[2:-1]
+        text = text if len(text) < 40 else f"{text[:12]}…({len(argument)} bytes)"
         return text if text and " " not in text else f'"{text}"'
 
-    return " ".join(map(one, words))
+    return " ".join(map(one, arguments))
 
 
 class RedisPeer:
@@ -119,7 +119,7 @@ class RedisPeer:
         if kind == b"-":
             return Error(rest)
         if kind in (b"$", b"=", b"!"):
-            return None if rest == b"-1" else (yield from self.peer.take(int(rest) + 2))[:-2]
+            return None if rest == b"-1" else (yield from self.peer.read_exactly(int(rest) + 2))[:-2]
         if kind in (b"*", b"~", b">", b"%"):
             count = int(rest) * (2 if kind == b"%" else 1)
             values = []
@@ -146,13 +146,13 @@ class RedisPeer:
         mark = b"mark %d" % self.marks
         self.peer.say(b"".join(starmap(encoded, [*commands, [b"DISCARD"], [b"PING", mark]])))
         queued = None
-        for words in commands:
-            name = words[0].lower()
+        for arguments in commands:
+            name = arguments[0].lower()
             try:
                 answer = yield from self.answer()
             except Closed as closed:
-                raise Closed(f"{closed}; no reply to: {shown(words)}") from None
-            self.answered(words, answer)
+                raise Closed(f"{closed}; no reply to: {shown(arguments)}") from None
+            self.answered(arguments, answer)
             if isinstance(answer, Error) and not (queued is None and refuses_channel(name, answer)):
                 if answer.startswith(b"ERR Protocol error"):
                     return (yield from self.peer.end())
@@ -162,7 +162,7 @@ class RedisPeer:
                 queued += 1
                 continue
             if name in CONFIRMED:
-                yield from self.confirm(words, answer)
+                yield from self.confirm(arguments, answer)
             elif name == b"multi":
                 queued = 0
             elif name == b"exec":
@@ -178,8 +178,8 @@ class RedisPeer:
                 self.shard_channels.clear()
             elif name == b"quit":
                 return (yield from self.peer.end())
-            elif name == b"echo" and answer != words[1]:
-                raise AssertionError(f"{self.peer.name}: {shown(words)} was answered {str(answer)[:200]}")
+            elif name == b"echo" and answer != arguments[1]:
+                raise AssertionError(f"{self.peer.name}: {shown(arguments)} was answered {str(answer)[:200]}")
         yield from self.answer()
         answer = yield from self.answer()
         if answer not in (mark, [b"pong", mark]):
@@ -187,25 +187,25 @@ class RedisPeer:
                 f"{self.peer.name}: PING {mark!r} was answered {str(answer)[:200]}: a reply too many, or too few"
             )
 
-    def answered(self, words, answer):
+    def answered(self, arguments, answer):
         """Subclasses see each command of a pipeline with its reply."""
 
-    def unheard(self, commands):
+    def without_replies(self, commands):
         """Between CLIENT REPLY OFF and ON nothing is answered, and ON is."""
         around = [[b"CLIENT", b"REPLY", b"OFF"], *commands, [b"DISCARD"]]
         self.peer.say(b"".join(starmap(encoded, around)))
         yield from self.pipeline([[b"CLIENT", b"REPLY", b"ON"]])
 
-    def confirm(self, words, answer):
+    def confirm(self, arguments, answer):
         """(UN)SUBSCRIBE has a reply for each channel; without one, for each that was subscribed to."""
-        name = words[0].lower()
+        name = arguments[0].lower()
         names = getattr(self, CONFIRMED[name])
-        count = len(words) - 1 or max(1, len(names))
+        count = len(arguments) - 1 or max(1, len(names))
         while True:
             if isinstance(answer, list) and len(answer) == 3 and answer[0] == name:
                 (names.discard if name.endswith(b"unsubscribe") else names.add)(answer[1])
             elif not refuses_channel(name, answer):
-                raise AssertionError(f"{self.peer.name}: {shown(words)} was answered {str(answer)[:200]}")
+                raise AssertionError(f"{self.peer.name}: {shown(arguments)} was answered {str(answer)[:200]}")
             count -= 1
             if count == 0:
                 return
@@ -238,52 +238,52 @@ class Commands:
     def some(self, random, turn):
         """The next command in turn, so that each is sent, or one that writes: they can do most harm."""
         name, arguments = self.forms[turn % len(self.forms)] if random.random() < 0.5 else random.choice(self.writes)
-        words = [*name]
+        tokens = [*name]
         for argument in arguments:
-            words += self.words(random, pairs(argument))
-        if b"FIELDS" in words:
+            tokens += self.generate_tokens(random, pairs(argument))
+        if b"FIELDS" in tokens:
             # A count by chance would hardly ever be right.
-            place = words.index(b"FIELDS") + 1
-            words[place] = b"%d" % (len(words) - place - 1)
+            index = tokens.index(b"FIELDS") + 1
+            tokens[index] = b"%d" % (len(tokens) - index - 1)
         if random.random() < 0.2:
-            self.spoil(random, words, len(name))
-        if words[0] == b"client" and words[1] == b"reply":
-            # Replies that are switched off can't be counted; `unheard` does that.
-            words = [b"client", b"reply", b"on"]
-        return words
+            self.spoil(random, tokens, len(name))
+        if tokens[0] == b"client" and tokens[1] == b"reply":
+            # Replies that are switched off can't be counted; `without_replies` does that.
+            tokens = [b"client", b"reply", b"on"]
+        return tokens
 
-    def words(self, random, argument):
+    def generate_tokens(self, random, argument):
         flags = argument.get(b"flags", [])
         if b"optional" in flags and random.random() < 0.6:
             return []
-        words = []
+        tokens = []
         for _ in range(random.choice([1, 1, 2, 3, 5]) if b"multiple" in flags else 1):
             if b"token" in argument:
-                words.append(argument[b"token"])
+                tokens.append(argument[b"token"])
             kind = argument[b"type"]
             inner = argument.get(b"arguments", [])
             if kind == b"oneof":
-                words += self.words(random, pairs(random.choice(inner)))
+                tokens += self.generate_tokens(random, pairs(random.choice(inner)))
             elif kind == b"block":
                 for one in inner:
-                    words += self.words(random, pairs(one))
+                    tokens += self.generate_tokens(random, pairs(one))
             elif kind != b"pure-token":
-                words.append(
+                tokens.append(
                     random.choice({b"key": KEYS, b"pattern": PATTERNS, b"string": STRINGS}.get(kind, INTEGERS))
                 )
-        return words
+        return tokens
 
     @staticmethod
-    def spoil(random, words, first):
-        """Not as the table has it: a word is missing, or there twice, or another."""
-        place = random.randrange(first, len(words) + 1)
+    def spoil(random, arguments, first):
+        """Not as the table has it: a token is missing, or there twice, or another."""
+        index = random.randrange(first, len(arguments) + 1)
         how = random.randrange(3)
         if how == 0:
-            del words[place : place + 1]
+            del arguments[index : index + 1]
         elif how == 1:
-            words.insert(place, random.choice(STRINGS + INTEGERS))
+            arguments.insert(index, random.choice(STRINGS + INTEGERS))
         else:
-            words[place : place + 1] = [random.choice(ODD + PATTERNS)]
+            arguments[index : index + 1] = [random.choice(ODD + PATTERNS)]
 
 
 def pairs(flat):
@@ -293,13 +293,13 @@ def pairs(flat):
 
 def pipeline(random, commands, turn):
     """A dozen commands, some of them between MULTI and EXEC."""
-    batch = [commands.some(random, turn + place) for place in range(random.choice([1, 3, 12, 30]))]
+    batch = [commands.some(random, turn + index) for index in range(random.choice([1, 3, 12, 30]))]
     if random.random() < 0.2:
         batch.insert(0, random.choice(FILLERS))
     if random.random() < 0.2:
         batch.append([b"EVAL", random.choice(SCRIPTS), b"1", random.choice(KEYS)])
-    for place in range(len(batch), 0, -random.choice([4, 9])):
-        batch.insert(place, [b"ECHO", b"%d" % random.randrange(1000)])
+    for index in range(len(batch), 0, -random.choice([4, 9])):
+        batch.insert(index, [b"ECHO", b"%d" % random.randrange(1000)])
     if random.random() < 0.25:
         start, end = sorted(random.randrange(len(batch) + 1) for _ in range(2))
         batch.insert(end, [b"EXEC"])
@@ -307,17 +307,17 @@ def pipeline(random, commands, turn):
     return batch
 
 
-def unheard(random, commands, turn):
+def without_replies(random, commands, turn):
     """Commands that leave the connection as it is."""
     return [
-        words
-        for words in pipeline(random, commands, turn)
-        if words[0].lower() not in (b"quit", b"reset", b"client", b"hello", *CONFIRMED)
+        arguments
+        for arguments in pipeline(random, commands, turn)
+        if arguments[0].lower() not in (b"quit", b"reset", b"client", b"hello", *CONFIRMED)
     ]
 
 
 def greed(random):
-    """Commands whose replies, or whose own words, are more than a node can hold for everybody."""
+    """Commands whose replies, or whose own arguments, are more than a node can hold for everybody."""
     big = [b"big%d" % random.randrange(4)]
     in_open = encoded(b"SELECT", b"2") + encoded(b"SET", *big, b"b" * 900_000)
     name, data = random.choice(

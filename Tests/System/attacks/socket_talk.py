@@ -50,11 +50,11 @@ def opening(random, tokens, path="/ws"):
 
 def message(peer):
     """(opcode, payload) of the next frame; ours come whole."""
-    first, second = yield from peer.take(2)
+    first, second = yield from peer.read_exactly(2)
     count = second & 127
     if count > 125:
-        count = int.from_bytes((yield from peer.take(2 if count == 126 else 8)), "big")
-    opcode, payload = first & 15, (yield from peer.take(count))
+        count = int.from_bytes((yield from peer.read_exactly(2 if count == 126 else 8)), "big")
+    opcode, payload = first & 15, (yield from peer.read_exactly(count))
     if opcode == 9:
         # Without a pong the node would close the socket, and that would hide a reply that never comes.
         peer.say(frame(payload, opcode=10))

@@ -26,7 +26,7 @@ BOUNDS = [["0", "1", "-1", "5"], ["-inf", "+inf", "(1", "2"], ["-", "+", "[a", "
 TIMES = ["1ms", "20ms", "1s", "1h"]
 
 #: Values for the arguments of commands, by the argument's name, or by "GROUP NAME".
-WORDS = {
+SAMPLE_VALUES = {
     name: values
     for names, values in {
         "group": ["g", "g", "g", "h"],
@@ -102,41 +102,42 @@ class CommandForm:
         self.name = name.decode().replace("|", " ").upper()
         self.group, self.arguments = docs[b"group"].decode(), docs.get(b"arguments", [])
         self.is_for_admin, self.blocks = b"admin" in flags, b"blocking" in flags
-        #: How often it is chosen. One that names two places works across shards and rules, where most can go wrong.
-        places = sum(
+        #: How often it is chosen. One that names two keys or databases works across shards and rules,
+        #: where most can go wrong.
+        target_count = sum(
             argument[b"type"] == b"key" or is_database(argument[b"name"].decode()) for argument in flat(self.arguments)
         )
-        self.weight = min(places, 2) ** 2
+        self.weight = min(target_count, 2) ** 2
         self.may_wait = self.blocks or any(argument[b"name"] == b"timeout" for argument in flat(self.arguments))
 
     def make(self, random, names):
         """`names` knows the records and the tables of the round."""
         # One count for all that repeats, so that `numkeys` is right and each stream has its id.
         times = random.choice([1, 1, 2, 3])
-        words = self.name.split()
-        first = len(words)
+        tokens = self.name.split()
+        first = len(tokens)
         for argument in self.arguments:
-            words += self.words(random, names, pairs(argument), times)
-        # A word in the wrong place could make a command wait for ever.
+            tokens += self.generate_tokens(random, names, pairs(argument), times)
+        # A token in the wrong position could make a command wait for ever.
         if random.random() < 0.1 and not self.may_wait:
-            place = random.randrange(first, len(words) + 1)
-            words[place : place + random.randrange(2)] = random.choice([[], [random.choice(STRINGS)], [names.key()]])
-        return [word if isinstance(word, bytes) else word.encode() for word in words]
+            index = random.randrange(first, len(tokens) + 1)
+            tokens[index : index + random.randrange(2)] = random.choice([[], [random.choice(STRINGS)], [names.key()]])
+        return [token if isinstance(token, bytes) else token.encode() for token in tokens]
 
-    def words(self, random, names, argument, times):
+    def generate_tokens(self, random, names, argument, times):
         flags, kind = argument.get(b"flags", []), argument[b"type"]
         if b"optional" in flags and random.random() < 0.6:
             return []
-        words = [argument[b"token"]] if b"token" in argument else []
+        tokens = [argument[b"token"]] if b"token" in argument else []
         inner = [pairs(one) for one in argument.get(b"arguments", [])]
         for turn in range(times if b"multiple" in flags else 1):
             if turn and b"multiple_token" in flags:
-                words.append(argument[b"token"])
+                tokens.append(argument[b"token"])
             for one in [random.choice(inner)] if kind == b"oneof" else inner:
-                words += self.words(random, names, one, times)
+                tokens += self.generate_tokens(random, names, one, times)
             if not inner and kind != b"pure-token":
-                words.append(self.value(random, names, argument[b"name"].decode(), kind, times))
-        return words
+                tokens.append(self.value(random, names, argument[b"name"].decode(), kind, times))
+        return tokens
 
     def value(self, random, names, name, kind, times):
         if name in ("numkeys", "numfields"):
@@ -161,7 +162,11 @@ class CommandForm:
             return names.database()
         if name == "serialized-value":
             return random.choice(names.dumps)
-        values = WORDS.get(f"{self.group} {name}") or WORDS.get(name) or (STRINGS if kind == b"string" else INTEGERS)
+        values = (
+            SAMPLE_VALUES.get(f"{self.group} {name}")
+            or SAMPLE_VALUES.get(name)
+            or (STRINGS if kind == b"string" else INTEGERS)
+        )
         # The admin has no limits, and may well ask for more than the machine has.
         return random.choice(EXTREME if values is INTEGERS and not names.is_admin and random.random() < 0.1 else values)
 
@@ -189,15 +194,15 @@ class RouteForm:
         # Some parameters are valid only alone, and others only together.
         share = random.choice([0, 0.2, 0.2, 0.7])
         for parameter in map(self.resolved, self.operation.get("parameters", [])):
-            name, place = parameter["name"], parameter["in"]
+            name, location = parameter["name"], parameter["in"]
             if not parameter.get("required") and random.random() >= share:
                 continue
             value = self.value(random, names, name, parameter["schema"])
             for one in value if isinstance(value, list) else [value]:
                 text = one if isinstance(one, str) else json.dumps(one)
-                if place == "path":
+                if location == "path":
                     path = path.replace("{%s}" % name, quote(text, safe="/" * (name == "path")))
-                elif place == "query":
+                elif location == "query":
                     query.append((name, text))
                 else:
                     headers.append(f"{name}: {quote(text, safe=' */:=' + chr(34))}")

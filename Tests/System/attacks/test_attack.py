@@ -56,13 +56,13 @@ class Attack:
         self.cast = Cast(self.binary, tempfile.mkdtemp(dir=self.home) + "/cast")
         self.cast_ends = time.monotonic() + CAST_S
 
-    def fight(self, number, places=None, verifies=True):
+    def fight(self, number, paths=None, verifies=True):
         """(the battle, its failure or None)"""
         if time.monotonic() > self.cast_ends:
             self.make_cast()
-        with tempfile.TemporaryDirectory(dir=self.home, ignore_cleanup_errors=True) as place:
-            battle = self.battle_class(self.binary, place + "/data", self.cast, SEED, number, self.has_sanitizer)
-            failure = fight(battle, places, verifies)
+        with tempfile.TemporaryDirectory(dir=self.home, ignore_cleanup_errors=True) as folder:
+            battle = self.battle_class(self.binary, folder + "/data", self.cast, SEED, number, self.has_sanitizer)
+            failure = fight(battle, paths, verifies)
             if failure and battle.node:
                 # The frames of a crash would push out its message. Its last line has their addresses.
                 said = [line for line in battle.node.log().splitlines() if not re.search(r" info |^ +#\d", line)]
@@ -73,28 +73,28 @@ class Attack:
         """The fewest parts found that still fail in the same way: first steps, then their talks, then commands."""
         end = time.monotonic() + SHRINK_S
         verifies = battle.is_verifying
-        places = sorted({place[:1] for place in battle.done})
+        paths = sorted({path[:1] for path in battle.done})
         for _ in range(3):
             # Mostly it is the last one alone.
-            size = len(places) - 1
+            size = len(paths) - 1
             while size >= 1 and time.monotonic() < end:
                 start = 0
-                while start < len(places) and time.monotonic() < end:
-                    rest = places[:start] + places[start + size :]
+                while start < len(paths) and time.monotonic() < end:
+                    rest = paths[:start] + paths[start + size :]
                     found = self.fight(battle.number, rest, verifies=verifies) if rest else (battle, None)
                     if found[1] and kind(found[1]) == kind(failure):
-                        places, (battle, failure) = rest, found
+                        paths, (battle, failure) = rest, found
                     else:
                         start += size
-                size = min(size, len(places)) // 2
-            places = [inner for place in places for inner in parts(place, battle.done)]
-        return places, battle, failure
+                size = min(size, len(paths)) // 2
+            paths = [inner for path in paths for inner in parts(path, battle.done)]
+        return paths, battle, failure
 
 
-def parts(place, done):
+def parts(path, done):
     """What a step or a talk was made of."""
-    inner = {one[: len(place) + 1] for one in done if len(one) > len(place) and one[: len(place)] == place}
-    return sorted(inner) or [place]
+    inner = {one[: len(path) + 1] for one in done if len(one) > len(path) and one[: len(path)] == path}
+    return sorted(inner) or [path]
 
 
 def summary(battle):
@@ -104,14 +104,14 @@ def summary(battle):
     return text
 
 
-def explained(test, battle, failure, places):
+def explained(test, battle, failure, paths):
     """An error with the battle's last steps, and the command that repeats those that matter."""
     lines = [str(failure), " ".join(["node", *map(str, battle.options)]), *(line[:2000] for line in battle.log[-40:])]
     if not isinstance(failure, AssertionError):
         lines.insert(1, "in " + ", ".join(frame.name for frame in traceback.extract_tb(failure.__traceback__)))
     options = [f"--battle={battle.number}"]
-    if places:
-        options.append("--places=" + ",".join(".".join(map(str, place)) for place in places))
+    if paths:
+        options.append("--places=" + ",".join(".".join(map(str, path)) for path in paths))
     error = AssertionError("\n  ".join(lines))
     error.repeat = repeat_test(test, *options)
     return error
@@ -129,24 +129,24 @@ def explained(test, battle, failure, places):
     ],
 )
 def test_battles(battle_class, seconds, has_sanitizer, home, request, subtests):
-    def report(battle, failure, places=None):
+    def report(battle, failure, paths=None):
         with subtests.test(summary(battle)):
             if failure:
-                raise explained(request.node, battle, failure, places)
+                raise explained(request.node, battle, failure, paths)
 
     option = request.config.getoption
     attack = Attack(home, battle_class, has_sanitizer)
     if option("battle") is not None:
-        places = option("places") and [tuple(map(int, place.split("."))) for place in option("places").split(",")]
-        report(*attack.fight(option("battle"), places))
+        paths = option("places") and [tuple(map(int, path.split("."))) for path in option("places").split(",")]
+        report(*attack.fight(option("battle"), paths))
         return
     end = time.monotonic() + (option("seconds") or seconds)
     for number in itertools.count():
         battle, failure = attack.fight(number)
-        places = None
+        paths = None
         if failure:
             print(f"battle {number} has failed, and is made smaller: {failure}", flush=True)
-            places, battle, failure = attack.shrink(battle, failure)
-        report(battle, failure, places)
+            paths, battle, failure = attack.shrink(battle, failure)
+        report(battle, failure, paths)
         if number + 1 >= (option("rounds") or ROUNDS) and time.monotonic() > end:
             return

@@ -10,13 +10,13 @@ from contextlib import ExitStack, closing
 import pytest
 
 from attacks.crowds import CHANNEL, DATABASE, ENDINGS, TABLE, TOPIC, Crowds, LongPolls, exchange
-from attacks.peer import carry_out
+from attacks.peer import run_talks
 from harness import scarcity, until
 from harness.limits import limited
-from harness.listeners import SIGNING_KEY, Socket
 from harness.machine import need
 from harness.node import Node, binary
 from harness.resp import Redis, encoded
+from harness.subscribers import SIGNING_KEY, Socket
 
 PASSWORD = "the operator's secret"
 SETTINGS = {"ADMIN_PASSWORD": PASSWORD, "JWT_SECRET": SIGNING_KEY}
@@ -52,24 +52,24 @@ def check_publish(crowds, messages):
         assert replies == [b"%d" % SUBSCRIBERS] * len(messages)
 
     readers = [receive(redis, CHANNEL, messages) for redis in subscribe(crowds, CHANNEL)]
-    carry_out(crowds.node, [*readers, publish(crowds.redis("writer", "publisher"))])
+    run_talks(crowds.node, [*readers, publish(crowds.redis("writer", "publisher"))])
 
 
 def test_publishes_over_http_and_websocket_reach_all_redis_subscribers(crowds):
     subscribers, token = subscribe(crowds, TOPIC), crowds.tokens["writer"]
-    assert crowds.node.ask("POST", f"/{TABLE}/publish/a", {"value": 1}, token).status == 202
-    carry_out(crowds.node, [receive(redis, TOPIC, [b"1"]) for redis in subscribers])
+    assert crowds.node.request("POST", f"/{TABLE}/publish/a", {"value": 1}, token).status == 202
+    run_talks(crowds.node, [receive(redis, TOPIC, [b"1"]) for redis in subscribers])
     with closing(Socket(crowds.node, token)) as socket:
         assert socket("publish", table=TABLE, key="a", value=2) == 202
-    carry_out(crowds.node, [receive(redis, TOPIC, [b"2"]) for redis in subscribers])
+    run_talks(crowds.node, [receive(redis, TOPIC, [b"2"]) for redis in subscribers])
 
 
 def test_a_put_reaches_all_subscribers_of_keyspace_notifications(crowds):
     channel = f"__keyevent@{DATABASE}__:set"
     subscribers = subscribe(crowds, channel)
     for key in "abcd":
-        assert crowds.node.ask("PUT", f"/{TABLE}/key/{key}", {"value": 1}, crowds.tokens["writer"]).status == 201
-        carry_out(crowds.node, [receive(redis, channel, [key.encode()]) for redis in subscribers])
+        assert crowds.node.request("PUT", f"/{TABLE}/key/{key}", {"value": 1}, crowds.tokens["writer"]).status == 201
+        run_talks(crowds.node, [receive(redis, channel, [key.encode()]) for redis in subscribers])
 
 
 def test_a_short_publish_reaches_all_subscribers(crowds):
@@ -88,7 +88,7 @@ def test_blocked_subscribers_get_all_messages_after_their_reply(crowds):
     """A copy for each would not fit client memory, and a part for each message not the long parts."""
     subscribers = [crowds.redis("reader", "blocked", [("HELLO", 3)]) for _ in range(16)]
     for redis in subscribers:
-        carry_out(crowds.node, [exchange(redis, [("SUBSCRIBE", CHANNEL)])])
+        run_talks(crowds.node, [exchange(redis, [("SUBSCRIBE", CHANNEL)])])
         redis.peer.say(encoded("BLPOP", "queue", 0))
         redis.peer.send_some()
     with closing(Redis(crowds.node)) as admin:
@@ -103,7 +103,7 @@ def test_blocked_subscribers_get_all_messages_after_their_reply(crowds):
             assert (yield from redis.reply()) == [b"message", CHANNEL.encode(), message]
 
     push = exchange(crowds.redis("reader", "pusher"), [("RPUSH", "queue", *["go"] * 16)])
-    carry_out(crowds.node, [*map(read, subscribers), push])
+    run_talks(crowds.node, [*map(read, subscribers), push])
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
@@ -112,7 +112,7 @@ def test_long_polls_that_end_together_all_get_an_answer(crowds, ending):
     polls.open_streams(100)
     polls.open_sockets(100)
     until(lambda: scarcity.metric(crowds.node, "streams_open") == 200, "not all polls wait", pause=0.01)
-    carry_out(crowds.node, polls.talks(lockers=2, appends=False))
+    run_talks(crowds.node, polls.talks(lockers=2, appends=False))
     assert polls.resets == 0
     expected = {"append": {200}, "timeout": {204}}.get(ending, {401})
     assert set(polls.statuses) - expected - {503} == set()
@@ -129,7 +129,7 @@ def test_in_512_mib_one_publish_reaches_10000_subscribers(home):
         for _ in range(100):
             group = [stack.enter_context(closing(Redis(node))) for _ in range(100)]
             for redis in group:
-                redis.post(("SUBSCRIBE", "news"))
+                redis.send_only(("SUBSCRIBE", "news"))
             for redis in group:
                 assert redis.reply() == ["subscribe", "news", 1]
             subscribers += group

@@ -37,18 +37,18 @@ import pytest
 
 from attacks import http_talk, socket_talk
 from attacks.crowds import Crowds
-from attacks.peer import SILENCE_S_MAX, Closed, Peer, carry_out
+from attacks.peer import SILENCE_S_MAX, Closed, Peer, run_talks
 from attacks.redis_talk import Error, RedisPeer, shown
 from attacks.sanitizer import sanitized_binary
 from attacks.tables import FIELDS, SCRIPTS, STRINGS, command_forms, route_forms
 from harness import SEED, channels, ftp, scarcity, until, websocket
 from harness.bystander import Bystander
 from harness.http1 import Connection
-from harness.listeners import SIGNING_KEY, UPGRADE, Socket, granted
 from harness.machine import need
 from harness.node import Node, binary
 from harness.receiver import PUSH_KEYS, Receiver
 from harness.resp import Redis, encoded
+from harness.subscribers import SIGNING_KEY, UPGRADE, Socket, make_token
 from plugins.reports import repeat_test
 
 #: What nobody sends, and why. All else in the node's tables must get an answer in every run.
@@ -129,7 +129,7 @@ class Mode:
 class User:
     name: str
     token: str = None
-    #: The words after AUTH. None: this user can't use Redis' protocol.
+    #: The arguments of AUTH. None: this user can't use Redis' protocol.
     login: tuple = None
     #: The tables in which the credential's lists name the owners' records. None: it has no such list.
     read: tuple = None
@@ -262,11 +262,11 @@ class Fuzzer:
         self.bystander.raise_failure()
 
     def drive(self, round, talks):
-        carry_out(self.node, talks)
+        run_talks(self.node, talks)
 
     def check_snapshot(self):
         def ends():
-            answer = self.http.ask("POST", "/admin/snapshot", token=self.tokens["admin"])
+            answer = self.http.request("POST", "/admin/snapshot", token=self.tokens["admin"])
             return answer.status == 200
 
         until(ends, "no snapshot ends", seconds=SILENCE_S_MAX, pause=0.1)
@@ -290,7 +290,7 @@ class ScarceFuzzer(Fuzzer):
         with self.bystander:
             self.check_snapshot()
         if not self.mode.has_sanitizer:
-            self.node.check_books()
+            self.node.assert_self_checks()
         self.leave()
         self.node.drain()
 
@@ -330,8 +330,8 @@ class Round:
             for action, tables in (("read", read), ("write", write))
         }
         tokens = [
-            User("token", granted(f"u{self.number}", DAY_S)),
-            User("narrow token", granted(f"n{self.number}", DAY_S, **lists), None, read, write),
+            User("token", make_token(f"u{self.number}", DAY_S)),
+            User("narrow token", make_token(f"n{self.number}", DAY_S, **lists), None, read, write),
         ]
         self.users = list(
             {user.name: user for user in random.sample(fuzzer.users + tokens, random.choice([1, 2, 3, 3]))}.values()
@@ -370,7 +370,7 @@ class Round:
             for name, state in self.closed_records().items():
                 if state != before[name]:
                     fuzzer.object_to(f"{name} has changed from {before[name]} to {state}")
-        # Those who still listen must not hear of new secrets either.
+        # Those who still listen must not learn of new secrets either.
         self.fill_channels()
         for table in self.rules:
             # Who may write may have made the old keys their own.
@@ -414,20 +414,20 @@ class Round:
                 if owner in OWNERS and any(isinstance(reply, Error) for reply in replies):
                     raise AssertionError(f"{owner} can't write: {replies}")
                 for route, kind in (("PUT /%s/key/%s", "json"), ("POST /%s/append/%s", "log")):
-                    http.ask(
+                    http.request(
                         *(route % (table, self.key(owner, kind))).split(), {"value": {"a": secret}}, tokens[account]
                     )
             http.expect(200, "PUT", f"/{table}", rules, tokens["admin"])
             # Some rules refuse this, and the record is then an ordinary one.
             holder("hold", table=table, key=self.key("keeper", "held"))
         http.expect(201, "PUT", f"/file/{self.path('keeper')}", self.secrets["files"], tokens["keeper"])
-        http.ask("PUT", f"/file/{self.path('alice')}", "abcdef", tokens["alice"])
+        http.request("PUT", f"/file/{self.path('alice')}", "abcdef", tokens["alice"])
         hook = {
             "topics": [f"{next(iter(self.rules))}/*"],
             "push": {"endpoint": fuzzer.receiver.url + "/alice", "keys": PUSH_KEYS},
         }
-        http.ask("PUT", "/hooks/a", hook, tokens["alice"])
-        http.ask("PUT", "/v1/kv/keeper", self.secrets["space"], tokens["keeper"])
+        http.request("PUT", "/hooks/a", hook, tokens["alice"])
+        http.request("PUT", "/v1/kv/keeper", self.secrets["space"], tokens["keeper"])
 
     def closed_records(self):
         """The state of all that nobody in this round may change."""
@@ -462,8 +462,8 @@ class Session(RedisPeer):
 
     visit = None
 
-    def answered(self, words, answer):
-        if form := self.visit.forms.pop(id(words), None):
+    def answered(self, arguments, answer):
+        if form := self.visit.forms.pop(id(arguments), None):
             if answer != b"QUEUED":
                 self.visit.fuzzer.note(self.visit.user, form, not isinstance(answer, Error))
 
@@ -528,7 +528,7 @@ class Visit:
 
     def choose(self, forms, in_turn, others):
         """Some forms in turn, so that each is sent, and others that name records."""
-        chosen = [forms[(self.round.number * in_turn + place) % len(forms)] for place in range(in_turn)]
+        chosen = [forms[(self.round.number * in_turn + index) % len(forms)] for index in range(in_turn)]
         chosen += self.random.choices(forms, [form.weight for form in forms], k=others)
         self.random.shuffle(chosen)
         banned = NOT_BY_ADMIN if self.is_admin else set()
@@ -578,15 +578,19 @@ class Visit:
             for form in chosen:
                 # A command with many keys gets far only if all of them are open.
                 self.owners = random.choice([["user", "user", "user", "free"], [*OWNERS, "user", "free"], OWNERS])
-                words = form.make(random, self)
+                arguments = form.make(random, self)
                 if form.weight and "EVAL" in self.fuzzer.names and random.random() < 0.12:
                     keys = random.choice(
-                        [[], [self.key().encode()], [word for word in words if re.fullmatch(rb"\w+-\w+-\d+", word)]]
+                        [
+                            [],
+                            [self.key().encode()],
+                            [argument for argument in arguments if re.fullmatch(rb"\w+-\w+-\d+", argument)],
+                        ]
                     )
-                    words = [b"EVAL", random.choice(SCRIPTS).encode(), b"%d" % len(keys), *keys, *words]
+                    arguments = [b"EVAL", random.choice(SCRIPTS).encode(), b"%d" % len(keys), *keys, *arguments]
                 else:
-                    self.forms[id(words)] = form
-                batch.append(words)
+                    self.forms[id(arguments)] = form
+                batch.append(arguments)
             if is_transaction:
                 batch[1:] = [[b"WATCH", self.key().encode()]] * random.randrange(2) + [
                     [b"MULTI"],
@@ -612,19 +616,19 @@ class Visit:
             return
         peer = self.connect()
         self.round.peers.append(peer)
-        words = self.random.choice([form for form in self.fuzzer.commands if form.blocks]).make(self.random, self)
-        words = [b"0" if word == b"0.002" else word for word in words]
+        arguments = self.random.choice([form for form in self.fuzzer.commands if form.blocks]).make(self.random, self)
+        arguments = [b"0" if argument == b"0.002" else argument for argument in arguments]
         batch = [
             [b"SELECT", self.database().encode()],
             [b"WATCH", self.key().encode()],
             *[[b"MULTI"]] * self.random.randrange(2),
-            words,
+            arguments,
         ]
         self.log("leaves after " + " | ".join(map(shown, batch)))
         if self.user.login:
             peer.say(encoded("AUTH", *self.user.login))
             yield from peer.line()
-        peer.say(b"".join(encoded(*words) for words in batch))
+        peer.say(b"".join(encoded(*arguments) for arguments in batch))
         peer.send_some()
 
     def request(self, method, target, headers, body=b""):
@@ -837,7 +841,7 @@ def test_a_snapshot_ends(fuzzer):
 @pytest.mark.in_order
 @pytest.mark.parametrize("fuzzer", [BRIEF_AND_MEASURED, LONG], indirect=True)
 def test_memory_and_time_are_accounted_for(fuzzer):
-    fuzzer.node.check_books()
+    fuzzer.node.assert_self_checks()
 
 
 @pytest.mark.in_order

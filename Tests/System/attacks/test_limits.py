@@ -1,8 +1,8 @@
 """No command and no route takes more than its share of the node.
 
 An ordinary account sends each command of COMMAND DOCS and each route of /openapi.json, so a new row is tested
-from its first day. Each goes against a large value of each type that has a listener: alone, a hundred times in a
-MULTI or a pipeline, and with very many words. Every case must keep the node within three bounds: its memory, the
+from its first day. Each goes against a large value of each type that has a subscriber: alone, a hundred times in a
+MULTI or a pipeline, and with very many arguments. Every case must keep the node within three bounds: its memory, the
 processor time for which others wait, and the bytes journaled.
 
 `-k expire` or `-k patch` chooses commands or routes. The bound on time is for a release build, and it is tight
@@ -39,10 +39,10 @@ from attacks.forms import (
     short_forms,
 )
 from harness import MEASURING, channels, until
-from harness.http1 import Connection, request
-from harness.listeners import UPGRADE
+from harness.http1 import Connection, encode_request
 from harness.node import Node, binary
 from harness.resp import Redis, Refusal
+from harness.subscribers import UPGRADE
 from harness.websocket import frame
 from plugins.reports import repeat_command
 
@@ -60,7 +60,7 @@ OPTIONS = [
     str(SNAPSHOT_AFTER_BYTES),
 ]
 
-#: The two limits, and room for the code, the journal's buffers and the allocator.
+#: The two limits, and space for the code, the journal's buffers and the allocator.
 RESIDENT_BYTES_MAX = (96 + 64 + 64) * MB
 #: SECURITY.md promises a tenth of a second. A slow machine needs more.
 STALL_S_MAX = 0.1 if MEASURING else 1
@@ -73,10 +73,10 @@ JOURNAL_BYTES_MAX = 16 * VALUE_BYTES
 #: Each PATCH of a pipeline journals the whole new value, and snapshots shorten the journal meanwhile. At this
 #: length the node holds the user back (docs/reference/transactions.md). The write that crosses it still goes in.
 JOURNAL_LENGTH_MAX = 2 * SNAPSHOT_AFTER_BYTES + (32 + 32) * MB + 2 * VALUE_BYTES
-PATIENCE_S = 60
+LONG_TIMEOUT_S = 60
 #: The groups that take a minute or more.
 LONG_GROUPS = {"generic", "sorted-set", "stream", "routes"}
-#: How often the words that may repeat are repeated. The first two counts are within the limits on words.
+#: How often the arguments that may repeat are repeated. The first two counts are within the limits on arguments.
 REPEATS = [1000, 30_000, 300_000]
 
 #: The worst logs, each with the requests that it makes costly. They are the group `logs`.
@@ -192,7 +192,7 @@ class Arena:
             lambda: self.metric("log_uncovered_bytes") < SNAPSHOT_AFTER_BYTES,
             "no snapshot ends",
             self.node,
-            PATIENCE_S,
+            LONG_TIMEOUT_S,
             pause=0.02,
         )
 
@@ -208,11 +208,11 @@ class Arena:
         text, reply, longest, asked = memoryview(text), b"", 0, {}
         start, is_open = time.monotonic(), True
         while is_open or asked:
-            if time.monotonic() > start + PATIENCE_S:
-                raise AssertionError(f"no end after {PATIENCE_S} s")
+            if time.monotonic() > start + LONG_TIMEOUT_S:
+                raise AssertionError(f"no end after {LONG_TIMEOUT_S} s")
             for bystander in self.bystanders if is_open else []:
                 if bystander.socket not in asked:
-                    bystander.send(request("GET", "/health"))
+                    bystander.send(encode_request("GET", "/health"))
                     asked[bystander.socket] = (bystander, self.processor_s())
             if MEASURING:
                 time.sleep(0.001)
@@ -249,18 +249,18 @@ class Arena:
     def run(self, kind, text, is_resp, is_over):
         """One case. Returns the start of the reply, and the bounds that it broke."""
         link = until(
-            lambda: self.prepare(kind, is_resp), "the user is still held back", self.node, PATIENCE_S, pause=0.1
+            lambda: self.prepare(kind, is_resp), "the user is still held back", self.node, LONG_TIMEOUT_S, pause=0.1
         )
-        # A listener that reads no event is the costliest.
-        listener = Connection(self.node)
-        listener.send(request("GET", f"/default/subscribe?key={KEY}&key={TARGET}&initial=false"))
-        if listener.head().status != 200:
+        # A subscriber that reads no event is the costliest.
+        subscriber = Connection(self.node)
+        subscriber.send(encode_request("GET", f"/default/subscribe?key={KEY}&key={TARGET}&initial=false"))
+        if subscriber.head().status != 200:
             raise AssertionError("the listener was refused")
         before, slow_turns = self.metric("log_written_bytes_total"), self.node.log().count(" warn slow turn ")
         (self.proc / "clear_refs").write_text("5")
         reply, stall = self.watch(link.socket, text, is_over)
         link.close()
-        listener.close()
+        subscriber.close()
         journaled, length = self.metric("log_written_bytes_total") - before, self.metric("log_uncovered_bytes")
         resident = int(re.search(r"VmHWM:\s*(\d+)", (self.proc / "status").read_text())[1]) * 1024
         # No request to one of the worst logs makes it better.
@@ -317,9 +317,9 @@ class Walk:
         arguments, was_accepted = docs.get("arguments", []), False
         # A stream takes long to fill, so only the commands that can use one get it.
         kinds = {"stream": ["string", "stream"], "generic": TYPES}.get(docs.get("group"), TYPES[:-1])
-        for words in short_forms(name, docs):
-            text, what = encoded(*name.split("|"), *words), " ".join(map(str, [name, *words]))
-            for kind in kinds if KEY in words else TYPES[:1]:
+        for form in short_forms(name, docs):
+            text, what = encoded(*name.split("|"), *form), " ".join(map(str, [name, *form]))
+            for kind in kinds if KEY in form else TYPES[:1]:
                 reply = self.case(what, kind, lambda: text + encoded("QUIT"), is_over=is_blocking)
                 if re.match(rb"-ERR (syntax|wrong number)", reply):
                     break
@@ -329,22 +329,22 @@ class Walk:
                 elif not reply.startswith(b"-"):
                     multi = encoded("MULTI") + text * 100 + encoded("EXEC") + encoded("QUIT")
                     self.case(f"MULTI of 100 {what}", kind, lambda: multi)
-        for words in long_forms(name, docs, REPEATS):
-            text = encoded(*name.split("|"), *words) + encoded("QUIT")
-            for kind in dict.fromkeys(kinds[:1] + kinds[-1:]) if KEY in words else TYPES[:1]:
-                self.case(f"{name} with {len(words)} words", kind, lambda: text, is_over=is_blocking)
+        for form in long_forms(name, docs, REPEATS):
+            text = encoded(*name.split("|"), *form) + encoded("QUIT")
+            for kind in dict.fromkeys(kinds[:1] + kinds[-1:]) if KEY in form else TYPES[:1]:
+                self.case(f"{name} with {len(form)} words", kind, lambda: text, is_over=is_blocking)
         if not was_accepted:
             self.faults.append("no form of it was accepted: give it a row in EXAMPLES")
 
     def worst_logs(self):
         for kind, rows in WORST_LOGS.items():
             for row in rows:
-                words = row.split()
-                if words[0] == "GET":
-                    one = lambda *more: request("GET", words[1], headers=[*words[2:], *more])
+                fields = row.split()
+                if fields[0] == "GET":
+                    one = lambda *more: encode_request("GET", fields[1], headers=[*fields[2:], *more])
                     self.case(f"100 × {row}", kind, lambda: one() * 99 + one("Connection: close"), False)
                     continue
-                text, end = encoded(*words), encoded("QUIT")
+                text, end = encoded(*fields), encoded("QUIT")
                 count = 1000 if kind == "stream of many groups" else 20
                 self.case(f"20 × {row}", kind, lambda: text * 20 + end)
                 self.case(
@@ -368,7 +368,7 @@ class Walk:
             "one long message": frame(b" " * VALUE_BYTES),
         }
         for what, text in floods.items():
-            opening = request("GET", channels.PATH, headers=UPGRADE)
+            opening = encode_request("GET", channels.PATH, headers=UPGRADE)
             if not self.case(f"Pusher's {what}", TYPES[0], lambda: opening + text + frame(b"", 8), False).startswith(
                 b"HTTP/1.1 101"
             ):
@@ -381,11 +381,11 @@ class Walk:
         for kind, body, count in itertools.product(kinds, BODIES.get(method, [None]), (1, 100)):
 
             def text():
-                one = lambda *fields: request(method, target, body, self.arena.token, fields)
+                one = lambda *fields: encode_request(method, target, body, self.arena.token, fields)
                 return one() * (count - 1) + one("Connection: close")
 
             self.case(f"{count} × {method} {target}", kind, text, False, is_over)
-            if self.arena.node.ask("GET", "/apikeys", token=self.arena.token).status == 401:
+            if self.arena.node.request("GET", "/apikeys", token=self.arena.token).status == 401:
                 self.arena.log_in()
 
 
@@ -396,7 +396,7 @@ def walk(request, tmp_path_factory):
     yield walk
     node = walk.arena.node
     try:
-        node.refuse_lines("unexplained.memory", "the node's memory is not accounted for")
+        node.forbid_log_lines("unexplained.memory", "the node's memory is not accounted for")
         node.drain()
     except AssertionError as error:
         # pytest may report it for the first test of the next group.

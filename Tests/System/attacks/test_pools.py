@@ -21,18 +21,18 @@ import pytest
 
 from harness import channels, ftp, until
 from harness.bystander import SETTINGS, Bystander, expect_event
-from harness.http1 import Connection, Origin, request
+from harness.http1 import Connection, Origin, encode_request
 from harness.http2 import DATA, END_STREAM, GOAWAY, RST_STREAM, head, preface
 from harness.limits import limited
-from harness.listeners import Socket, Stream, granted
 from harness.machine import need
 from harness.node import Node, binary
 from harness.ports import free_ports
 from harness.receiver import Receiver
 from harness.resp import Redis
+from harness.subscribers import Socket, Stream, make_token
 
 SECRET = "the secret of everybody"
-ADMIN = granted("operator", 86400, needletail="admin")
+ADMIN = make_token("operator", 86400, needletail="admin")
 #: No timeout empties a pool, however slow the machine is.
 PATIENT = ("--idle-timeout", "1h", "--header-timeout", "1h", "--body-timeout", "1h", "--heartbeat", "1h")
 FEW_CONNECTIONS = ("--max-connections", "400")
@@ -54,7 +54,7 @@ class Client(Origin):
 
     @cached_property
     def token(self):
-        return self.ask("POST", f"/auth/{self.name}", {"secret": SECRET}).json["token"]
+        return self.request("POST", f"/auth/{self.name}", {"secret": SECRET}).json["token"]
 
     def redis(self):
         # The first login makes the account.
@@ -80,7 +80,7 @@ class Scene(ExitStack):
         self.node, self.pool, self.tls, self.receiver = node, pool, tls, receiver
         self.client_numbers = itertools.count()
         self.admin = self.keep(Connection(Origin(node, node.host, tls)))
-        until(lambda: self.admin.ask("GET", "/ready").status == 200, "the node is not ready", node)
+        until(lambda: self.admin.request("GET", "/ready").status == 200, "the node is not ready", node)
         self.put("/t/key/k", "first")
         self.mallory, self.alice = Client(self, is_slow=True), Client(self)
 
@@ -205,21 +205,21 @@ def listen(client, token=None):
 
 def greet_in_http2(client):
     """Opens a session, and sends no request."""
-    client.say(preface()).take(9)
+    client.say(preface()).read_exactly(9)
 
 
 def listen_in_http2(client, count=1, token=None):
     fields = [(b"authorization", b"Bearer " + token.encode())] if token else []
     link = client.say(preface() + b"".join(head(2 * n + 1, b"GET", b"/t/subscribe/k", fields) for n in range(count)))
     for _ in range(count):
-        hear_in_http2(link, b"first")
+        receive_in_http2(link, b"first")
     return link
 
 
-def hear_in_http2(link, text):
+def receive_in_http2(link, text):
     while True:
-        front = link.take(9)
-        kind, flags, payload = front[3], front[4], link.take(int.from_bytes(front[:3], "big"))
+        front = link.read_exactly(9)
+        kind, flags, payload = front[3], front[4], link.read_exactly(int.from_bytes(front[:3], "big"))
         if kind in (GOAWAY, RST_STREAM) or kind == DATA and flags & END_STREAM:
             raise AssertionError(f"a stream has ended with {payload!r}")
         if kind == DATA and text in payload:
@@ -233,7 +233,7 @@ def test_silent_sockets(scene):
 
 
 @fills("connections", *FEW_CONNECTIONS)
-def test_the_listeners_of_one_user_at_many_addresses(scene):
+def test_the_subscribers_of_one_user_at_many_addresses(scene):
     scene.fill(lambda: listen(Client(scene), scene.mallory.token), 500, batch=10)
     for _ in range(30):
         listen(Client(scene))
@@ -245,11 +245,11 @@ def test_the_listeners_of_one_user_at_many_addresses(scene):
 
 
 @fills("connections", *FEW_CONNECTIONS)
-def test_a_hundred_listeners_come_at_once_after_one_address(scene):
+def test_a_hundred_subscribers_come_at_once_after_one_address(scene):
     scene.fill(lambda: listen(scene.mallory), 500, batch=10)
     with scene.bystander.pause:
         scene.node.freeze()
-        links = [Client(scene).say(request("GET", "/t/subscribe/k")) for _ in range(100)]
+        links = [Client(scene).say(encode_request("GET", "/t/subscribe/k")) for _ in range(100)]
         scene.node.process.send_signal(signal.SIGCONT)
     assert {(answer.status, answer.headers.get("connection")) for answer in (link.head() for link in links)} == {
         (200, None)
@@ -272,7 +272,7 @@ def test_the_streams_of_one_address(scene):
     streams = preface() + b"".join(head(2 * n + 1, b"GET", b"/t/subscribe/none") for n in range(100))
     # Streams take client memory too. A round of the bystander would close some for that, before their own limit.
     with scene.bystander.pause:
-        scene.fill(lambda: scene.mallory.say(streams).take(9), 100)
+        scene.fill(lambda: scene.mallory.say(streams).read_exactly(9), 100)
     listen_in_http2(scene.alice, 3)
 
 
@@ -294,7 +294,7 @@ def test_unfinished_handshakes(scene):
         scene.tls.wrap_bio(ssl.MemoryBIO(), output, server_hostname="localhost").do_handshake()
     hello = output.read()
     scene.mallory.tls = None
-    scene.fill(lambda: scene.mallory.say(hello).take(1), 4000, batch=50)
+    scene.fill(lambda: scene.mallory.say(hello).read_exactly(1), 4000, batch=50)
     for _ in range(100):
         listen_in_http2(Client(scene))
 
@@ -319,12 +319,12 @@ def store_long_values(scene):
 
 
 def ask_in_http(client, keys):
-    return client.say(b"".join(request("GET", f"/default/key/{key}") for key in itertools.islice(keys, 5)))
+    return client.say(b"".join(encode_request("GET", f"/default/key/{key}") for key in itertools.islice(keys, 5)))
 
 
 def ask_in_redis(client, keys):
     redis = client.redis()
-    redis.post(*[("GET", key) for key in itertools.islice(keys, 5)])
+    redis.send_only(*[("GET", key) for key in itertools.islice(keys, 5)])
     return redis
 
 
@@ -409,7 +409,7 @@ def test_unread_replies_of_redis(scene):
 @fills("client_memory", *LITTLE_MEMORY)
 def test_unread_first_records(scene):
     keys = store_long_values(scene)
-    scene.fill(lambda: scene.mallory.say(request("GET", f"/default/subscribe/{next(keys)}")), 300, further=100)
+    scene.fill(lambda: scene.mallory.say(encode_request("GET", f"/default/subscribe/{next(keys)}")), 300, further=100)
     use_long_values(scene.alice)
 
 
@@ -440,7 +440,7 @@ def test_unfinished_heads_through_a_proxy(scene):
 
 
 @fills("client_memory", *LITTLE_MEMORY, "--stream-buffer", "16KiB")
-def test_a_listener_gets_a_burst_of_messages_beside_unread_replies(scene):
+def test_a_subscriber_gets_a_burst_of_messages_beside_unread_replies(scene):
     keys, rooms = store_long_values(scene), new_names(8)
     socket = scene.keep(channels.Client(scene.alice))
     for room in rooms:
@@ -452,9 +452,9 @@ def test_a_listener_gets_a_burst_of_messages_beside_unread_replies(scene):
 
 @fills("request_bodies", "--body-budget", "4MiB", "--max-value", "256KiB")
 def test_bodies_that_never_end(scene):
-    unfinished = request("PUT", "/t/key/mallory", {"value": LONG_VALUE}, scene.mallory.token)[:-1]
+    unfinished = encode_request("PUT", "/t/key/mallory", {"value": LONG_VALUE}, scene.mallory.token)[:-1]
     scene.fill(lambda: scene.mallory.say(unfinished), 100)
-    assert scene.alice.ask("PUT", "/t/key/alice", {"value": LONG_VALUE}, scene.alice.token).status == 201
+    assert scene.alice.request("PUT", "/t/key/alice", {"value": LONG_VALUE}, scene.alice.token).status == 201
 
 
 def read_in_a_pipeline(client, requests, count):
@@ -465,7 +465,7 @@ def read_in_a_pipeline(client, requests, count):
 @fills("reply_blocks", *LITTLE_MEMORY, shards=1)
 def test_unread_short_replies(scene):
     scene.put("/t/key/short", "v" * 4000)
-    requests = request("GET", "/t/key/short") * 200
+    requests = encode_request("GET", "/t/key/short") * 200
     scene.fill(lambda: scene.mallory.say(requests), 100)
     read_in_a_pipeline(scene.alice, requests, 200)
 
@@ -473,7 +473,7 @@ def test_unread_short_replies(scene):
 @fills("pending_replies", "--client-memory", "2GiB", "--turn-requests", "1024")
 def test_unread_replies_from_another_shard(scene):
     scene.put("/t/key/s", "v" * 15_000)
-    get = request("GET", "/t/key/s")
+    get = encode_request("GET", "/t/key/s")
     scene.fill(lambda: scene.mallory.say(get * 1000), 2000, batch=10)
     # Some of these connections are on the shard without the key.
     for _ in range(8):
@@ -516,11 +516,11 @@ def test_counts_of_many_keys(scene):
     # The streams of one write arrive together, so the node can't finish one before the next.
     counts = preface() + b"".join(head(2 * n + 1, b"GET", b"/many/count?prefix=n") for n in range(300))
     scene.fill(lambda: scene.mallory.say(counts), 20)
-    assert scene.alice.ask("GET", "/many/count?prefix=n").json == {"count": 10_000}
+    assert scene.alice.request("GET", "/many/count?prefix=n").json == {"count": 10_000}
 
 
 #: A longer step would be followed by a rest.
-SHORT_STEP = request("GET", "/_test/compute?ms=4")
+SHORT_STEP = encode_request("GET", "/_test/compute?ms=4")
 
 
 def compute_at_once(scene, links):
@@ -557,8 +557,8 @@ def test_ports_that_nobody_connects_to(scene):
 
 
 @fills("waiting_messages", "--client-memory", "32MiB", shards=1)
-def test_a_flood_to_many_listeners(scene):
-    messages = request("POST", "/busy/publish/k", {"value": "m" * 10_000}, scene.mallory.token) * 3
+def test_a_flood_to_many_subscribers(scene):
+    messages = encode_request("POST", "/busy/publish/k", {"value": "m" * 10_000}, scene.mallory.token) * 3
     publishers = [scene.mallory.say(b"") for _ in range(300)]
 
     def flood():
@@ -573,11 +573,11 @@ def test_a_flood_to_many_listeners(scene):
 
     scene.mallory.say(preface(0) + b"".join(head(2 * n + 1, b"GET", b"/busy/subscribe/k") for n in range(500)))
     scene.fill(flood, 10, further=0)
-    assert scene.alice.ask("POST", "/quiet/publish/k", {"value": "m"}, scene.alice.token).status == 202
+    assert scene.alice.request("POST", "/quiet/publish/k", {"value": "m"}, scene.alice.token).status == 202
 
 
 def download(client):
-    client.say(request("GET", "/t/key/long") * 50)
+    client.say(encode_request("GET", "/t/key/long") * 50)
 
 
 @fills("bandwidth", "--bandwidth", "4Mbit")
@@ -585,7 +585,7 @@ def test_downloads_on_many_connections(scene):
     scene.put("/t/key/long", LONG_VALUE)
     mallory = Client(scene)
     scene.fill(lambda: download(mallory), 300, batch=300)
-    assert scene.alice.ask("GET", "/t/key/long").json["value"] == LONG_VALUE
+    assert scene.alice.request("GET", "/t/key/long").json["value"] == LONG_VALUE
 
 
 @contextmanager
@@ -597,7 +597,7 @@ def slow_receiver():
         return 204, {}
 
     with Receiver() as receiver:
-        receiver.answers["/"] = answer
+        receiver.replies["/"] = answer
         yield receiver
 
 
@@ -609,10 +609,12 @@ def wait_for_post(receiver, text):
 def test_a_burst_of_changes(scene):
     scene.admin.expect(201, "PUT", "/hooks/notes", {"topics": ["notes/*"], "url": scene.receiver.url + "/"}, ADMIN)
     scene.fill(
-        lambda: scene.mallory.ask("POST", "/notes/store", dict.fromkeys(new_names(100, 500), 1), scene.mallory.token),
+        lambda: scene.mallory.request(
+            "POST", "/notes/store", dict.fromkeys(new_names(100, 500), 1), scene.mallory.token
+        ),
         100,
     )
-    assert scene.alice.ask("PUT", "/notes/key/of-alice", {"value": 1}, scene.alice.token).status == 201
+    assert scene.alice.request("PUT", "/notes/key/of-alice", {"value": 1}, scene.alice.token).status == 201
     wait_for_post(scene.receiver, "of-alice")
 
 
@@ -635,7 +637,9 @@ SMALL_DISK = "mkdir data && mount -t tmpfs -o size=96m,mode=700 tmpfs data"
 @fills("files", mounts=SMALL_DISK)
 def test_uploads_within_the_quota(scene):
     def upload(client):
-        assert client.ask("PUT", f"/file/{client.name}/{new_names(1)[0]}", bytes(1 << 20), client.token).status == 201
+        assert (
+            client.request("PUT", f"/file/{client.name}/{new_names(1)[0]}", bytes(1 << 20), client.token).status == 201
+        )
 
     scene.fill(lambda: upload(scene.mallory), 100)
     upload(scene.alice)
@@ -666,7 +670,7 @@ def test_a_crowd_that_fills_the_connections_is_a_problem(home):
 
 def test_a_crowd_that_fills_the_client_memory_is_a_problem(home):
     with start(home, "client_memory", *LITTLE_MEMORY) as scene:
-        overrun(scene, lambda client: subscribe_to_long_keys(client, granted(client.name)), "client_memory_full")
+        overrun(scene, lambda client: subscribe_to_long_keys(client, make_token(client.name)), "client_memory_full")
 
 
 def test_a_crowd_that_fills_another_pool_is_a_problem(home):
@@ -726,7 +730,7 @@ def test_in_512_mib_a_thousand_users_listen_after_one_address_has_taken_all_it_c
         count = next(count for count in itertools.count() if refusal_of(lambda: greet_in_http2(scene.mallory)))
         print(f"one address has opened {count} sockets")
         assert scene.refusals()["sessions"] > 0
-        links = [listen_in_http2(Client(scene), token=granted(f"user{n}", read=["t/k"])) for n in range(1000)]
+        links = [listen_in_http2(Client(scene), token=make_token(f"user{n}", read=["t/k"])) for n in range(1000)]
         scene.put("/t/key/k", "second")
         for link in links:
-            hear_in_http2(link, b"second")
+            receive_in_http2(link, b"second")

@@ -2,7 +2,7 @@
 
 For each command of COMMAND DOCS and each route of /openapi.json, the forms of forms.py are timed alone. Then one user
 sends the dearest on many connections at once, against large values on both shards. Where a route needs no login, an
-anonymous address sends it. Meanwhile another user reads, and a backend's appends must reach a listener.
+anonymous address sends it. Meanwhile another user reads, and a backend's appends must reach a subscriber.
 
 The gate judges a wait by the processor time of the shards. NEEDLETAIL_MEASURE=1 also judges it by the clock.
 `-k sort` or `-k patch` chooses cases. The bound is for a release build.
@@ -60,11 +60,11 @@ from attacks.forms import (
 from harness import MEASURING, channels, until
 from harness.bystander import SETTINGS
 from harness.ftp import make_certificate
-from harness.http1 import Connection, Origin, request
-from harness.listeners import UPGRADE, Socket
+from harness.http1 import Connection, Origin, encode_request
 from harness.machine import need
 from harness.node import Node, binary
 from harness.resp import Redis, Refusal
+from harness.subscribers import UPGRADE, Socket
 from harness.websocket import frame
 
 pytestmark = pytest.mark.early
@@ -87,7 +87,7 @@ PIPELINE_MAX = 3
 BRIEF_CONNECTIONS, BRIEF_PIPELINE, BRIEF_BYTES = 4, 16, 64 * 1024
 #: One user's unfinished requests may take half of --body-budget.
 FLOOD_BYTES_MAX = 28 * MB
-#: How often the words that may repeat are repeated. Both counts are within limits on words.
+#: How often the arguments that may repeat are repeated. Both counts are within limits on arguments.
 REPEATS = [1000, 30_000]
 SMALL_KEYS = 20_000
 
@@ -209,7 +209,7 @@ class Arena:
     def redis_links(self, count):
         links = [Redis(self.attacker) for _ in range(count)]
         for link in links:
-            link.post(("AUTH", "mallory", SECRET))
+            link.send_only(("AUTH", "mallory", SECRET))
         for link in links:
             assert link.reply() == "OK"
         return links
@@ -217,20 +217,20 @@ class Arena:
     def websockets(self, count, path="/ws"):
         links = self.http_links(count)
         for link in links:
-            link.send(request("GET", path, token=self.token, headers=UPGRADE))
+            link.send(encode_request("GET", path, token=self.token, headers=UPGRADE))
         for link in links:
             assert link.head().status == 101
         return links
 
     # Its forms. KEY stands for the large value.
 
-    def command(self, kind, words, connect=None):
-        text = encoded(*words)
+    def command(self, kind, arguments, connect=None):
+        text = encoded(*arguments)
 
         def for_shard(shard):
             return renamed(renamed(text, KEY, key_of(kind, shard)), TARGET, key_of("target", 1 - shard))
 
-        name = " ".join(map(str, words[:12])) + (f" … ({len(words)} words)" if len(words) > 12 else "")
+        name = " ".join(map(str, arguments[:12])) + (f" … ({len(arguments)} words)" if len(arguments) > 12 else "")
         return Form(name, kind, for_shard, connect or self.redis_links)
 
     def route(self, kind, method, target, body=None, is_anonymous=False, headers=()):
@@ -240,7 +240,9 @@ class Arena:
         def for_shard(shard):
             key = key_of(kind, shard)
             content = body and body.replace(f'"{KEY}"'.encode(), f'"{key}"'.encode())
-            return request(method, target.replace(KEY, key), content, None if is_anonymous else self.token, headers)
+            return encode_request(
+                method, target.replace(KEY, key), content, None if is_anonymous else self.token, headers
+            )
 
         name = f"{method} {target[:60]}" + (f" with {len(body)} bytes of {body[:14].decode()}" if body else "")
         return Form(name, kind, for_shard, self.http_links)
@@ -282,7 +284,7 @@ class Arena:
         if kind == "empty":
             return self.redis("STRLEN", key) == len("{}")
         if kind in PATHS:
-            self.http.send(request("HEAD", PATHS[kind] + key, token=self.token))
+            self.http.send(encode_request("HEAD", PATHS[kind] + key, token=self.token))
             return self.http.head().headers.get("content-length") == str(VALUE_BYTES)
         command, size = SIZES[kind]
         try:
@@ -300,7 +302,7 @@ class Arena:
     def fill(self, kind, key):
         self.redis("UNLINK", key)
         if kind == "keys":
-            self.redis("MSET", *(word for number in range(SMALL_KEYS // 2) for word in (f"{key}:{number}", 1)))
+            self.redis("MSET", *(argument for number in range(SMALL_KEYS // 2) for argument in (f"{key}:{number}", 1)))
         elif kind == "fields":
             self.fill_with_fields(key)
         elif kind == "empty":
@@ -308,7 +310,7 @@ class Arena:
         elif kind == "string":
             self.redis("SETRANGE", key, VALUE_BYTES - 1, "x")
         elif kind in PATHS:
-            answer = self.http.ask("PUT", PATHS[kind] + key, bytes(VALUE_BYTES), self.token)
+            answer = self.http.request("PUT", PATHS[kind] + key, bytes(VALUE_BYTES), self.token)
             if answer.status >= 300:
                 raise AssertionError(f"the attacker's {kind} was answered {answer}")
         elif kind == "stream":
@@ -322,7 +324,7 @@ class Arena:
     def fill_with_fields(self, key):
         """Stores as many fields as the node accepts."""
         for count in MOST_FIELDS, MOST_FIELDS // 2, MOST_FIELDS // 4, MOST_FIELDS // 8, MOST_FIELDS // 16, SOME_FIELDS:
-            answer = self.attacker.ask("PUT", f"/key/{key}", as_value(tiny_fields(count)), self.token)
+            answer = self.attacker.request("PUT", f"/key/{key}", as_value(tiny_fields(count)), self.token)
             if answer.status != 413:
                 break
         assert answer.status == 201
@@ -469,12 +471,12 @@ def test_command(arena, group, name, docs):
     short = short_forms(name, docs)
 
     def forms_for(kind):
-        for words in short:
-            yield arena.command(kind, [*name.split("|"), *words])
-        for words in long_forms(name, docs, REPEATS):
-            yield arena.command(kind, [*name.split("|"), *words])
+        for arguments in short:
+            yield arena.command(kind, [*name.split("|"), *arguments])
+        for arguments in long_forms(name, docs, REPEATS):
+            yield arena.command(kind, [*name.split("|"), *arguments])
 
-    has_key = any(KEY in words for words in short)
+    has_key = any(KEY in arguments for arguments in short)
     arena.attack_with_dearest(forms_for, KINDS.get(group, ["string"]) if has_key else ["keys"])
 
 
@@ -510,7 +512,7 @@ def test_route(arena, method, path, operation):
         arena.attack_with_dearest(forms_for, kinds_of_route(method, path))
     finally:
         # The route may have ended the login.
-        if arena.attacker.ask("GET", "/apikeys", token=arena.token).status == 401:
+        if arena.attacker.request("GET", "/apikeys", token=arena.token).status == 401:
             arena.log_in()
 
 
@@ -556,7 +558,7 @@ def test_the_history_of_metrics_on_many_streams_of_one_connection(arena):
     # A request adds a row to the history if a second has passed.
     for _ in range(300):
         arena.node.advance_clock(1)
-        arena.node.ask("GET", "/metrics?history=1")
+        arena.node.request("GET", "/metrics?history=1")
     attack_in_http2(arena, "HEAD", "/metrics?history=1")
 
 
@@ -652,9 +654,11 @@ def test_transactions_of_dear_commands(arena):
 def patches_on_shard_1(arena, flood, count):
     """Each of 16 connections sends `count`, of several milliseconds each."""
     key = key_of("keys", 1)
-    assert arena.attacker.ask("PUT", f"/key/{key}", as_value(tiny_fields(SOME_FIELDS)), arena.token).status == 201
+    assert arena.attacker.request("PUT", f"/key/{key}", as_value(tiny_fields(SOME_FIELDS)), arena.token).status == 201
     for _ in range(16):
-        flood.add(connect_to(0, arena.attacker), b"", request("PATCH", f"/key/{key}", {"a": 1}, arena.token) * count)
+        flood.add(
+            connect_to(0, arena.attacker), b"", encode_request("PATCH", f"/key/{key}", {"a": 1}, arena.token) * count
+        )
 
 
 @also_measured
@@ -705,8 +709,12 @@ def test_the_dear_commands_of_a_backend_delay_no_user(arena):
             assert link("EXISTS", "absent") == 0
         return links
 
-    for kind, words in ("string", ["BITCOUNT", KEY]), ("set", ["SINTERCARD", 2, KEY, KEY]), ("keys", ["KEYS", "*x*"]):
-        arena.attack(arena.command(kind, words, local_links), steps=arena.bystander.reads())
+    for kind, arguments in (
+        ("string", ["BITCOUNT", KEY]),
+        ("set", ["SINTERCARD", 2, KEY, KEY]),
+        ("keys", ["KEYS", "*x*"]),
+    ):
+        arena.attack(arena.command(kind, arguments, local_links), steps=arena.bystander.reads())
 
 
 def forwarded_for(address):
@@ -764,7 +772,7 @@ def test_an_attacker_shares_the_http2_connections_of_a_proxy(arena):
             return Watch(arena.shards, flood, steps).run(0.02)
 
     for shard in SHARDS:
-        arena.attacker.ask("PUT", f"/key/{key_of('keys', shard)}", as_value(tiny_fields(SOME_FIELDS)), arena.token)
+        arena.attacker.request("PUT", f"/key/{key_of('keys', shard)}", as_value(tiny_fields(SOME_FIELDS)), arena.token)
     arena.judge("a stranger's 400 listings", partial(play, "GET", "/default/store?limit=10000", None, None, None))
     arena.judge(
         "a user's 400 patches", partial(play, "PATCH", f"/key/{KEY}", b'{"a":1}', arena.token, arena.bystander.token)
@@ -809,25 +817,25 @@ def http_script(table, token, other_token):
     """Yields each request with its status, and the fields that its reply must have."""
 
     def put(key, value, token, status=201):
-        return request("PUT", f"/{table}/key/{key}", {"value": value}, token), status, {}
+        return encode_request("PUT", f"/{table}/key/{key}", {"value": value}, token), status, {}
 
     def get(key, value, token):
-        return request("GET", f"/{table}/key/{key}", token=token), 200, {"value": value}
+        return encode_request("GET", f"/{table}/key/{key}", token=token), 200, {"value": value}
 
     def count(number):
-        return request("GET", f"/{table}/count", token=token), 200, {"count": number}
+        return encode_request("GET", f"/{table}/count", token=token), 200, {"count": number}
 
     for number, key in enumerate(ORDERED_KEYS):
         yield put(key, {"a": 1}, token)
         yield get(key, {"a": 1}, token)
-        yield request("PATCH", f"/{table}/key/{key}", {"b": 2}, token), 200, {}
+        yield encode_request("PATCH", f"/{table}/key/{key}", {"b": 2}, token), 200, {}
         yield get(key, {"a": 1, "b": 2}, other_token)
         yield put(key, "stolen", other_token, 401)
         yield put(key, "last", token)
         yield count(number + 1)
     for key in ORDERED_KEYS:
         yield get(key, "last", None)
-        yield request("DELETE", f"/{table}/key/{key}", token=token), 200, {}
+        yield encode_request("DELETE", f"/{table}/key/{key}", token=token), 200, {}
         yield put(key, "another user's", other_token)
         yield get(key, "another user's", token)
 
@@ -865,7 +873,7 @@ def reply_or_error(redis):
 
 
 def test_the_pipelines_of_a_busy_user_keep_their_order(arena):
-    other_token = arena.attacker.ask("POST", "/auth/trudy", {"secret": SECRET}).json["token"]
+    other_token = arena.attacker.request("POST", "/auth/trudy", {"secret": SECRET}).json["token"]
     http_scripts = {
         connect_to(shard, arena.attacker): list(http_script(f"order{shard}", arena.token, other_token))
         for shard in SHARDS
@@ -875,19 +883,19 @@ def test_the_pipelines_of_a_busy_user_keep_their_order(arena):
         for link, script in http_scripts.items():
             link.send(b"".join(text for text, _, _ in script))
         for link, script in redis_scripts.items():
-            link.post(*(words for words, _ in script))
+            link.send_only(*(arguments for arguments, _ in script))
         for link, script in http_scripts.items():
             for number, (text, status, fields) in enumerate(script):
                 answer, what = link.read(), (number, text.partition(b" HTTP/")[0])
                 assert (what, answer.status) == (what, status)
                 assert (what, {name: answer.json[name] for name in fields}) == (what, fields)
         for link, script in redis_scripts.items():
-            for number, (words, reply) in enumerate(script):
-                assert (number, words, reply_or_error(link)) == (number, words, reply)
+            for number, (arguments, reply) in enumerate(script):
+                assert (number, arguments, reply_or_error(link)) == (number, arguments, reply)
 
 
 def test_the_operations_of_a_socket_keep_their_order_when_its_user_changes(arena):
-    other_token = arena.attacker.ask("POST", "/auth/trudy", {"secret": SECRET}).json["token"]
+    other_token = arena.attacker.request("POST", "/auth/trudy", {"secret": SECRET}).json["token"]
     keys = [key_on(shard, "handed-over") for shard in SHARDS]
     with closing(Socket(arena.attacker, arena.token)) as socket, Flood() as flood:
         patches_on_shard_1(arena, flood, 2)
@@ -909,7 +917,7 @@ def test_a_command_that_waits_for_its_turn_can_be_unblocked(arena):
             number = link("CLIENT", "ID")
             patches_on_shard_1(arena, flood, 1)
             flood.release()
-            link.post(("BLPOP", key_on(1, "never-filled"), 0))
+            link.send_only(("BLPOP", key_on(1, "never-filled"), 0))
             until(lambda: admin("CLIENT", "UNBLOCK", number) == 1, "the client does not block", pause=0)
             assert link.reply() is None
 
@@ -922,7 +930,7 @@ def test_a_request_between_a_waiting_handshake_and_a_half_close_is_answered(aren
             while not has_shaken_hands(session):
                 link.send(outgoing.read())
                 incoming.write(link.socket.recv(1 << 16))
-            session.write(request("GET", "/health", bytes(40_000)))
+            session.write(encode_request("GET", "/health", bytes(40_000)))
             patches_on_shard_1(arena, flood, 1)
             with arena.shards.stopped():
                 flood.release()
@@ -942,10 +950,10 @@ def test_a_drain_waits_for_the_work_of_clients_that_have_left(home):
         cost_s = arena.cost_s(arena.route("fields", "PATCH", f"/key/{KEY}", {"a": 1}))
         arena.restore("fields")
         with Flood() as flood:
-            patch = request("PATCH", f"/key/{key_of('fields', 1)}", {"a": 1}, arena.token)
+            patch = encode_request("PATCH", f"/key/{key_of('fields', 1)}", {"a": 1}, arena.token)
             for _ in range(16):
                 flood.add(connect_to(0, arena.attacker), patch * math.ceil(5 / 16 / cost_s))
-            arena.attacker.ask("GET", "/health")
+            arena.attacker.request("GET", "/health")
         arena.node.drain()
 
 

@@ -18,9 +18,9 @@ import time
 
 import pytest
 
-from attacks.peer import Peer, carry_out, resident_bytes
+from attacks.peer import Peer, resident_bytes, run_talks
 from harness.bystander import SETTINGS, Bystander
-from harness.http1 import Connection, request
+from harness.http1 import Connection, encode_request
 from harness.node import Node, binary
 from harness.resp import encoded
 
@@ -35,20 +35,20 @@ LARGE = [f"large{number}" for number in range(8)]
 
 # name: (connections, what each sends, whether it reads the replies). Some send 600 MiB, so a function makes the bytes.
 ATTACKS = {
-    "listeners-8MB": (60, lambda: request("GET", "/default/subscribe/large0"), False),
-    "listeners-1MB": (600, lambda: request("GET", "/default/subscribe/medium"), False),
-    "listeners-100kB": (6000, lambda: request("GET", "/default/subscribe/modest"), False),
-    "pipelines": (6, lambda: b"".join(request("GET", f"/key/{key}") for key in LARGE) * 25, False),
-    "many-keys": (40, lambda: request("POST", "/default/keys", LARGE), False),
-    "listings": (60, lambda: request("GET", "/default/store"), False),
+    "listeners-8MB": (60, lambda: encode_request("GET", "/default/subscribe/large0"), False),
+    "listeners-1MB": (600, lambda: encode_request("GET", "/default/subscribe/medium"), False),
+    "listeners-100kB": (6000, lambda: encode_request("GET", "/default/subscribe/modest"), False),
+    "pipelines": (6, lambda: b"".join(encode_request("GET", f"/key/{key}") for key in LARGE) * 25, False),
+    "many-keys": (40, lambda: encode_request("POST", "/default/keys", LARGE), False),
+    "listings": (60, lambda: encode_request("GET", "/default/store"), False),
     "mget": (1, lambda: encoded("MGET", *["large0"] * 100), False),
     "exec": (1, lambda: encoded("MULTI") + encoded("GET", "large0") * 100 + encoded("EXEC"), False),
     "watch": (1, lambda: encoded("WATCH", b"w" * MIB) * 600, True),
     "subscribe": (1, lambda: encoded("SUBSCRIBE", b"s" * 4 * MIB) * 150, True),
     "names": (60, lambda: encoded("CLIENT", "SETNAME", b"n" * 8_000_000), True),
     "queues": (20, lambda: encoded("MULTI") + encoded("ECHO", b"q" * 7 * MIB) * 8, True),
-    "large-reads": (20, lambda: request("GET", "/key/large1") * 5, True),
-    "slow-readers": (400, lambda: request("GET", "/key/modest") * 2, False),
+    "large-reads": (20, lambda: encode_request("GET", "/key/large1") * 5, True),
+    "slow-readers": (400, lambda: encode_request("GET", "/key/modest") * 2, False),
     "halves": (18, lambda: encoded("SET", "half", b"h" * 8_000_000)[:7_900_000], False),
 }
 
@@ -71,9 +71,9 @@ def fill(node):
     for key, size in {"small": 10, "modest": 100_000, "medium": 1_000_000, **dict.fromkeys(LARGE, 8_000_000)}.items():
         writer.expect(201, "PUT", f"/key/{key}", {"value": "v" * size}, token)
     number = 0
-    while writer.ask("PUT", f"/filler/key/{number}", {"value": "f" * 20_000}, token).status != 507:
+    while writer.request("PUT", f"/filler/key/{number}", {"value": "f" * 20_000}, token).status != 507:
         number += 1
-    # Stored data is never taken away, so the bystander's records need some room.
+    # Stored data is never taken away, so the bystander's records need some space.
     for number in range(100):
         writer.expect(200, "DELETE", f"/filler/key/{number}", token=token)
     writer.token(*ATTACKER)
@@ -108,7 +108,7 @@ def attack(node, attacks, logs_in, stack):
             peer = Peer(node.port, name, [], receive_buffer=None if reads else 4096)
             stack.callback(peer.close, abruptly=True)
             if logs_in and data.startswith(b"*"):
-                carry_out(node, [log_in(peer)])
+                run_talks(node, [log_in(peer)])
             peers.append([peer, memoryview(data), reads])
     most, end = 0, time.monotonic() + ATTACK_S
     while time.monotonic() < end and node.process.poll() is None:

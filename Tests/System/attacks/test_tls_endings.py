@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 
 from harness import until
 from harness.ftp import make_certificate
-from harness.http1 import Connection, Link, Origin, request
+from harness.http1 import Connection, Link, Origin, encode_request
 from harness.node import Node, binary
 from harness.resp import encoded
 from harness.scarcity import metric
@@ -31,7 +31,7 @@ def test_a_key_is_revoked_in_the_turn_in_which_a_send_to_its_client_completes(ho
     context = ssl.create_default_context(cafile=home + "/tls/ca.pem")
     with Node(binary(), home + "/data", *options, shards=1) as node, closing(Connection(node.wait_ready())) as http:
         token = http.token("ann", "her own secret")
-        key = http.ask("POST", "/apikeys", {"name": "reader"}, token).json
+        key = http.request("POST", "/apikeys", {"name": "reader"}, token).json
         reader = Link(Origin(node, "127.0.0.1", tls=context))
         reader.send(encoded("AUTH", key["key"]) + encoded("SET", "k", "x" * 500_000) + encoded("GET", "k") * 100)
         with closing(reader), socket.socket(fileno=os.dup(reader.socket.fileno())) as raw:
@@ -41,7 +41,7 @@ def test_a_key_is_revoked_in_the_turn_in_which_a_send_to_its_client_completes(ho
 
             # One turn revokes the key and repeats the send. The next closes the connection, and learns of the send.
             node.freeze()
-            http.send(request("DELETE", f"/apikeys/{key['id']}", token=token))
+            http.send(encode_request("DELETE", f"/apikeys/{key['id']}", token=token))
             raw.settimeout(0.3)
             # A slow node may only have seemed stalled. Then it has sent its alert, and closed.
             with suppress(TimeoutError, ConnectionResetError):
@@ -50,4 +50,4 @@ def test_a_key_is_revoked_in_the_turn_in_which_a_send_to_its_client_completes(ho
             node.process.send_signal(signal.SIGCONT)
 
             assert http.read().status == 204
-            assert node.ask("GET", "/health").status == 200
+            assert node.request("GET", "/health").status == 200

@@ -54,8 +54,8 @@ class Console:
         for kind in ["keyDown", "keyUp"]:
             await self.call("Input.dispatchKeyEvent", type=kind, key=key)
 
-    async def go(self, place):
-        await self.run(f"location.hash = {js(place)}")
+    async def go(self, route):
+        await self.run(f"location.hash = {js(route)}")
 
     async def sign_up(self, name, email):
         for field, text in {"email": email, "username": name, "password": PASSWORD}.items():
@@ -113,8 +113,8 @@ async def visit(browser, node, path, refusals=()):
 
 
 @contextlib.asynccontextmanager
-async def as_admin(browser, node, place, password=ADMIN, **more):
-    async with visit(browser, node, f"/login#{place}", **more) as console:
+async def as_admin(browser, node, route, password=ADMIN, **more):
+    async with visit(browser, node, f"/login#{route}", **more) as console:
         await console.fill("[name=who]", "admin")
         await console.fill("[name=password]", password)
         await console.click("Sign in")
@@ -123,7 +123,7 @@ async def as_admin(browser, node, place, password=ADMIN, **more):
 
 
 def admin_token(node):
-    return node.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
+    return node.request("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
 
 
 def fill_table(node, table, count):
@@ -132,4 +132,4 @@ def fill_table(node, table, count):
         batch = {
             f"key-{n:06}": {"to": "Lisbon", "gate": "B42", "bags": n} for n in range(start, min(count, start + 1000))
         }
-        assert node.ask("POST", f"/{table}/store", batch, token)[0] == 200
+        assert node.request("POST", f"/{table}/store", batch, token)[0] == 200

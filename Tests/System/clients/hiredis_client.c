@@ -102,16 +102,16 @@ static void transaction(void) {
 }
 
 static void channels(int port) {
-    redisContext *listener = redisConnect("127.0.0.1", port);
-    redisReply *reply = redisCommand(listener, "SUBSCRIBE news");
+    redisContext *subscriber = redisConnect("127.0.0.1", port);
+    redisReply *reply = redisCommand(subscriber, "SUBSCRIBE news");
     int holds = reply != NULL && reply->elements == 3;
     if (reply != NULL) freeReplyObject(reply);
     holds &= is(redisCommand(context, "PUBLISH news now"), 1);
     reply = NULL;
-    holds &= redisGetReply(listener, (void **)&reply) == REDIS_OK && reply != NULL
+    holds &= redisGetReply(subscriber, (void **)&reply) == REDIS_OK && reply != NULL
         && reply->elements == 3 && strcmp(reply->element[2]->str, "now") == 0;
     if (reply != NULL) freeReplyObject(reply);
-    redisFree(listener);
+    redisFree(subscriber);
     report("a message on a channel", holds);
 }
 

@@ -703,9 +703,9 @@ const tests = {
   },
 }
 
-const words = process.argv.slice(2)
+const filters = process.argv.slice(2)
 for (const [name, test] of Object.entries(tests)) {
-  if (words.length > 0 && !words.some((word) => name.includes(word))) continue
+  if (filters.length > 0 && !filters.some((filter) => name.includes(filter))) continue
   // The query gives each case its own copy of the module.
   const client = await import(`${CLIENT}?${encodeURIComponent(name)}`)
   try {

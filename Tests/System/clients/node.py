@@ -50,17 +50,17 @@ class Node(harness.node.Node):
     def __exit__(self, *_):
         self.remove()
 
-    def ask(self, *request):
+    def request(self, *request):
         """Status and JSON."""
-        answer = super().ask(*request)
+        answer = super().request(*request)
         return answer.status, answer.json if answer.body else None
 
     def token(self, user):
-        status, answer = self.ask("POST", f"/auth/{user}", {"secret": f"{user}'s secret"})
+        status, answer = self.request("POST", f"/auth/{user}", {"secret": f"{user}'s secret"})
         assert status == 200, answer
         return answer["token"]
 
     def put(self, path, value, token):
-        status, answer = self.ask("PUT", path, {"value": value}, token)
+        status, answer = self.request("PUT", path, {"value": value}, token)
         assert status == 201, answer
         return answer

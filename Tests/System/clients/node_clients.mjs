@@ -48,7 +48,7 @@ async function open(path) {
   });
   return {
     socket,
-    hear: () =>
+    receive: () =>
       unread.length ? Promise.resolve(unread.shift()) : new Promise((r) => waiting.push(r)),
   };
 }
@@ -65,8 +65,8 @@ const tests = {
     assert.equal(answer.headers.get("content-type"), "text/event-stream");
     const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
     let text = "";
-    const until = async (word) => {
-      while (!text.includes(word)) text += (await reader.read()).value;
+    const until = async (part) => {
+      while (!text.includes(part)) text += (await reader.read()).value;
     };
     await until('"initial":true');
     await put("/t/key/k", "streamed");
@@ -74,23 +74,23 @@ const tests = {
     stop.abort();
   },
   async "node WebSocket echoes"() {
-    const { socket, hear } = await open("/_test/ws");
+    const { socket, receive } = await open("/_test/ws");
     for (const size of [0, 1, 126, 70_000, 1_000_000]) {
       socket.send("ä".repeat(size));
-      assert.equal(await hear(), "ä".repeat(size));
+      assert.equal(await receive(), "ä".repeat(size));
     }
     socket.close(1000, "bye");
-    assert.equal((await hear()).code, 1000);
+    assert.equal((await receive()).code, 1000);
   },
   async "node WebSocket carries out operations and hears events"() {
-    const { socket, hear } = await open(`/ws?access_token=${token}`);
+    const { socket, receive } = await open(`/ws?access_token=${token}`);
     const ask = async (message) => {
       socket.send(JSON.stringify(message));
-      return JSON.parse(await hear());
+      return JSON.parse(await receive());
     };
     assert.equal((await ask({ id: 1, op: "subscribe", table: "n", prefix: "" })).status, 200);
     socket.send(JSON.stringify({ id: 2, op: "put", table: "n", key: "k", value: "v" }));
-    const messages = [JSON.parse(await hear()), JSON.parse(await hear())];
+    const messages = [JSON.parse(await receive()), JSON.parse(await receive())];
     assert.equal(messages.find((m) => m.status)?.record.value, "v");
     assert.equal(messages.find((m) => m.event)?.value.value, "v");
     assert.equal((await ask({ id: 3, op: "unsubscribe", table: "n", prefix: "" })).status, 200);
@@ -98,9 +98,9 @@ const tests = {
     socket.close();
   },
   async "node WebSocket subscribes by URL"() {
-    const { socket, hear } = await open("/u/subscribe/k");
+    const { socket, receive } = await open("/u/subscribe/k");
     await put("/u/key/k", 1);
-    assert.equal(JSON.parse(await hear()).value.value, 1);
+    assert.equal(JSON.parse(await receive()).value.value, 1);
     socket.close();
   },
 };

@@ -87,23 +87,23 @@ const tests = {
   },
 
   async "channels, by name and by pattern"(client) {
-    const listener = client.duplicate();
-    await listener.connect();
-    const heard = [];
+    const subscriber = client.duplicate();
+    await subscriber.connect();
+    const received = [];
     let done;
     const both = new Promise((resolve) => (done = resolve));
     const note = (message, channel) => {
-      heard.push(`${channel} ${message}`);
-      if (heard.length === 2) done();
+      received.push(`${channel} ${message}`);
+      if (received.length === 2) done();
     };
-    await listener.subscribe("news", note);
-    await listener.pSubscribe("n*", note);
+    await subscriber.subscribe("news", note);
+    await subscriber.pSubscribe("n*", note);
     assert.equal(await client.publish("news", "now"), 2);
     await both;
-    assert.deepEqual(heard, ["news now", "news now"]);
-    await listener.unsubscribe();
-    await listener.pUnsubscribe();
-    await listener.quit();
+    assert.deepEqual(received, ["news now", "news now"]);
+    await subscriber.unsubscribe();
+    await subscriber.pUnsubscribe();
+    await subscriber.quit();
   },
 
   async "what the server tells of itself, and a dump"(client) {

@@ -3,10 +3,10 @@
 
 export async function run({ client, node, direct, control }) {
   // After a cut node's fetch may still take a dead connection, and it does not repeat a write as browsers do.
-  const again = (request) => async (...words) => {
-    try { return await request(...words) } catch (error) {
+  const again = (request) => async (...args) => {
+    try { return await request(...args) } catch (error) {
       if (error.status) throw error
-      return request(...words)
+      return request(...args)
     }
   }
   const { watch, follow, hold } = client
@@ -42,7 +42,7 @@ export async function run({ client, node, direct, control }) {
   }
 
   /// What a watcher received, as `key=value`, with a `+` where it was there before.
-  function listener(path, options) {
+  function subscriber(path, options) {
     const events = [], states = []
     const stop = watch(node + path, (change) => {
       const { event, key, value, initial } = change
@@ -77,7 +77,7 @@ export async function run({ client, node, direct, control }) {
     async 'stores for a while, counts and deletes by prefix, and watches a key with slashes'() {
       equal(await post(`${node}/${table}/store?ttl=1h`, { 'p/1/a': 1, 'p/2': 2 }, { token }), { stored: 2 })
       equal(typeof (await get(key('p/1/a'))).expires_at, 'number')
-      const one = listener(`/${table}/subscribe/p/1/a`)
+      const one = subscriber(`/${table}/subscribe/p/1/a`)
       await one.until('+p/1/a=1')
       equal(await get(`${node}/${table}/count?prefix=p/`), { count: 2 })
       equal(await remove(`${node}/${table}/keys?prefix=p/`, { token }), { deleted: 2 })
@@ -87,7 +87,7 @@ export async function run({ client, node, direct, control }) {
 
     async 'delivers the present state, then every change, until it is stopped'() {
       await put(key('s1'), 'one', { token })
-      const all = listener(`/${table}/subscribe?prefix=s`)
+      const all = subscriber(`/${table}/subscribe?prefix=s`)
       await all.until('+s1="one"')
       await put(key('s1'), 'two', { token })
       await put(key('s2'), { deep: [1, null] }, { token })
@@ -96,7 +96,7 @@ export async function run({ client, node, direct, control }) {
       equal(all.events, ['+s1="one"', 's1="two"', 's2={"deep":[1,null]}', 's1 Deleted'])
       all.stop()
       await put(key('s1'), 'three', { token })
-      const next = listener(`/${table}/subscribe/s1`)
+      const next = subscriber(`/${table}/subscribe/s1`)
       await next.until('+s1="three"')
       equal(all.events.length, 4)
       next.stop()
@@ -105,11 +105,11 @@ export async function run({ client, node, direct, control }) {
     async 'needs one connection for many watches, and delivers nothing twice'() {
       await put(key('m1'), 1, { token })
       await put(key('m2*'), 2, { token })
-      const first = listener(`/${table}/subscribe/m1`)
+      const first = subscriber(`/${table}/subscribe/m1`)
       await first.until('+m1=1')
-      const others = Array.from({ length: 20 }, (_, n) => listener(`/${table}/subscribe/k${n}`))
-      const star = listener(`/subscribe?topic=${table}/m1&topic=${encodeURIComponent(`${table}/m2*`)}`)
-      const exact = listener(`/${table}/subscribe/${encodeURIComponent('m2*')}`)
+      const others = Array.from({ length: 20 }, (_, n) => subscriber(`/${table}/subscribe/k${n}`))
+      const star = subscriber(`/subscribe?topic=${table}/m1&topic=${encodeURIComponent(`${table}/m2*`)}`)
+      const exact = subscriber(`/${table}/subscribe/${encodeURIComponent('m2*')}`)
       await star.until('+m1=1')
       await exact.until('+m2*=2')
       await until(async () => (await get(`${node}/stats`)).active_sse_connections === 1, 'one connection')
@@ -124,7 +124,7 @@ export async function run({ client, node, direct, control }) {
 
     async 'reaches the present state, and delivers only what changed, after drains, kills and cuts'() {
       for (const [name, value] of [['r1', 1], ['r2', 2], ['r3', 3]]) await put(key(name), value, { token })
-      const all = listener(`/${table}/subscribe?prefix=r`)
+      const all = subscriber(`/${table}/subscribe?prefix=r`)
       for (const first of ['+r1=1', '+r2=2', '+r3=3']) await all.until(first)
       let round = 10
       for (const trouble of ['drain', 'kill', 'cut']) {
@@ -145,7 +145,7 @@ export async function run({ client, node, direct, control }) {
 
     async 'notices a network that is gone without a word'() {
       await put(key('w'), 1, { token })
-      const quiet = listener(`/${table}/subscribe/w`, { silence: 2 })
+      const quiet = subscriber(`/${table}/subscribe/w`, { silence: 2 })
       await quiet.until('+w=1')
       await ask('silence')
       // What this program kept open to the node is silent, too.
@@ -163,7 +163,7 @@ export async function run({ client, node, direct, control }) {
         asked++
         return token()
       }
-      const closed = listener(`/${table}x/subscribe/k`, { token: next, silence: 2 })
+      const closed = subscriber(`/${table}x/subscribe/k`, { token: next, silence: 2 })
       await until(() => asked > 1, 'a second token')
       await put(`${node}/${table}x/key/k`, 1, { token: next })
       await until(() => closed.events.length, 'a change')
@@ -174,7 +174,7 @@ export async function run({ client, node, direct, control }) {
       await ask(`close/${table}z`)
       let isSignedIn = true
       const options = { token: () => isSignedIn ? token() : null }
-      const closed = listener(`/${table}z/subscribe/k`, options), open = listener(`/${table}/subscribe/public`, options)
+      const closed = subscriber(`/${table}z/subscribe/k`, options), open = subscriber(`/${table}/subscribe/public`, options)
       await until(() => closed.states.includes('live'), 'the connection')
       isSignedIn = false
       await until(() => closed.states.includes('refused 401'), 'the refusal')
@@ -186,8 +186,8 @@ export async function run({ client, node, direct, control }) {
     async 'one topic that may not be read does not end the others'() {
       await ask(`close/${table}y`)
       await put(key('o'), 1, { token })
-      const open = listener(`/${table}/subscribe/o`)
-      const closed = listener(`/${table}y/subscribe/k`)
+      const open = subscriber(`/${table}/subscribe/o`)
+      const closed = subscriber(`/${table}y/subscribe/k`)
       await until(() => closed.states.includes('refused 401'), 'the refusal')
       await open.until('+o=1')
       await put(key('o'), 2, { token })
@@ -202,7 +202,7 @@ export async function run({ client, node, direct, control }) {
       await last.until('+3')
       await add('log/a', 4)
       await last.until('4')
-      const all = follower('log/a', 'start'), keys = listener(`/${table}/subscribe?prefix=log`)
+      const all = follower('log/a', 'start'), keys = subscriber(`/${table}/subscribe?prefix=log`)
       await all.until('+4')
       let next = 5
       for (const trouble of ['kill', 'cut']) {
@@ -254,7 +254,7 @@ export async function run({ client, node, direct, control }) {
     },
 
     async 'holds a key until it is stopped, and passes on messages that are not stored'() {
-      const here = listener(`/${table}/subscribe/here`)
+      const here = subscriber(`/${table}/subscribe/here`)
       const stop = hold(key('here'), { token, linger: '2s', whileHidden: true })
       await until(() => here.events.length, 'the held key')
       await publish(`${node}/${table}/publish/here`, 'typing', { token })

@@ -26,8 +26,8 @@ class Awaited:
         async def next_of(events):
             return await anext(events, None)
 
-        def call(*words, **more):
-            result = getattr(self.client, name)(*words, **more)
+        def call(*arguments, **more):
+            result = getattr(self.client, name)(*arguments, **more)
             return iter(lambda: wait(next_of(result)), None) if inspect.isasyncgen(result) else wait(result)
 
         return call
@@ -62,7 +62,7 @@ def clients_of(kind):
         yield make
 
 
-def refusal(call, *words, **more):
+def refusal(call, *arguments, **more):
     with pytest.raises(Refused) as refused:
-        call(*words, **more)
+        call(*arguments, **more)
     return refused.value

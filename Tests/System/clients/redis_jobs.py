@@ -91,7 +91,7 @@ def faststream_reads_a_stream_alone_and_in_a_group():
     from faststream.redis import RedisBroker, StreamSub
 
     async def run():
-        broker, heard = RedisBroker(URL + "/12", logger=None), asyncio.Queue()
+        broker, received = RedisBroker(URL + "/12", logger=None), asyncio.Queue()
 
         @broker.subscriber(stream=StreamSub("orders", group="shop", consumer="one"))
         @broker.publisher(stream=StreamSub("bills", maxlen=100))
@@ -99,13 +99,13 @@ def faststream_reads_a_stream_alone_and_in_a_group():
             return 2 * number
 
         @broker.subscriber(stream=StreamSub("bills", last_id="0"))
-        async def hear(number: int):
-            await heard.put(number)
+        async def receive(number: int):
+            await received.put(number)
 
         await broker.start()
         for number in range(20):
             await broker.publish(number, stream="orders")
-        assert [await asyncio.wait_for(heard.get(), LIMIT) for _ in range(20)] == list(range(0, 40, 2))
+        assert [await asyncio.wait_for(received.get(), LIMIT) for _ in range(20)] == list(range(0, 40, 2))
         await broker.stop()
 
     asyncio.run(run())

@@ -40,10 +40,10 @@ class Caddy(Server):
 
 async def gets_all_words_through_an_outage(browser, node, caddy):
     def append(words):
-        assert node.ask("POST", "/answers/log/42", [{"text": word} for word in words], token)[0] == 204
+        assert node.request("POST", "/answers/log/42", [{"text": word} for word in words], token)[0] == 204
 
     token = node.token("assistant")
-    assert node.ask("PUT", "/answers/log/42", [], token)[0] == 201
+    assert node.request("PUT", "/answers/log/42", [], token)[0] == 201
     page = await browser.open(caddy.wait_listening().page_url)
     append(WORDS[:30])
     await page.until(f"answer.textContent === {json.dumps(''.join(WORDS[:30]))}")

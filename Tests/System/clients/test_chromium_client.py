@@ -87,7 +87,7 @@ async def test_chromium_WebSocket_carries_out_operations(browser, node, alice):
     assert answer["code"] == 1000 and answer["wasClean"] and answer["extensions"] == "", answer
 
 
-async def test_chromium_hears_a_WebSocket_end_with_the_node(browser, node):
+async def test_chromium_sees_a_WebSocket_end_with_the_node(browser, node):
     page = await browser.open(f"http://{node.address}/client")
     await page.run("""
         window.end = null;
@@ -131,17 +131,17 @@ async def test_chromium_plays_the_demo_of_the_landing_page(browser, node):
     with await asyncio.to_thread(Node, ADMIN_PASSWORD=None) as local:
         page = await browser.open(f"http://{local.address}/")
         await page.until("!document.querySelector('#gates').disabled")
-        # A listener that connects after a click gets that write as its initial state, without a time.
+        # A subscriber that connects after a click gets that write as its initial state, without a time.
         await page.until("""document.querySelector('#gates button:last-of-type').click(),
             [...document.querySelectorAll('.took')].every((place) => parseFloat(place.textContent) > 0)""")
         await page.until("""[...document.querySelectorAll('[data-gate]')].every(
             (place) => place.textContent === 'C16')""")
-        status, record = local.ask("GET", "/demo/key/LH454")
+        status, record = local.request("GET", "/demo/key/LH454")
         assert status == 200 and record["value"]["gate"] == "C16" and "expires_at" in record, record
         admin = await page.run(
             "import('/assets/console/session.js').then(async ({ whoAmI }) => (await whoAmI()).token)"
         )
-        assert local.ask("GET", "/admin/users", None, admin)[1]["users"] == []
+        assert local.request("GET", "/admin/users", None, admin)[1]["users"] == []
         await page.shoot("landing")
         await page.close()
 
@@ -185,7 +185,7 @@ async def test_chromium_shows_the_status_board_in_two_windows(browser, node):
 async def test_chromium_shows_each_change_of_the_leaderboard_in_the_docs(browser, node, tmp_path):
     text = (ROOT / "docs/guides/leaderboard.md").read_text().split("```html\n")[1].split("```")[0]
     (tmp_path / "leaderboard.html").write_text(text.replace("127.0.0.1:6660", node.address))
-    node.ask("POST", "/auth/game", {"secret": "open sesame"})
+    node.request("POST", "/auth/game", {"secret": "open sesame"})
     page = await browser.open((tmp_path / "leaderboard.html").as_uri())
     await page.run("""
         const list = document.querySelector('#top');

@@ -21,12 +21,12 @@ from harness import ftp, spread, until
 from harness.browser import ROOT
 from harness.http1 import Connection, Link, Origin
 from harness.limits import limited
-from harness.listeners import SIGNING_KEY, Socket, Stream, granted
 from harness.machine import engine
 from harness.members import Member
 from harness.node import binary
 from harness.ports import free_port
 from harness.resp import Redis
+from harness.subscribers import SIGNING_KEY, Socket, Stream, make_token
 from harness.websocket import frame
 
 pytestmark = [pytest.mark.all, pytest.mark.needs("chromium", "curl", "redis-cli")]
@@ -51,9 +51,9 @@ REFUSALS = "[aria-label='Refusals and endings']"
 js = json.dumps
 
 
-def redis_cli(node, *words):
+def redis_cli(node, *arguments):
     return subprocess.run(
-        ["redis-cli", "-p", str(node.port), *words],
+        ["redis-cli", "-p", str(node.port), *arguments],
         env={**os.environ, "REDISCLI_AUTH": ADMIN},
         check=True,
         capture_output=True,
@@ -61,7 +61,7 @@ def redis_cli(node, *words):
     ).stdout.strip()
 
 
-def curl(node, key, path, *words):
+def curl(node, key, path, *arguments):
     """The status."""
     return int(
         subprocess.run(
@@ -74,7 +74,7 @@ def curl(node, key, path, *words):
                 "%{http_code}",
                 "-H",
                 f"X-API-Key: {key}",
-                *words,
+                *arguments,
                 f"http://{node.address}{path}",
             ],
             capture_output=True,
@@ -142,7 +142,7 @@ async def test_a_user_signs_up_makes_a_key_sees_its_write_arrive_and_revokes_it(
         await console.sees("requests in 30 days.")
         await console.click("Sign out")
         await console.sees("No account yet?")
-        assert node.ask("GET", "/apikeys", None, old["token"])[0] == 401
+        assert node.request("GET", "/apikeys", None, old["token"])[0] == 401
 
 
 async def test_a_stranger_is_sent_to_the_login_and_told_what_is_wrong(browser, node):
@@ -191,11 +191,11 @@ async def test_the_admin_sees_what_redis_cli_changes_and_edits_keys(browser, nod
         await console.pick("[name=ttl]", "1h")
         await console.click("Save")
         await console.sees("12345678901234567891", ".one pre")
-        before = node.ask("GET", "/default/key/orders%2F7", None, token)[1]
+        before = node.request("GET", "/default/key/orders%2F7", None, token)[1]
         await console.click("Edit")
         await console.click("Save")
         await console.sees("written again", ".events")
-        after = node.ask("GET", "/default/key/orders%2F7", None, token)[1]
+        after = node.request("GET", "/default/key/orders%2F7", None, token)[1]
         assert (
             after["value"] == {"id": 12345678901234567891} and abs(after["expires_at"] - before["expires_at"]) < 10_000
         ), after
@@ -227,8 +227,8 @@ async def test_the_admin_sees_what_redis_cli_changes_and_edits_keys(browser, nod
 async def test_the_admin_follows_a_log_and_sees_why_a_hook_fails(browser, node):
     token = admin_token(node)
     hook = {"topics": ["inbox/*"], "url": f"http://127.0.0.1:{free_port()}/inbox", "parallel": 16}
-    assert node.ask("PUT", "/hooks/backend", hook, token)[0] == 201
-    assert node.ask("POST", "/inbox/append/alice", {"value": {"title": ATTACKS[1]}}, token)[0] == 201
+    assert node.request("PUT", "/hooks/backend", hook, token)[0] == 201
+    assert node.request("POST", "/inbox/append/alice", {"value": {"title": ATTACKS[1]}}, token)[0] == 201
     async with as_admin(browser, node, "keys/inbox") as console:
         await console.sees(ATTACKS[1], ".entries")
         await console.fill("[name=entry]", '"Lunch?"')
@@ -247,7 +247,7 @@ async def test_the_admin_follows_a_log_and_sees_why_a_hook_fails(browser, node):
 
 async def test_a_log_is_shown_by_pages_and_stays_live(browser, node):
     def append(*numbers):
-        assert node.ask("POST", "/inbox/log/alice", numbers, token)[0] == 204
+        assert node.request("POST", "/inbox/log/alice", numbers, token)[0] == 204
 
     async def shows(newest, oldest):
         expected = ",".join(map(str, range(newest, oldest - 1, -1)))
@@ -256,7 +256,7 @@ async def test_a_log_is_shown_by_pages_and_stays_live(browser, node):
         )
 
     token = admin_token(node)
-    assert node.ask("PUT", "/inbox/log/alice", list(range(1, 21)), token)[0] == 201
+    assert node.request("PUT", "/inbox/log/alice", list(range(1, 21)), token)[0] == 201
     async with as_admin(browser, node, "keys/inbox/alice") as console:
         await shows(20, 1)
         await console.misses("Show older", ".one")
@@ -283,7 +283,7 @@ async def test_a_log_is_shown_by_pages_and_stays_live(browser, node):
 
 async def test_the_admin_is_warned_and_sets_and_removes_the_retention_of_a_table(browser, node):
     def retention():
-        rules = node.ask("GET", "/inbox")[1]
+        rules = node.request("GET", "/inbox")[1]
         return rules.get("keep"), rules.get("keep_for")
 
     async def save(keep, keep_for):
@@ -293,7 +293,7 @@ async def test_the_admin_is_warned_and_sets_and_removes_the_retention_of_a_table
         await console.sees("Entries beyond these limits are deleted for good")
         await console.click("Save", ".end")
 
-    assert node.ask("PUT", "/inbox/log/alice", [1, 2, 3], admin_token(node))[0] == 201
+    assert node.request("PUT", "/inbox/log/alice", [1, 2, 3], admin_token(node))[0] == 201
     async with as_admin(browser, node, "admin", refusals=[400]) as console:
         await console.click("Retention of inbox")
         await save("2", "30")
@@ -334,7 +334,9 @@ async def test_the_admin_sees_channels_their_members_and_events(browser):
         """The page may not listen yet, and a message is not kept."""
         while data not in await console.run("document.querySelector('[aria-label=Events]').innerText"):
             assert (
-                node.ask("POST", "/pusher/publish/presence-room.1", {"value": {"event": name, "data": data}}, token)[0]
+                node.request(
+                    "POST", "/pusher/publish/presence-room.1", {"value": {"event": name, "data": data}}, token
+                )[0]
                 == 202
             )
             await asyncio.sleep(0.3)
@@ -367,7 +369,7 @@ async def test_files_are_dropped_with_a_progress_bar_replaced_downloaded_and_del
         (home / name).write_bytes(content)
 
     def stored(name):
-        return harness.node.Node.ask(node, "GET", "/file/admin/" + urllib.parse.quote(name), None, token).body
+        return harness.node.Node.request(node, "GET", "/file/admin/" + urllib.parse.quote(name), None, token).body
 
     async with as_admin(browser, node, "files", refusals=[409, 412]) as console:
 
@@ -433,7 +435,7 @@ async def test_the_address_of_a_download_opens_no_more_than_its_file(browser, no
     files = {"small.html": b"<p>", "film #1.mp4": bytes(range(17)) * (1 << 20)}
 
     def ask(*request):
-        return harness.node.Node.ask(node, *request)
+        return harness.node.Node.request(node, *request)
 
     for name, content in files.items():
         assert ask("PUT", "/file/admin/" + urllib.parse.quote(name), content, token).status == 201
@@ -539,13 +541,13 @@ async def test_the_admin_closes_a_table_ends_a_connection_and_disables_a_user(br
         await console.sees("No listeners.")
         await console.click("Admin")
         await console.pick("[aria-label='flights: May read']", "admin")
-        assert node.ask("GET", "/flights/key/LH454")[0] == 200
+        assert node.request("GET", "/flights/key/LH454")[0] == 200
         await console.click("Save the rules of flights")
         await console.sees("The new rules of flights apply now")
-        assert node.ask("GET", "/flights/key/LH454")[0] == 401
+        assert node.request("GET", "/flights/key/LH454")[0] == 401
         await console.click("Disable ben")
         await console.sees("Enable")
-        assert node.ask("GET", "/apikeys", None, ben)[0] == 401
+        assert node.request("GET", "/apikeys", None, ben)[0] == 401
         await console.shoot("admin")
         await console.click("Delete ben")
         await console.click("Delete", ".end")
@@ -558,23 +560,23 @@ def shop(*options):
 
 
 def own_orders(node, user):
-    return Stream(node, f"/subscribe?topic=orders/{user}/*", granted(user, read=[f"orders/{user}/*"]))
+    return Stream(node, f"/subscribe?topic=orders/{user}/*", make_token(user, read=[f"orders/{user}/*"]))
 
 
 async def test_the_admin_finds_why_each_user_was_refused_while_another_floods(browser):
     with shop("--cors-origin", "https://shop.example") as node:
         node.put("/orders/key/51%2F7", "paid", admin_token(node))
         client = Connection(node)
-        client.expect(403, "GET", "/subscribe?topic=orders/51/*", token=granted("51", read=["order/51/*"]))
-        client.expect(401, "GET", "/subscribe?topic=orders/52/*", token=granted("52", -600, read=["orders/52/*"]))
-        client.ask(
+        client.expect(403, "GET", "/subscribe?topic=orders/51/*", token=make_token("51", read=["order/51/*"]))
+        client.expect(401, "GET", "/subscribe?topic=orders/52/*", token=make_token("52", -600, read=["orders/52/*"]))
+        client.request(
             "OPTIONS",
             "/subscribe?topic=orders/53/*",
             headers=["Origin: https://www.shop.example", "Access-Control-Request-Method: GET"],
         )
-        flooder = granted("66", read=["orders/66/*"])
+        flooder = make_token("66", read=["orders/66/*"])
         for number in range(1500):
-            client.ask("GET", f"/subscribe?topic=orders/x{number}", token=flooder)
+            client.request("GET", f"/subscribe?topic=orders/x{number}", token=flooder)
 
         async with as_admin(browser, node, "live") as console:
             for text in ["app:51", "app:52", "https://www.shop.example", " more"]:
@@ -638,7 +640,7 @@ async def test_the_admin_finds_that_the_backend_wrote_another_key(browser):
             await console.sees("The last event was sent at", "h1 + p")
 
 
-async def test_the_admin_finds_a_listener_that_was_too_slow(browser):
+async def test_the_admin_finds_a_subscriber_that_was_too_slow(browser):
     with shop() as node, contextlib.closing(own_orders(Origin(node, "127.0.0.1", is_slow=True), "51")):
         token = admin_token(node)
         for _ in range(60):
@@ -653,7 +655,7 @@ async def test_the_overview_opens_with_earlier_deliveries_and_mentions_refused_w
         stream = own_orders(node, "51")
 
         def is_kept(name):
-            points = node.ask("GET", "/metrics?history=1", None, token)[1]["points"]
+            points = node.request("GET", "/metrics?history=1", None, token)[1]["points"]
             return any(point[name] for point in points[:-1])
 
         until(lambda: is_kept("listeners"), "the history lacks the listener", node, pause=0.1)
@@ -668,9 +670,9 @@ async def test_the_overview_opens_with_earlier_deliveries_and_mentions_refused_w
             await console.sees("none in this time", "h2 + small")
 
             client = Connection(node)
-            reader = granted("51", read=["orders/51/*"])
+            reader = make_token("51", read=["orders/51/*"])
             for _ in range(600):
-                client.ask("PUT", "/orders/key/51%2F7", {"value": "free"}, reader)
+                client.request("PUT", "/orders/key/51%2F7", {"value": "free"}, reader)
             await console.sees("requests were refused.", "h1")
             await console.sees("At least 600 refusals.")
             await console.shoot("overview-refusals")
@@ -685,7 +687,7 @@ async def test_the_menu_folds_away_what_the_node_does_not_use(browser, node):
 
     node.token("ben")
     token = admin_token(node)
-    assert node.ask("POST", "/apikeys", {"name": "backend"}, token)[0] == 201
+    assert node.request("POST", "/apikeys", {"name": "backend"}, token)[0] == 201
     async with as_admin(browser, node, "overview") as console:
         await has_links("Overview", "Live", "Keys", "API keys", "Admin")
         await console.run("document.querySelector('.side nav button').focus()")
@@ -693,7 +695,7 @@ async def test_the_menu_folds_away_what_the_node_does_not_use(browser, node):
         await console.click("Hooks")
         await console.sees("No hooks yet")
         await console.shoot("menu")
-        assert node.ask("PUT", "/file/admin/note.txt", b"Hello", token)[0] == 201
+        assert node.request("PUT", "/file/admin/note.txt", b"Hello", token)[0] == 201
         await console.call("Page.reload")
         await has_links("Overview", "Live", "Hooks", "Keys", "Files", "API keys", "Admin")
 
@@ -708,11 +710,11 @@ async def test_the_admin_revokes_the_tokens_of_an_applications_user(browser, nod
         await console.fill("[name=sub]", "app:alice")
         await console.click("Revoke tokens")
         await console.sees("never seen this user")
-        assert node.ask("GET", "/hooks", None, token)[0] == 200
+        assert node.request("GET", "/hooks", None, token)[0] == 200
         await console.fill("[name=sub]", "alice")
         await console.click("Revoke tokens")
         await console.sees("The tokens of alice are revoked.")
-        assert node.ask("GET", "/hooks", None, token)[0] == 401
+        assert node.request("GET", "/hooks", None, token)[0] == 401
         await console.shoot("revoke-tokens")
 
 
@@ -724,18 +726,18 @@ async def test_markup_in_keys_values_names_and_addresses_stays_text(browser, nod
             'script, iframe, marquee, style, main img, [onload], a[href*="//evil"]:not([href^="#live/"]), a[href^=javascript]'))""")
 
     token = admin_token(node)
-    assert node.ask("POST", "/default/store", {text: {text: text} for text in ATTACKS}, token)[0] == 200
+    assert node.request("POST", "/default/store", {text: {text: text} for text in ATTACKS}, token)[0] == 200
     for text in ATTACKS:
-        assert node.ask("POST", "/apikeys", {"name": text}, token)[0] == 201
+        assert node.request("POST", "/apikeys", {"name": text}, token)[0] == 201
     links = [listen(node, "/default/subscribe/" + urllib.parse.quote(text, safe="")) for text in ATTACKS]
     async with as_admin(browser, node, "keys/default") as console:
         await is_text(console, ATTACKS, ".grid")
         for text in ATTACKS:
             await console.click(text)
             await is_text(console, [f"{js(text)}: {js(text)}", f"default/{text}"], ".one")
-        for place, where in [("api-keys", "table"), ("live", CONNECTIONS)]:
-            await console.go(place)
-            await console.until(f"document.querySelector('[aria-current=page]').hash === '#{place}'")
+        for route, where in [("api-keys", "table"), ("live", CONNECTIONS)]:
+            await console.go(route)
+            await console.until(f"document.querySelector('[aria-current=page]').hash === '#{route}'")
             await is_text(console, ATTACKS, where)
         for text in ATTACKS[:3]:
             await console.fill(SEARCH, f"default/{text}")
@@ -753,13 +755,13 @@ async def test_markup_in_keys_values_names_and_addresses_stays_text(browser, nod
     # The node refuses most markup as a name or an address. What it takes is shown as it is.
     for text in ATTACKS:
         assert (
-            node.ask("POST", "/signup", {"email": "a@example.org", "username": f"{text}<", "password": PASSWORD})[0]
+            node.request("POST", "/signup", {"email": "a@example.org", "username": f"{text}<", "password": PASSWORD})[0]
             == 400
         )
     emails = [
         email
         for number, text in enumerate([*ATTACKS, "&lt'onload='window.owned=1'"])
-        if node.ask(
+        if node.request(
             "POST",
             "/signup",
             {"email": (email := f"{text}@example.org"), "username": f"user{number}", "password": PASSWORD},
@@ -833,7 +835,7 @@ async def test_the_overview_shows_how_much_of_the_link_is_used(browser):
         node.put("/orders/key/long", "x" * 5_000_000, token)
         async with as_admin(browser, node, "overview") as console:
             await console.sees("0 Mbit/s of 10 Mbit/s", "table.room")
-            download = asyncio.create_task(asyncio.to_thread(node.ask, "GET", "/orders/key/long", None, token))
+            download = asyncio.create_task(asyncio.to_thread(node.request, "GET", "/orders/key/long", None, token))
             await console.until(r"/Link\D+[1-9]/.test(document.querySelector('table.room').innerText)")
             await console.shoot("overview-link")
             await download
@@ -846,7 +848,7 @@ async def test_the_overview_shows_how_much_of_the_cpu_quota_is_used(browser):
         async with as_admin(browser, node, "overview") as console:
             await console.sees(" of 0.25", "table.room")
             # The node can't pace a single step, so the kernel pauses it.
-            work = asyncio.create_task(asyncio.to_thread(node.ask, "GET", "/_test/compute?ms=500", None, token))
+            work = asyncio.create_task(asyncio.to_thread(node.request, "GET", "/_test/compute?ms=500", None, token))
             await console.until(r"/CPU quota\s+0\.(0[5-9]|[12])/.test(document.querySelector('table.room').innerText)")
             await console.sees("The kernel has paused the node")
             await console.shoot("overview-quota")
@@ -860,12 +862,12 @@ async def test_the_overview_lists_the_problems_until_they_end(browser):
         with open(node.directory + "/last-backup", "w") as mark:
             os.utime(mark.fileno(), (0, 0))
         node.start()
-        token = node.wait_ready().ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
+        token = node.wait_ready().request("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
         async with as_admin(browser, node, "overview") as console:
             await console.sees("There is one problem.", "h1")
             await console.sees("backup_overdue", "[aria-label=Problems]")
             await console.shoot("problems")
-            assert harness.node.Node.ask(node, "GET", "/admin/backup", token=token).status == 200
+            assert harness.node.Node.request(node, "GET", "/admin/backup", token=token).status == 200
             await console.sees("All is well.", "h1")
 
 

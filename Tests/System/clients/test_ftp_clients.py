@@ -62,10 +62,10 @@ def work(tmp_path):
 
 @pytest.fixture
 def run(home, work):
-    def run(*words):
+    def run(*arguments):
         environment = {**os.environ, "HOME": str(work), "LC_ALL": "C.UTF-8", "SSL_CERT_FILE": home + "/ca.pem"}
         return subprocess.run(
-            words, cwd=work, env=environment, check=True, timeout=LIMIT, stdout=subprocess.PIPE, text=True
+            arguments, cwd=work, env=environment, check=True, timeout=LIMIT, stdout=subprocess.PIPE, text=True
         ).stdout
 
     return run

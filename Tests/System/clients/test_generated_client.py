@@ -54,7 +54,7 @@ def client(folder, node, monkeypatch):
 
 
 def test_each_operation_has_a_module_that_compiles(node, folder):
-    paths = node.ask("GET", "/openapi.json")[1]["paths"]
+    paths = node.request("GET", "/openapi.json")[1]["paths"]
     operations = [operation["operationId"].lower() for path in paths.values() for operation in path.values()]
     modules = [file.stem.replace("_", "") for file in folder.glob("api/*/[a-z]*.py")]
     assert sorted(modules) == sorted(operations)
@@ -65,28 +65,28 @@ def test_it_puts_gets_patches_and_deletes(client):
     from needletail_api.api.records import delete_record, get_record, patch_record, put_record
     from needletail_api.models import Patch, Value
 
-    place = {"table": "flights", "key": "LH/454", "client": client}
-    assert put_record.sync(**place, body=Value({"gate": "B42"}), if_none_match="*").version == 1
-    assert put_record.sync_detailed(**place, body=Value(1), if_match='"7"').status_code == 412
-    assert patch_record.sync(**place, body=Patch.from_dict({"state": "boarding"})).version == 2
-    assert get_record.sync(**place).value == {"gate": "B42", "state": "boarding"}
-    assert delete_record.sync_detailed(**place).status_code == 200
-    assert get_record.sync_detailed(**place).status_code == 404
+    target = {"table": "flights", "key": "LH/454", "client": client}
+    assert put_record.sync(**target, body=Value({"gate": "B42"}), if_none_match="*").version == 1
+    assert put_record.sync_detailed(**target, body=Value(1), if_match='"7"').status_code == 412
+    assert patch_record.sync(**target, body=Patch.from_dict({"state": "boarding"})).version == 2
+    assert get_record.sync(**target).value == {"gate": "B42", "state": "boarding"}
+    assert delete_record.sync_detailed(**target).status_code == 200
+    assert get_record.sync_detailed(**target).status_code == 404
 
 
 def test_it_appends_to_one_log_and_to_many_and_pages(client):
     from needletail_api.api.records import append, append_to_many, delete_entry, get_record, read_entries
     from needletail_api.models import Batch, Value
 
-    place = {"table": "inbox", "key": "17", "client": client}
-    first, second = [append.sync(**place, body=Value(number), keep=50).offset for number in (1, 2)]
+    target = {"table": "inbox", "key": "17", "client": client}
+    first, second = [append.sync(**target, body=Value(number), keep=50).offset for number in (1, 2)]
     result = append_to_many.sync("inbox", client=client, body=Batch(["17", "18"], 3), idempotency_key="notice-3")
     assert (sorted(result.offsets.to_dict()), result.errors.to_dict()) == (["17", "18"], {})
-    assert get_record.sync(**place, after=first).after == 2
+    assert get_record.sync(**target, after=first).after == 2
 
-    newest = read_entries.sync(**place, limit=2)
+    newest = read_entries.sync(**target, limit=2)
     assert [(entry.offset, entry.value) for entry in newest.entries] == [(result.offsets["17"], 3), (second, 2)]
-    older = read_entries.sync(**place, before=second)
+    older = read_entries.sync(**target, before=second)
     assert ([entry.value for entry in older.entries], newest.more, older.more) == ([1], True, False)
-    assert delete_entry.sync(**place, offset=first).deleted == 1
-    assert read_entries.sync(**place, before=second).entries == []
+    assert delete_entry.sync(**target, offset=first).deleted == 1
+    assert read_entries.sync(**target, before=second).entries == []

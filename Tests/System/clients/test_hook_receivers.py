@@ -36,7 +36,7 @@ def node(receiver, home):
 
 @pytest.fixture
 def admin(node):
-    return node.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
+    return node.request("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
 
 
 def encoded(data):
@@ -54,7 +54,7 @@ class Browser:
             serialization.Encoding.X962, serialization.PublicFormat.UncompressedPoint
         )
         push = {"endpoint": receiver.url + self.path, "keys": {"p256dh": encoded(point), "auth": encoded(self.auth)}}
-        status, answer = node.ask("PUT", "/hooks/" + name, {"topics": topics, "push": push}, admin)
+        status, answer = node.request("PUT", "/hooks/" + name, {"topics": topics, "push": push}, admin)
         assert status == 201, answer
         self.count = 0
 
@@ -70,8 +70,8 @@ class Browser:
 def test_standardwebhooks_verifies_a_webhook_and_refuses_a_changed_one(node, admin, receiver):
     standardwebhooks = pytest.importorskip("standardwebhooks")
     body = {"topics": ["orders/*"], "url": receiver.url + "/orders"}
-    webhook = standardwebhooks.Webhook(node.ask("PUT", "/hooks/orders", body, admin)[1]["secret"])
-    assert node.ask("PUT", "/hooks/orders", body, admin)[0] == 200
+    webhook = standardwebhooks.Webhook(node.request("PUT", "/hooks/orders", body, admin)[1]["secret"])
+    assert node.request("PUT", "/hooks/orders", body, admin)[0] == 200
     node.put("/orders/key/7", {"for": "Zoë"}, admin)
     (post,) = receiver.wait("/orders", 1)
     assert webhook.verify(post.body, post.headers)["value"]["value"] == {"for": "Zoë"}
@@ -92,9 +92,9 @@ def test_http_ece_decrypts_a_push_to_the_raw_value(node, admin, receiver):
     node.put("/inbox/key/b", "x" * 3994, admin)
     assert json.loads(browser.next()) == {"event": "Updated", "table": "inbox", "key": "b"}
     assert browser.post.headers["topic"] != topic
-    node.ask("POST", "/inbox/append/log", {"value": {"n": 1}}, admin)
+    node.request("POST", "/inbox/append/log", {"value": {"n": 1}}, admin)
     assert json.loads(browser.next()) == {"n": 1}
-    offset = node.ask("POST", "/inbox/append/log", {"value": "x" * 5000}, admin)[1]["offset"]
+    offset = node.request("POST", "/inbox/append/log", {"value": "x" * 5000}, admin)[1]["offset"]
     assert json.loads(browser.next()) == {"event": "Appended", "table": "inbox", "key": "log", "offset": offset}
     assert len({post.body[:86] for post in receiver.at("/raw")}) == 7, "a salt or a key was used twice"
 
@@ -109,13 +109,13 @@ def test_py_vapid_verifies_the_token_which_is_reused(node, admin, receiver):
         fields.add(browser.post.headers["authorization"])
     (field,) = fields
     assert py_vapid.Vapid02.verify(field)
-    assert field.endswith("k=" + node.ask("GET", "/push-key")[1]["key"])
+    assert field.endswith("k=" + node.request("GET", "/push-key")[1]["key"])
     claims = json.loads(base64.urlsafe_b64decode(field.split(".")[1] + "=="))
     assert (claims["aud"], claims["sub"]) == (receiver.url, CONTACT) and 3600 < claims["exp"] - time.time() <= 86400
 
 
 def test_a_certificate_for_another_name_is_refused(node, admin, receiver):
-    node.ask("PUT", "/hooks/name", {"topics": ["t/*"], "url": f"https://localhost:{receiver.port}/name"}, admin)
+    node.request("PUT", "/hooks/name", {"topics": ["t/*"], "url": f"https://localhost:{receiver.port}/name"}, admin)
     node.put("/t/key/k", 1, admin)
-    error = until(lambda: node.ask("GET", "/hooks/name", None, admin)[1]["last_error"], "no error")
+    error = until(lambda: node.request("GET", "/hooks/name", None, admin)[1]["last_error"], "no error")
     assert "certificate" in error and not receiver.at("/name"), error

@@ -31,17 +31,17 @@ def node(site):
 
 @pytest.fixture
 def admin(node):
-    return node.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
+    return node.request("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
 
 
-def serve_page(site, node, guide, word, **scripts):
-    """Serves the guide's page that has this word, with its scripts."""
+def serve_page(site, node, guide, marker, **scripts):
+    """Serves the guide's page that contains `marker`, with its scripts."""
     for name, path in scripts.items():
         if not path or not os.path.exists(path):
             pytest.skip(f"{name}.js is not here: see README.md")
         site.files[f"/{name}.js"] = pathlib.Path(path).read_text()
     pages = re.findall(r"```html\n(.*?)```", (ROOT / "docs/guides" / guide).read_text(), re.S)
-    site.files["/"] = "<!doctype html><body>" + next(page for page in pages if word in page).replace(
+    site.files["/"] = "<!doctype html><body>" + next(page for page in pages if marker in page).replace(
         "127.0.0.1:6660", node.address
     )
 
@@ -64,9 +64,9 @@ async def test_htmx_swaps_a_raw_event_from_another_origin(browser, site, node, a
     )
     page = await shows_each_value(browser, site, node, admin, "gate", "{}")
     node.put("/html/key/other", "not for this element", admin)
-    assert node.ask("POST", "/html/publish/gate", {"value": "two\n\nlines"}, admin)[0] == 202
+    assert node.request("POST", "/html/publish/gate", {"value": "two\n\nlines"}, admin)[0] == 202
     await page.until(r"document.querySelector('p').textContent === 'two\n\nlines'")
-    node.ask("DELETE", "/html/key/gate", None, admin)
+    node.request("DELETE", "/html/key/gate", None, admin)
     await page.until("document.querySelector('p').innerHTML === ''")
 
 
@@ -89,7 +89,7 @@ async def test_Datastar_applies_a_raw_event(browser, site, node, admin):
 
 async def test_EventSource_shows_who_is_online_and_a_reload_makes_no_event(browser, site, node, admin):
     serve_page(site, node, "presence.md", "people")
-    node.ask("PUT", "/online", {"read": "granted", "write": "granted"}, admin)
+    node.request("PUT", "/online", {"read": "granted", "write": "granted"}, admin)
     pages = {}
     for name in "alice", "bob":
         token = subprocess.check_output(
@@ -112,7 +112,7 @@ async def test_EventSource_shows_who_is_online_and_a_reload_makes_no_event(brows
         await pages[name].until(f"people.textContent === '{''.join(pages)}'")
     await pages["bob"].run("window.isOld = true; location.reload()")
     await pages["bob"].until("!window.isOld && people.textContent === 'alicebob'")
-    assert node.ask("GET", "/online/key/bob", None, admin)[1]["version"] == 1
+    assert node.request("GET", "/online/key/bob", None, admin)[1]["version"] == 1
     await pages["alice"].until("people.textContent === 'alicebob'")
     await pages["bob"].close()
     await pages["alice"].until("people.textContent === 'alice'")

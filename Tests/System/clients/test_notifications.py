@@ -20,7 +20,7 @@ from clients.relay import Relay
 from clients.webkit import needs_webkit, webkit
 from harness import spread
 from harness.browser import ROOT, chromium
-from harness.http1 import Connection, Link, request
+from harness.http1 import Connection, Link, encode_request
 from harness.machine import engine
 from harness.members import Member, eventually
 from harness.node import binary
@@ -58,7 +58,7 @@ async def test_each_of_5000_notifications_arrives_once_and_in_order_through_a_ki
             member = members[repeated % 3]
             fields = ["Producer-Id: backend", "Producer-Epoch: 0", f"Producer-Seq: {sent // 10}"]
             with contextlib.suppress(OSError):
-                if member.ask("POST", "/inbox/log/alice", list(range(sent, sent + 10)), token, fields).status in (
+                if member.request("POST", "/inbox/log/alice", list(range(sent, sent + 10)), token, fields).status in (
                     200,
                     204,
                 ):
@@ -87,7 +87,8 @@ async def test_each_of_5000_notifications_arrives_once_and_in_order_through_a_ki
             await asyncio.to_thread(member.start(None if member is members[0] else members[0]).wait_ready)
         token = members[0].expect(200, "POST", "/auth/admin", {"secret": spread.ADMIN}).json["token"]
         eventually(
-            lambda: members[0].ask("PUT", "/inbox", {"consistency": "strong"}, token).status == 200, "no strong table"
+            lambda: members[0].request("PUT", "/inbox", {"consistency": "strong"}, token).status == 200,
+            "no strong table",
         )
         members[0].expect(201, "PUT", "/inbox/log/alice", [], token)
         allowed = 2000
@@ -129,9 +130,9 @@ async def stream_1500_tokens_with_two_reloads(browser, page_index):
         token = node.token("assistant")
         with Origin({"/": guide.replace("127.0.0.1:6660", f"127.0.0.1:{relay.port}")}) as site:
             page = await browser.open(site.url)
-            assert node.ask("PUT", "/answers/log/42", [], token)[0] == 201
+            assert node.request("PUT", "/answers/log/42", [], token)[0] == 201
             for count, text in enumerate(tokens, start=1):
-                assert node.ask("POST", "/answers/append/42", {"value": {"text": text}}, token)[0] == 201
+                assert node.request("POST", "/answers/append/42", {"value": {"text": text}}, token)[0] == 201
                 if count % 100 == 0:
                     await page.until(f"answer.textContent === {js(''.join(tokens[:count]))}")
                 if count in (500, 1000):
@@ -139,11 +140,11 @@ async def stream_1500_tokens_with_two_reloads(browser, page_index):
                 if count == 1250:
                     relay.cut()
             print(f"  {sum(len(text.encode()) for text in tokens)} bytes of text cost {relay.received} bytes")
-            assert node.ask("POST", "/answers/append/42", {"value": {"error": "It broke off."}}, token)[0] == 201
+            assert node.request("POST", "/answers/append/42", {"value": {"error": "It broke off."}}, token)[0] == 201
             await page.until("problem.textContent === 'It broke off.'")
             # The stop button.
-            assert node.ask("POST", "/answers/log/42", None, token, ["Stream-Closed: true"])[0] == 204
-            assert node.ask("POST", "/answers/append/42", {"value": "more"}, token)[0] == 409
+            assert node.request("POST", "/answers/log/42", None, token, ["Stream-Closed: true"])[0] == 204
+            assert node.request("POST", "/answers/append/42", {"value": "more"}, token)[0] == 409
             await page.close()
             return relay.received
 
@@ -168,8 +169,8 @@ def test_the_guide_closes_an_answer_whose_model_fails():
             env={"JWT_SECRET": SECRET, "PYTHONPATH": ROOT / "clients/python"},
         )
         assert "ZeroDivisionError" in ended.stderr, ended.stderr
-        assert node.ask("GET", "/answers/log/42")[1] == [{"text": "A"}, {"error": "The answer broke off."}]
-        assert node.ask("GET", "/answers/key/42")[1]["value"]["closed"] is True
+        assert node.request("GET", "/answers/log/42")[1] == [{"text": "A"}, {"error": "The answer broke off."}]
+        assert node.request("GET", "/answers/key/42")[1]["value"]["closed"] is True
 
 
 async def test_the_WebSocket_of_the_guide_gets_each_entry_once_through_a_kill_and_a_new_token(browser):
@@ -306,7 +307,7 @@ async def test_the_example_pushes_only_what_no_tab_has_shown(browser):
 
 async def test_ten_tabs_need_one_connection_and_a_switch_or_a_reload_makes_no_presence_event(browser):
     async with example(browser) as (node, tab, _):
-        admin = node.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
+        admin = node.request("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
         bob, tabs = await tab("bob", "desk"), [await tab()]
         presence = Link(node)
         presence.socket.sendall(
@@ -321,7 +322,7 @@ async def test_ten_tabs_need_one_connection_and_a_switch_or_a_reload_makes_no_pr
         # Alice's, Bob's and this test's.
         await asyncio.to_thread(
             eventually,
-            lambda: node.ask("GET", "/stats", None, admin)[1]["active_sse_connections"] == 3,
+            lambda: node.request("GET", "/stats", None, admin)[1]["active_sse_connections"] == 3,
             "hidden tabs keep their connections",
         )
         await reload(tabs[-1])
@@ -336,7 +337,7 @@ async def test_ten_tabs_need_one_connection_and_a_switch_or_a_reload_makes_no_pr
             await page.until("document.title === 'Inbox'")
         # Longer than a held key lingers.
         await asyncio.sleep(12)
-        assert b"data:" not in (heard := presence.socket.recv(65536)), heard
+        assert b"data:" not in (received := presence.socket.recv(65536)), received
         presence.socket.close()
 
 
@@ -447,8 +448,8 @@ async def test_a_user_of_the_example_cannot_forge_an_entry_fill_the_node_or_noti
         alice = await tab()
         token = await alice.run("fetch('/me').then((reply) => reply.json()).then(({ token }) => token)")
         for method, path in ("POST", "/inbox/append/1"), ("PUT", "/dismissed/key/1"), ("PUT", "/read/key/2"):
-            assert node.ask(method, path, {"value": 1}, token)[0] == 403
-        assert node.ask("PUT", "/read/key/1", {"value": "x" * 100_000}, token)[0] == 507
+            assert node.request(method, path, {"value": 1}, token)[0] == 403
+        assert node.request("PUT", "/read/key/1", {"value": "x" * 100_000}, token)[0] == 507
         for path, body in ("/send", {"to": "everybody", "text": "hi"}), ("/dismiss", {"offset": "no offset"}):
             assert (
                 await alice.run(
@@ -477,7 +478,7 @@ def members(home):
             member.start(None if member is members[0] else members[0]).wait_ready()
         token = members[0].expect(200, "POST", "/auth/admin", {"secret": spread.ADMIN}).json["token"]
         eventually(
-            lambda: members[0].ask("PUT", "/inbox", {"read": "granted"}, token).status == 200, "no rule can be set"
+            lambda: members[0].request("PUT", "/inbox", {"read": "granted"}, token).status == 200, "no rule can be set"
         )
         yield members
     finally:
@@ -495,7 +496,7 @@ REPORT_NOTHING = """{
 def time_of_end(member, token):
     """Opens a stream. The future has the time at which the node ends it."""
     link = Connection(member, 120)
-    link.send(request("GET", "/inbox/subscribe/1", token=token))
+    link.send(encode_request("GET", "/inbox/subscribe/1", token=token))
     assert (head := link.head()).status == 200
 
     def wait():
@@ -510,7 +511,7 @@ async def test_alice_signs_out_and_bob_signs_in_on_three_nodes(browser, members)
     """It prints the times. A busy machine can't promise them."""
 
     def statuses(token):
-        return [member.ask("GET", "/inbox/key/1", None, token).status for member in members]
+        return [member.request("GET", "/inbox/key/1", None, token).status for member in members]
 
     def token_of(page):
         return page.run("fetch('/me').then((reply) => reply.json()).then(({ token }) => token)")

@@ -6,7 +6,7 @@ import pytest
 
 from clients.shop import ROWS, STATE, Shop, shows
 from harness import until
-from harness.listeners import Stream
+from harness.subscribers import Stream
 
 pytestmark = [pytest.mark.all, pytest.mark.needs("chromium")]
 
@@ -42,13 +42,13 @@ async def test_a_customer_never_gets_the_rows_of_another(browser, shop):
         Stream(shop.node, "/orders/" + path, token, status=403).close()
         Stream(shop.node, "/orders/" + path, status=401).close()
     for path in ["store", "keys", "keys?prefix=1"]:
-        _, found = shop.node.ask("GET", "/orders/" + path, None, token)
+        _, found = shop.node.request("GET", "/orders/" + path, None, token)
         assert (path, list(found)) == (path, ["1/1"])
-    assert shop.node.ask("PUT", "/orders/key/1%2F1", {"value": "refunded"}, token)[0] == 403
+    assert shop.node.request("PUT", "/orders/key/1%2F1", {"value": "refunded"}, token)[0] == 403
 
     shop.sql("SELECT needletail.append('inbox/1', '1'), needletail.append('inbox/11', '1')")
-    until(lambda: shop.node.ask("GET", "/inbox/log/1", None, token) == (200, [1]), "she can't read her inbox")
-    assert shop.node.ask("GET", "/inbox/log/11", None, token)[0] == 403
+    until(lambda: shop.node.request("GET", "/inbox/log/1", None, token) == (200, [1]), "she can't read her inbox")
+    assert shop.node.request("GET", "/inbox/log/11", None, token)[0] == 403
 
     # An order that changes hands leaves the old customer's page.
     shop.sql("UPDATE orders SET customer_id = 2 WHERE id = 1")
@@ -65,7 +65,7 @@ async def test_a_sign_out_ends_the_token_and_empties_the_other_tab(browser, shop
     token = await second.run(TOKEN)
     await first.run("document.querySelector('#logout').requestSubmit()")
     await second.until("!document.querySelector('#login').hidden")
-    assert shop.node.ask("GET", "/orders/key/1%2F1", None, token)[0] == 401
+    assert shop.node.request("GET", "/orders/key/1%2F1", None, token)[0] == 401
 
 
 async def test_a_page_that_opens_while_the_node_is_down_becomes_live(browser, shop):
@@ -84,5 +84,7 @@ async def test_a_sign_out_does_not_wait_for_the_node(browser, shop):
     shop.node.start()
     shop.node.wait_ready()
     until(
-        lambda: shop.node.ask("GET", "/orders/key/1%2F1", None, token)[0] == 401, "the token is not revoked", pause=0.05
+        lambda: shop.node.request("GET", "/orders/key/1%2F1", None, token)[0] == 401,
+        "the token is not revoked",
+        pause=0.05,
     )

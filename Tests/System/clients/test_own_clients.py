@@ -56,11 +56,11 @@ class Scene:
             await run({{ client, node: "{self.url}", direct: "http://{self.node.address}", control: "{self.control.url}" }})"""
 
     def put_as_admin(self, path, body):
-        token = self.node.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
-        return self.node.ask("PUT", path, body, token)[0]
+        token = self.node.request("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
+        return self.node.request("PUT", path, body, token)[0]
 
-    def trouble(self, *words):
-        match words:
+    def trouble(self, *segments):
+        match segments:
             case "close", table:
                 assert self.put_as_admin(f"/{table}", {"read": "authenticated"}) == 200
             case "put", table, key, value:
@@ -74,7 +74,7 @@ class Scene:
             case ["silence"]:
                 self.relay.silence()
             case _:
-                raise ValueError(words)
+                raise ValueError(segments)
 
     def collect(self, subtests):
         while True:
@@ -92,15 +92,15 @@ class Scene:
 class Control(Files):
     def do_POST(self):
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
-        scene, words = self.server.scene, self.path.strip("/").split("/")
+        scene, segments = self.server.scene, self.path.strip("/").split("/")
         status, answer = 200, b"{}"
-        if words[0] == "report":
+        if segments[0] == "report":
             scene.reports.put(json.loads(body))
-        elif words[0] == "done":
+        elif segments[0] == "done":
             scene.reports.put(None)
         else:
             try:
-                scene.trouble(*words)
+                scene.trouble(*segments)
             except Exception as error:
                 status, answer = 500, repr(error).encode()
         self.send_response(status)
@@ -194,9 +194,9 @@ def kind(request, scene):
         yield make
     # A watch on a silenced connection would notice nothing.
     scene.relay.cut()
-    for listener in [thread for thread in threading.enumerate() if isinstance(thread, Listener)]:
-        listener.join(LIMIT_S)
-        assert not listener.is_alive(), "a watch goes on after its client was closed"
+    for subscriber in [thread for thread in threading.enumerate() if isinstance(thread, Subscriber)]:
+        subscriber.join(LIMIT_S)
+        assert not subscriber.is_alive(), "a watch goes on after its client was closed"
 
 
 @pytest.fixture(scope="module")
@@ -226,7 +226,7 @@ def anybody(scene, kind):
     return kind(scene.url)
 
 
-class Listener(threading.Thread):
+class Subscriber(threading.Thread):
     """What a watch yields, as `key=value`, with a `+` where it was there before."""
 
     def __init__(self, changes):
@@ -288,7 +288,7 @@ def test_python_writes_reads_changes_and_deletes_a_record(scene, kind, client, a
 def test_python_reaches_the_present_state_after_drains_kills_and_cuts(scene, client, anybody, table):
     for name in ["r1", "r2", "r3"]:
         client.put(table, name, 0)
-    everything = Listener(anybody.watch(table, prefix="r"))
+    everything = Subscriber(anybody.watch(table, prefix="r"))
     for name in ["r1", "r2", "r3"]:
         everything.until(f"+{name}=0")
     for number, what in enumerate(["drain", "kill", "cut"], start=1):
@@ -306,16 +306,16 @@ def test_python_reaches_the_present_state_after_drains_kills_and_cuts(scene, cli
 def test_python_stores_for_a_while_counts_and_deletes_by_prefix_and_watches_a_key_with_slashes(client, anybody, table):
     assert client.request("POST", f"/{table}/store?ttl=1h", {"p/1/a": 1, "p/2": 2}) == {"stored": 2}
     assert "expires_at" in client.get(table, "p/1/a")
-    one = Listener(anybody.watch(table, "p/1/a"))
+    one = Subscriber(anybody.watch(table, "p/1/a"))
     one.until("+p/1/a=1")
     assert client.request("GET", f"/{table}/count?prefix=p/") == {"count": 2}
     assert client.request("DELETE", f"/{table}/keys?prefix=p/") == {"deleted": 2}
     one.until("p/1/a Deleted")
 
 
-def test_python_notices_a_network_that_is_gone_without_a_word(scene, kind, client, table):
+def test_python_notices_a_network_that_is_gone_without_notice(scene, kind, client, table):
     client.put(table, "w", 1)
-    quiet = Listener(kind(scene.url, silence=2).watch(table, "w"))
+    quiet = Subscriber(kind(scene.url, silence=2).watch(table, "w"))
     quiet.until("+w=1")
     scene.trouble("silence")
     client.put(table, "w", 2)
@@ -325,14 +325,14 @@ def test_python_notices_a_network_that_is_gone_without_a_word(scene, kind, clien
 
 def test_python_a_closed_table_needs_a_token_and_a_function_has_the_next(scene, kind, client, table, token):
     scene.trouble("close", table + "x")
-    Listener(kind(scene.url).watch(table + "x")).until("refused 401")
+    Subscriber(kind(scene.url).watch(table + "x")).until("refused 401")
     asked = threading.Semaphore(0)
 
     def next_token():
         asked.release()
         return token()
 
-    closed = Listener(kind(scene.url, next_token).watch(table + "x"))
+    closed = Subscriber(kind(scene.url, next_token).watch(table + "x"))
     assert asked.acquire(timeout=LIMIT_S) and asked.acquire(timeout=LIMIT_S)
     client.put(table + "x", "k", 1)
     closed.events.append(closed.unread.get(timeout=LIMIT_S))
@@ -362,10 +362,10 @@ def unsteady_node():
 
     stand_in = Receiver()
     answers = iter([refuse, stand_in.hang_up, stand_in.never, accept])
-    stand_in.answers["/t/append/k"] = lambda post: next(answers, refuse)(post)
+    stand_in.replies["/t/append/k"] = lambda post: next(answers, refuse)(post)
     all_but_b = partial(accept_batch, unknown=["b"])
     batch_answers = iter([lambda _: (413, {}), stand_in.hang_up, all_but_b, accept_batch, accept_batch, all_but_b])
-    stand_in.answers["/t/append"] = lambda post: next(batch_answers, refuse)(post)
+    stand_in.replies["/t/append"] = lambda post: next(batch_answers, refuse)(post)
     return stand_in
 
 

@@ -88,7 +88,7 @@ def test_moves_files_and_follows_a_log(kind, home):
         assert refusal(client.append, "t", "log", "more").status == 409
         assert [entry["value"] for entry in client.follow("t", "log", "start")] == values
         assert [
-            client.count_after("t", *place) for place in [("log", None), ("log", offsets[0]), ("absent", None)]
+            client.count_after("t", *position) for position in [("log", None), ("log", offsets[0]), ("absent", None)]
         ] == [3, 2, 0]
 
 
@@ -126,7 +126,7 @@ def test_repeats_an_append_with_the_same_key_on_new_connections(kind):
         answers = iter(
             [lambda _: (503, {}, b'{"error":"No majority"}'), lambda _: (502, {}), node.hang_up, lambda _: (504, {})]
         )
-        node.answers["/t/append/k"] = lambda post: next(answers, accept)(post)
+        node.replies["/t/append/k"] = lambda post: next(answers, accept)(post)
         client = kind(node.url)
         assert client.append("t", "k", 1) == "7"
         assert len({(post.headers["idempotency-key"], post.body) for post in node.posts}) == 1
@@ -184,7 +184,7 @@ def batch_reply(post, **statuses):
 def test_keeps_each_request_of_a_batch_within_the_limits(kind):
     def request_sizes(key_count, value):
         with Receiver() as node:
-            node.answers["/t/append"] = batch_reply
+            node.replies["/t/append"] = batch_reply
             assert len(kind(node.url).append_many("t", range(key_count), value)["offsets"]) == key_count
             assert len({post.headers["idempotency-key"] for post in node.posts}) == 1
             return [len(post.json["keys"]) for post in node.posts]
@@ -205,7 +205,7 @@ def test_repeats_a_batch_after_a_lost_reply_and_then_only_its_keys_with_503(kind
                 batch_reply,
             ]
         )
-        node.answers["/t/append"] = lambda post: next(answers)(post)
+        node.replies["/t/append"] = lambda post: next(answers)(post)
         result = kind(node.url).append_many("t", ["a", "b", "c", "d"], 1)
         assert result == {"offsets": {"a": "7", "b": "7", "c": "7"}, "errors": {"d": {"status": 507, "error": "No"}}}
         assert ["".join(post.json["keys"]) for post in node.posts] == ["abcd", "abcd", "bc", "c", "c"]
@@ -216,12 +216,12 @@ def test_repeats_a_batch_after_a_lost_reply_and_then_only_its_keys_with_503(kind
 def test_reports_a_batch_whose_retry_time_has_ended(kind):
     with Receiver() as node:
         client = kind(node.url, retry_for=0)
-        node.answers["/t/append"] = partial(batch_reply, b=503)
+        node.replies["/t/append"] = partial(batch_reply, b=503)
         assert client.append_many("t", ["a", "b"], 1) == {
             "offsets": {"a": "7"},
             "errors": {"b": {"status": 503, "error": "No"}},
         }
-        node.answers["/t/append"] = 503
+        node.replies["/t/append"] = 503
         assert refusal(client.append_many, "t", ["a", "b"], 1).status == 503
 
 
@@ -275,7 +275,7 @@ async def test_gathered_requests_share_8_connections_beside_any_number_of_stream
 
 async def test_requests_that_hang_do_not_block_the_others():
     with Receiver() as node:
-        node.answers["/t/publish/frozen"] = node.never
+        node.replies["/t/publish/frozen"] = node.never
         async with needletail.AsyncClient(node.url, timeout=3600) as client:
             frozen = [asyncio.create_task(client.publish("t", "frozen", 1)) for _ in range(10)]
             await asyncio.to_thread(node.wait, "/t/publish/frozen", 10)
@@ -337,7 +337,7 @@ def test_repeats_a_message_only_if_it_was_not_sent(kind):
     def posts(call, path, first):
         answers = iter([first, lambda _: (204, {})])
         with Receiver() as node:
-            node.answers["/live" + path] = lambda post: next(answers)(post)
+            node.replies["/live" + path] = lambda post: next(answers)(post)
             try:
                 call(kind(node.url + "/live", retry_for=60))
             except (Refused, httpx.TransportError):

@@ -36,7 +36,7 @@ def connect(node):
     return lambda path: websockets.connect(f"ws://{node.address}{path}", max_size=None)
 
 
-async def hear(socket):
+async def receive(socket):
     return json.loads(await asyncio.wait_for(socket.recv(), LIMIT))
 
 
@@ -73,7 +73,7 @@ async def test_websockets_is_pinged_and_stays(connect):
         assert await socket.recv() == "still here"
 
 
-async def test_websockets_hears_the_right_close_code(connect):
+async def test_websockets_receives_the_right_close_code(connect):
     # Under a mask of zeros; the library itself would send none of them.
     for frame, code in [
         (b"\x81\x81\0\0\0\0\xff", 1007),
@@ -101,7 +101,7 @@ async def test_websockets_carries_out_operations(node, connect, alice, bob):
 
         async def ask(op, **members):
             await socket.send(json.dumps({"id": op, "op": op, **members}))
-            answer = await hear(socket)
+            answer = await receive(socket)
             assert answer["id"] == op
             return answer
 
@@ -114,7 +114,7 @@ async def test_websockets_carries_out_operations(node, connect, alice, bob):
     async with connect(f"/ws?access_token={bob}") as socket:
         node.put("/ops/key/hers", 1, alice)
         await socket.send(json.dumps({"id": 1, "op": "put", "table": "ops", "key": "hers", "value": 2}))
-        assert (await hear(socket))["status"] == 401
+        assert (await receive(socket))["status"] == 401
 
 
 async def test_websockets_subscribes_by_url_and_resumes(node, connect, alice):
@@ -122,12 +122,12 @@ async def test_websockets_subscribes_by_url_and_resumes(node, connect, alice):
         node.put("/live/key/a1", 1, alice)
         node.put("/live/key/b1", 1, alice)
         node.put("/live/key/a2", 2, alice)
-        heard = [await hear(socket) for _ in range(2)]
-        assert {event["key"] for event in heard} == {"a1", "a2"}
-        last = heard[-1]["id"]
+        received = [await receive(socket) for _ in range(2)]
+        assert {event["key"] for event in received} == {"a1", "a2"}
+        last = received[-1]["id"]
     node.put("/live/key/a3", 3, alice)
     async with connect(f"/live/subscribe?prefix=a&lastEventId={last}") as socket:
-        assert (await hear(socket))["key"] == "a3"
+        assert (await receive(socket))["key"] == "a3"
 
 
 async def test_websockets_subscribes_to_many_on_one_connection(connect, alice):
@@ -140,7 +140,7 @@ async def test_websockets_subscribes_to_many_on_one_connection(connect, alice):
             )
         answers, events = set(), set()
         while len(answers) < 200 or len(events) < 100:
-            message = await hear(socket)
+            message = await receive(socket)
             if "event" in message:
                 assert message["key"] not in events
                 events.add(message["key"])
@@ -149,12 +149,12 @@ async def test_websockets_subscribes_to_many_on_one_connection(connect, alice):
                 answers.add(message["id"])
 
 
-async def test_websockets_sees_many_listeners_hear_the_same(node, connect, alice):
+async def test_websockets_sees_many_subscribers_receive_the_same(node, connect, alice):
     sockets = [await connect("/crowd/subscribe/k") for _ in range(200)]
     for value in range(20):
         await asyncio.to_thread(node.put, "/crowd/key/k", value, alice)
     for socket in sockets:
-        values = [(await hear(socket))["value"]["value"] for _ in range(20)]
+        values = [(await receive(socket))["value"]["value"] for _ in range(20)]
         assert values == list(range(20)), values
     for socket in sockets:
         await socket.close()
@@ -171,46 +171,46 @@ async def test_httpx_sse_reads_a_stream_and_resumes(node, alice):
             url = f"http://{node.address}{path}"
             async with httpx_sse.aconnect_sse(client, "GET", url, headers=dict(headers)) as source:
                 assert source.response.headers["content-type"].startswith("text/event-stream")
-                heard = []
+                received = []
                 async for event in source.aiter_sse():
                     if not event.data:
                         continue
-                    heard.append(event)
-                    if len(heard) == count:
-                        return heard
+                    received.append(event)
+                    if len(received) == count:
+                        return received
 
         node.put("/sse/key/k", "first", alice)
         [first] = await listen("/sse/subscribe/k", 1)
         assert first.event == "message" and first.json()["initial"] is True
         assert first.retry or first.id
 
-        async def until_listeners(count):
-            while node.ask("GET", "/sse/subscribers/k")[1]["count"] != count:
+        async def until_subscribers(count):
+            while node.request("GET", "/sse/subscribers/k")[1]["count"] != count:
                 await asyncio.sleep(0.02)
 
-        await until_listeners(0)
+        await until_subscribers(0)
         reader = asyncio.create_task(listen("/sse/subscribe/k?initial=false", 3))
-        await until_listeners(1)
+        await until_subscribers(1)
         for value in "abc":
             node.put("/sse/key/k", value, alice)
-        heard = await reader
-        assert [event.json()["value"]["value"] for event in heard] == ["a", "b", "c"]
-        again = await listen("/sse/subscribe/k", 2, {"Last-Event-ID": heard[0].id})
+        received = await reader
+        assert [event.json()["value"]["value"] for event in received] == ["a", "b", "c"]
+        again = await listen("/sse/subscribe/k", 2, {"Last-Event-ID": received[0].id})
         assert [event.json()["value"]["value"] for event in again] == ["b", "c"]
         [reset, state] = await listen("/sse/subscribe/k", 2, {"Last-Event-ID": "another's"})
         assert reset.event == "reset" and state.json()["value"]["value"] == "c"
 
 
-async def test_a_restart_tells_listeners_goodbye_and_keeps_what_was_written(node, connect, alice):
+async def test_a_restart_tells_subscribers_goodbye_and_keeps_what_was_written(node, connect, alice):
     node.put("/kept/key/k", "before", alice)
     socket = await connect("/kept/subscribe/k")
-    last = (await hear(socket))["id"]
+    last = (await receive(socket))["id"]
     await asyncio.to_thread(node.restart)
-    assert (await hear(socket))["event"] == "bye"
+    assert (await receive(socket))["event"] == "bye"
     try:
         await asyncio.wait_for(socket.recv(), LIMIT)
     except websockets.ConnectionClosed as closed:
         assert closed.rcvd.code == 1001, closed
     async with connect(f"/kept/subscribe/k?lastEventId={last}") as socket:
-        assert (await hear(socket))["event"] == "reset"
-        assert (await hear(socket))["value"]["value"] == "before"
+        assert (await receive(socket))["event"] == "reset"
+        assert (await receive(socket))["value"]["value"] == "before"

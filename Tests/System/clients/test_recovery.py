@@ -68,10 +68,10 @@ class Window:
 
     async def node_reports(self, path, field, value):
         node = self.shop.node
-        admin = node.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
+        admin = node.request("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
         await asyncio.to_thread(
             until,
-            lambda: node.ask("GET", path, None, admin)[1][field] == value,
+            lambda: node.request("GET", path, None, admin)[1][field] == value,
             f"{field} of {path} is not {value}",
             pause=0.05,
         )

@@ -138,23 +138,23 @@ def test_scans_see_every_key(r):
 
 def test_channels_and_keyspace_events(r, client):
     client(username="admin", password="the operator's").config_set("notify-keyspace-events", "KEA")
-    listener = r.pubsub()
-    listener.subscribe("news")
-    listener.psubscribe("__keyspace@0__:told*")
-    heard = []
+    subscriber = r.pubsub()
+    subscriber.subscribe("news")
+    subscriber.psubscribe("__keyspace@0__:told*")
+    received = []
     end = time.monotonic() + LIMIT
-    while len(heard) < 2 and time.monotonic() < end:
-        if message := listener.get_message(timeout=1):
-            heard.append(message["type"])
-    assert heard == ["subscribe", "psubscribe"], heard
+    while len(received) < 2 and time.monotonic() < end:
+        if message := subscriber.get_message(timeout=1):
+            received.append(message["type"])
+    assert received == ["subscribe", "psubscribe"], received
     assert r.publish("news", "now") == 1
     r.set("told1", 1)
     told = []
     while len(told) < 2 and time.monotonic() < end:
-        if message := listener.get_message(timeout=1):
+        if message := subscriber.get_message(timeout=1):
             told.append((message["channel"], message["data"]))
     assert sorted(told) == [(b"__keyspace@0__:told1", b"set"), (b"news", b"now")], told
-    listener.close()
+    subscriber.close()
 
 
 def test_what_the_server_tells_of_itself(r, client):

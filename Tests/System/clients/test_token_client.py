@@ -80,7 +80,7 @@ def claims(subject="alice", **others):
 
 def owner(node, token):
     """Whom a record written with the token belongs to; None where it is refused."""
-    status, answer = node.ask("PUT", f"/t/key/k{time.monotonic_ns()}", {"value": 1}, token)
+    status, answer = node.request("PUT", f"/t/key/k{time.monotonic_ns()}", {"value": 1}, token)
     return answer["owner"] if status == 201 else None
 
 
@@ -90,9 +90,9 @@ def test_tokens_of_each_algorithm_work(node, keys, signed):
         assert owner(node, signed(algorithm, claims("auth0|65f1"))) == "app:auth0|65f1"
     account = node.token("alice")
     assert owner(node, account) == "alice"
-    status, _ = node.ask("PUT", "/t/key/hers", {"value": 1}, account)
+    status, _ = node.request("PUT", "/t/key/hers", {"value": 1}, account)
     assert status == 201
-    status, _ = node.ask("PUT", "/t/key/hers", {"value": 2}, signed("HS256"))
+    status, _ = node.request("PUT", "/t/key/hers", {"value": 2}, signed("HS256"))
     assert status == 401, "the application's alice took the account's record"
 
 
@@ -198,11 +198,13 @@ def test_forgeries_do_not(node, jwt, keys, signed):
     for name, token in forged.items():
         if name != "an admin by a public key":
             assert owner(node, token) is None, name
-        status, _ = node.ask("PUT", "/t", {"read": "admin"}, token)
+        status, _ = node.request("PUT", "/t", {"read": "admin"}, token)
         assert status in (401, 403), name
-    assert node.ask("POST", "/token/revoke", {"sub": "alice"}, signed("RS256", claims(needletail="backend")))[0] == 403
+    assert (
+        node.request("POST", "/token/revoke", {"sub": "alice"}, signed("RS256", claims(needletail="backend")))[0] == 403
+    )
     assert owner(node, ".".join(good)) == "app:alice"
-    status, _ = node.ask("PUT", "/t", {"read": "public"}, signed("HS256", claims(needletail="admin")))
+    status, _ = node.request("PUT", "/t", {"read": "public"}, signed("HS256", claims(needletail="admin")))
     assert status == 200
 
 

@@ -2,14 +2,14 @@
 
 import pytest
 
-from harness.members import settle
+from harness.members import await_replication
 
 
 @pytest.fixture
 def nodes(shared_cluster):
     """The running nodes, once each of them has the changes of all others."""
     nodes, _ = shared_cluster
-    settle(nodes)
+    await_replication(nodes)
     return nodes
 
 

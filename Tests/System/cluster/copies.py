@@ -13,7 +13,7 @@ from pathlib import Path
 
 from cluster.spread import map_of
 from harness import until
-from harness.members import eventually, together
+from harness.members import eventually, parallel_map
 from harness.spread import group_of
 
 COPIES = 3
@@ -65,7 +65,7 @@ class Copies:
 
     def put(self, node):
         key = f"counted-{next(self.numbers):06}"
-        if node.ask("PUT", f"/counted/key/{key}", {"value": 1}, self.token).status != 201:
+        if node.request("PUT", f"/counted/key/{key}", {"value": 1}, self.token).status != 201:
             return None
         self.records[key] = time.monotonic()
         return key
@@ -74,10 +74,10 @@ class Copies:
         self.put(client.node)
         path = f"/file/admin/{next(self.numbers)}"
         content = self.random.randbytes(self.random.choices([0, 3000, 100_000, 1_200_000], [1, 14, 4, 1])[0])
-        answer = client.node.ask("PUT", path, content, self.token)
+        answer = client.node.request("PUT", path, content, self.token)
         if answer.status == 201 and self.random.random() < 0.8:
             self.files[path] = (answer.json["id"], content, time.monotonic())
-        elif answer.status == 201 and client.node.ask("DELETE", path, None, self.token).status < 300:
+        elif answer.status == 201 and client.node.request("DELETE", path, None, self.token).status < 300:
             self.deleted.append(path)
         time.sleep(1)
 
@@ -118,7 +118,7 @@ class Copies:
                 )
                 return done.stdout.startswith("All is well.")
 
-        return all(together(says_so, self.nodes))
+        return all(parallel_map(says_so, self.nodes))
 
     def compare(self):
         """True: all is well, by the status and by the disks."""

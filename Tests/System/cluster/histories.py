@@ -42,7 +42,7 @@ class Histories:
         self.answered[node] += 1
 
     def over_http(self, node, key, value):
-        answer = node.ask("PUT" if value else "GET", f"/db9/key/{key}", value and {"value": int(value)}, self.admin)
+        answer = node.request("PUT" if value else "GET", f"/db9/key/{key}", value and {"value": int(value)}, self.admin)
         if answer.status not in [200, 201, 404]:
             raise Refusal(answer.json["error"])
         return "OK" if value else None if answer.status == 404 else str(answer.json["value"])

@@ -8,9 +8,9 @@ from collections import Counter, namedtuple
 from contextlib import closing, contextmanager
 
 from harness.http1 import Connection
-from harness.listeners import SIGNING_KEY
-from harness.members import PATIENCE_S
+from harness.members import LONG_TIMEOUT_S
 from harness.producers import START
+from harness.subscribers import SIGNING_KEY
 from needletail import AsyncClient, sign_token
 
 TOKEN_S = 86400
@@ -156,9 +156,9 @@ class Inbox:
 def read_log(node, name):
     """The numbers in an inbox on this node, and whether no more can come. Raises OSError if the node can't tell now."""
     numbers, offset = [], START
-    with closing(Connection(node, PATIENCE_S)) as http:
+    with closing(Connection(node, LONG_TIMEOUT_S)) as http:
         while True:
-            answer = http.ask("GET", f"/inbox/log/{name}?offset={offset}", None, BACKEND)
+            answer = http.request("GET", f"/inbox/log/{name}?offset={offset}", None, BACKEND)
             if answer.status == 404:
                 return [], True
             if answer.status != 200:

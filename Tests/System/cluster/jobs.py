@@ -5,7 +5,7 @@ import time
 from contextlib import closing, contextmanager, suppress
 from itertools import count
 
-from harness.members import Redis, eventually, settle
+from harness.members import Redis, await_replication, eventually
 from harness.resp import Refusal
 
 CONFIRMED_MIN = 100
@@ -55,7 +55,7 @@ class Jobs:
                 self.pop(redis)
         yield
         if self.is_resting:
-            settle(self.nodes)
+            await_replication(self.nodes)
         self.is_resting = False
 
     def confirmed(self):

@@ -47,17 +47,17 @@ def unexplained(history):
         if first == len(answered):
             return []
         furthest, first_end = max(furthest, first), NEVER
-        for place in range(first, len(answered)):
-            one = answered[place]
-            if done >> place & 1:
+        for index in range(first, len(answered)):
+            one = answered[index]
+            if done >> index & 1:
                 continue
             if one.began > first_end:
                 break
             first_end = min(first_end, one.ended)
             after, reply = apply(value, one.verb, one.argument)
             if reply == one.result:
-                add(done | 1 << place, used, 0, after)
-        for place, one in enumerate(unsure):
-            if not used >> place & 1 and one.began <= first_end:
-                add(done, used | 1 << place, guesses + 1, apply(value, one.verb, one.argument)[0])
+                add(done | 1 << index, used, 0, after)
+        for index, one in enumerate(unsure):
+            if not used >> index & 1 and one.began <= first_end:
+                add(done, used | 1 << index, guesses + 1, apply(value, one.verb, one.argument)[0])
     return answered[max(0, furthest - 5) : furthest + 5]

@@ -3,7 +3,7 @@
 from contextlib import closing
 
 from harness.http1 import Connection
-from harness.members import PATIENCE_S, Redis, eventually, settle
+from harness.members import LONG_TIMEOUT_S, Redis, await_replication, eventually
 from harness.producers import Log, Producer
 
 
@@ -11,7 +11,7 @@ class Appender:
     """A producer's connections to one node."""
 
     def __init__(self, node):
-        self.node, self.http, self.redis = node, Connection(node, PATIENCE_S), Redis(node)
+        self.node, self.http, self.redis = node, Connection(node, LONG_TIMEOUT_S), Redis(node)
 
     def close(self):
         self.http.close()
@@ -24,7 +24,8 @@ class Appends:
     def __init__(self, nodes, token):
         self.nodes, self.token, self.round = nodes, token, 0
         eventually(
-            lambda: nodes[0].ask("PUT", "/appends", {"logs": "eventual"}, token).status == 200, "the rule is refused"
+            lambda: nodes[0].request("PUT", "/appends", {"logs": "eventual"}, token).status == 200,
+            "the rule is refused",
         )
 
     def begin(self):
@@ -34,10 +35,10 @@ class Appends:
         self.producers = {
             (log, node): Producer(log, node.name) for log in [self.strong, self.eventual] for node in self.nodes
         }
-        with closing(Connection(self.nodes[0], PATIENCE_S)) as connection:
+        with closing(Connection(self.nodes[0], LONG_TIMEOUT_S)) as connection:
             for log in [self.strong, self.eventual]:
                 eventually(lambda: log.create(connection), f"{log.path} cannot be created")
-        settle(self.nodes)
+        await_replication(self.nodes)
         self.failure = None
 
     def append_strong(self, client):
@@ -62,7 +63,7 @@ class Appends:
         for log in [self.strong, self.eventual]:
             found = []
             for node in self.nodes:
-                with closing(Connection(node, PATIENCE_S)) as connection:
+                with closing(Connection(node, LONG_TIMEOUT_S)) as connection:
                     found.append(log.check(connection))
             assert found == found[:1] * len(found)
             if not found[0]:

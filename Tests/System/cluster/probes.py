@@ -7,20 +7,22 @@ from harness.members import eventually
 from harness.resp import Refusal
 
 
-def refused(node, *words):
+def refused(node, *arguments):
     try:
-        node.redis(*words)
+        node.redis(*arguments)
     except Refusal as refusal:
         return str(refusal)
-    raise AssertionError(f"{words[0]} was not refused")
+    raise AssertionError(f"{arguments[0]} was not refused")
 
 
-def is_down(node, *words):
-    return refused(node, *words).startswith("CLUSTERDOWN")
+def is_down(node, *arguments):
+    return refused(node, *arguments).startswith("CLUSTERDOWN")
 
 
 def await_minority(node):
-    eventually(lambda: node.hears() == 1 and node.ask("GET", "/ready").status == 503, f"{node.name} stays ready")
+    eventually(
+        lambda: node.alive_count() == 1 and node.request("GET", "/ready").status == 503, f"{node.name} stays ready"
+    )
 
 
 def make_key(node, token):
@@ -29,7 +31,7 @@ def make_key(node, token):
 
 
 def gauge(node, name):
-    lines = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode().splitlines()
+    lines = node.request("GET", "/metrics", headers=["Accept: text/plain"]).body.decode().splitlines()
     return next((int(line.split()[1]) for line in lines if line.startswith(f"needletail_cluster_{name} ")), None)
 
 
@@ -37,18 +39,18 @@ def option(node, name):
     return node.redis("CONFIG", "GET", name)[1]
 
 
-def done(node, *words):
+def done(node, *arguments):
     """Repeats a command until the node takes it."""
 
     def reply():
         with suppress(Refusal):
-            return node.redis(*words)
+            return node.redis(*arguments)
 
-    return eventually(reply, f"{node.name} refuses {words}")
+    return eventually(reply, f"{node.name} refuses {arguments}")
 
 
-def await_warning(node, words, since=0):
-    eventually(lambda: f" warn {words}" in node.log()[since:], f"{node.name} does not warn: {words}")
+def await_warning(node, text, since=0):
+    eventually(lambda: f" warn {text}" in node.log()[since:], f"{node.name} does not warn: {text}")
 
 
 def peak_mib(node):

@@ -4,7 +4,7 @@ import random
 from contextlib import closing
 
 from cluster.probes import gauge
-from harness.members import Redis, eventually, settle
+from harness.members import Redis, await_replication, eventually
 
 NAMES = [f"member {number:040}" for number in range(2000)]
 
@@ -19,11 +19,11 @@ class Collections:
                 ("DEL", "hash", "set", "ranks", "list"),
                 ("SET", "text", "".join(NAMES)),
                 ("SADD", "set", *NAMES),
-                ("HSET", "hash", *[word for name in NAMES for word in (name, 0)]),
+                ("HSET", "hash", *[argument for name in NAMES for argument in (name, 0)]),
                 ("RPUSH", "list", *NAMES),
-                ("ZADD", "ranks", *[word for name in NAMES for word in (0, name)]),
+                ("ZADD", "ranks", *[argument for name in NAMES for argument in (0, name)]),
             )
-        settle(nodes)
+        await_replication(nodes)
 
     def change(self, redis):
         name, number = self.random.choice(NAMES), self.random.randrange(1000)
@@ -70,7 +70,7 @@ def sent_bytes(nodes):
     for node in nodes:
 
         def renewed():
-            return node.ask("GET", "/membership?detail=1").json[f"{node.host}:{node.port}"]["last_heartbeat"]
+            return node.request("GET", "/membership?detail=1").json[f"{node.host}:{node.port}"]["last_heartbeat"]
 
         before = renewed()
         eventually(lambda: renewed() > before, "the figures stand still")

@@ -28,11 +28,11 @@ from cluster.logs import Appender, Appends
 from cluster.redis_collections import Collections
 from cluster.spread import Mover, map_of
 from harness import SEED
-from harness.listeners import Stream
-from harness.members import PATIENCE_S, Member, Redis, eventually, settle, together
+from harness.members import LONG_TIMEOUT_S, Member, Redis, await_replication, eventually, parallel_map
 from harness.network import has_network
 from harness.resp import Refusal
 from harness.strong import Strong
+from harness.subscribers import Stream
 
 FAULTS = ["kill", "freeze", "partition", "half-cut", "wipe", "restart", "kill-all", "power", "power-all"]
 SPREAD_FAULTS = [
@@ -164,7 +164,7 @@ class Subscriber:
                         "/default/subscribe?prefix=node&prefix=shared",
                         self.token,
                         last_id=self.id,
-                        timeout=PATIENCE_S,
+                        timeout=LONG_TIMEOUT_S,
                     )
                 ) as stream,
             ):
@@ -204,10 +204,10 @@ def cut_power(writers, nodes, seconds):
     """An eventual write must survive once a node with power has it, or once its second is synced."""
     for writer in writers:
         writer.may_lose = True
-    settle(nodes)
+    await_replication(nodes)
     if len(writers) == len(nodes):
         time.sleep(2)
-    together(Member.cut_power, [writer.node for writer in writers])
+    parallel_map(Member.cut_power, [writer.node for writer in writers])
     time.sleep(seconds)
     for writer in writers:
         writer.stop()
@@ -217,7 +217,7 @@ def cut_power(writers, nodes, seconds):
 
 
 def cut_link(nodes, seconds):
-    """Each of the two oldest nodes is then the oldest that it hears, and both hear a majority."""
+    """Each of the two oldest nodes is then the oldest that it sees, and both see a majority."""
     first, second, witness = sorted(nodes, key=lambda node: node.joined_at)[:3]
 
     def rests():
@@ -232,24 +232,26 @@ def cut_link(nodes, seconds):
         return map_of(witness)["number"] == number
 
     first.cut([second])
-    eventually(lambda: first.hears() < len(nodes) > second.hears(), "a node that is cut off counts as alive")
+    eventually(
+        lambda: first.alive_count() < len(nodes) > second.alive_count(), "a node that is cut off counts as alive"
+    )
     eventually(rests, "the map keeps changing while one link is cut")
     first.cut([second], "del")
 
 
 def fill_disk(victim, others, seconds, copies):
     def is_full():
-        # This uses up the room that the journals have reserved. Every node has the table.
+        # This uses up the space that the journals have reserved. Every node has the table.
         with closing(Redis(others[0])) as redis, suppress(Refusal):
             redis.pipeline(("SELECT", 1), *[("SET", f"pad{number}", "x" * 100_000) for number in range(10)])
-        return victim.ask("GET", "/ready").status == 503 or time.sleep(0.2)
+        return victim.request("GET", "/ready").status == 503 or time.sleep(0.2)
 
     with victim.full_disk():
         eventually(is_full, f"{victim.name} stays ready with a full disk")
         keys = [eventually(lambda: copies.put(others[0]), "the other nodes take no writes") for _ in range(60)]
         for node in others:
             eventually(
-                lambda: all(node.ask("GET", f"/counted/key/{key}").status == 200 for key in keys),
+                lambda: all(node.request("GET", f"/counted/key/{key}").status == 200 for key in keys),
                 f"{node.name} does not find new records while the disk of {victim.name} is full",
             )
         time.sleep(seconds)
@@ -277,18 +279,18 @@ def strike(fault, writer, writers, nodes, seconds, copies):
     elif fault == "wipe":
         # A write that has not left its node is lost with the disk. Under a map, any node's clients write there.
         resting = writers if copies else [writer]
-        together(Writer.stop, resting)
-        settle(nodes)
+        parallel_map(Writer.stop, resting)
+        await_replication(nodes)
         if copies:
             copies.await_all()
         victim.wipe()
         time.sleep(seconds)
         victim.start(others[0])
         victim.joined_at = time.monotonic()
-        together(Writer.start, resting)
+        parallel_map(Writer.start, resting)
     else:
         victims = nodes if fault == "kill-all" else [victim, others[-1]] if fault == "kill-two" else [victim]
-        together(Member.drain if fault == "restart" else Member.kill, victims)
+        parallel_map(Member.drain if fault == "restart" else Member.kill, victims)
         time.sleep(seconds)
         for node in victims:
             node.start()
@@ -313,10 +315,10 @@ def compare(nodes, writers, subscribers):
         subscriber.check(keys)
     for node in nodes:
         eventually(
-            lambda: node.ask("GET", "/metrics").json["queue_size"] == 0,
+            lambda: node.request("GET", "/metrics").json["queue_size"] == 0,
             f"the engine does not store the changes of {node.name}",
         )
-    counts = sorted(together(lambda node: node.redis("INCR", "rounds"), nodes * 3))
+    counts = sorted(parallel_map(lambda node: node.redis("INCR", "rounds"), nodes * 3))
     assert counts == list(range(counts[0], counts[0] + 3 * len(nodes)))
 
 
@@ -352,7 +354,7 @@ def strike_in_rounds(subtests, nodes, faults, rounds, is_spread=False):
     faults = allowed_faults(faults, nodes)
     print("faults:", *faults[:rounds])
     dice, mover = random.Random(SEED), Mover(nodes) if is_spread else None
-    # The longest fault outlasts an election, and the patience of a strong request.
+    # The longest fault outlasts an election, and the timeout of a strong request.
     lengths = [0.1, 1, 3, 6] + [12] * (rounds > 1)
     histories = Histories(nodes, SEED)
     collections, jobs = Collections(nodes, SEED), Jobs(nodes, SEED)
@@ -376,20 +378,20 @@ def strike_in_rounds(subtests, nodes, faults, rounds, is_spread=False):
         histories.begin()
         jobs.begin()
         appends.begin()
-        together(Writer.start, writers)
+        parallel_map(Writer.start, writers)
         write_some()
         if mover:
             copies.begin()
             mover.begin(dice)
             time.sleep(dice.random() * 2)
         strike(fault, victim, writers, nodes, seconds, copies)
-        together(Member.wait_ready, nodes)
+        parallel_map(Member.wait_ready, nodes)
         if mover:
             mover.finish()
             notes.append(f"{mover.moved} copies of groups have moved")
         write_some()
-        together(Writer.stop, writers)
-        settle(nodes)
+        parallel_map(Writer.stop, writers)
+        await_replication(nodes)
         compare(nodes, writers, subscribers)
         collections.check()
         histories.check()

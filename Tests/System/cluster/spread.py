@@ -9,7 +9,7 @@ from harness.strong import make_strong
 
 
 def map_of(node):
-    return node.ask("GET", "/membership?map=1").json
+    return node.request("GET", "/membership?map=1").json
 
 
 def holders(nodes, key):
@@ -63,7 +63,7 @@ class Mover:
 
     def weigh(self, node, weight):
         def is_taken():
-            # A node that has just started may not hear the others yet.
+            # A node that has just started may not see the others yet.
             with suppress(Refusal):
                 return self.nodes[0].redis("CLUSTER", "RESHARD", node.name, weight)
 

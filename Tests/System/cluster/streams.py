@@ -2,7 +2,7 @@
 
 from contextlib import closing
 
-from harness.members import Redis, eventually, settle
+from harness.members import Redis, await_replication, eventually
 
 
 def connect(node, database):
@@ -30,11 +30,11 @@ def share_entries(nodes, database):
         assert second("XACK", "orders", "g", *added[:45]) == 45
         assert third("XAUTOCLAIM", "orders", "g", 0, 0, 0, "COUNT", 2, "JUSTID")[1] == added[45:47]
         assert first("XDEL", "orders", added[3]) == 1
-        settle(nodes)
+        await_replication(nodes)
         for redis in clients:
             assert redis("XPENDING", "orders", "g") == [15, added[45], added[59], [["0", "2"], ["1", "3"], ["2", "10"]]]
             assert [entry[0] for entry in redis("XRANGE", "orders", "-", "+")] == added[:3] + added[4:]
-        second.post(["XREAD", "BLOCK", 0, "STREAMS", "orders", "$"])
+        second.send_only(["XREAD", "BLOCK", 0, "STREAMS", "orders", "$"])
         eventually(lambda: "blocked_clients:1" in nodes[1].redis("INFO", "clients"), "the reader waits")
         new = third("XADD", "orders", "*", "n", 60)
         assert second.reply() == [["orders", [[new, ["n", "60"]]]]]

@@ -8,7 +8,7 @@ import pytest
 
 from cluster.clusters import members, node_command
 from cluster.probes import peak_mib
-from harness.members import Redis, eventually, settle
+from harness.members import Redis, await_replication, eventually
 from harness.node import binary
 from harness.resp import Refusal
 
@@ -19,7 +19,7 @@ def test_changes_behind_an_open_transaction_do_not_pile_up(home):
     with members(home, 2, [*node_command(), "--ttl", "10s"]) as (two, one):
         one.start(None, "--shards", "1").wait_ready()
         two.start(one).wait_ready()
-        settle([one, two])
+        await_replication([one, two])
         redis, before = Redis(one), peak_mib(one)
         redis.pipeline(("HSET", "long", "a", "v" * (3 << 20), "b", 0), ("HEXPIRE", "long", 999, "FIELDS", 1, "b"))
         script = "redis.call('SET', KEYS[1], 1) while redis.call('TIME')[1] + 0 < ARGV[1] + 0 do end"
@@ -48,7 +48,7 @@ def test_a_node_that_drops_its_outbox_loses_no_update_and_confirms_nothing_early
     with members(home, 2, [*node_command(), "--ttl", "20s"]) as (one, two):
         one.start().wait_ready()
         two.start(one).wait_ready()
-        settle([one, two])
+        await_replication([one, two])
         redis, keys = Redis(one), [f"n{number}" for number in range(100)]
         redis("SET", "big", "x" * (4 << 20))
         redis.pipeline(("MULTI",), *[("COPY", "big", f"copy{number}") for number in range(40)], ("EXEC",))

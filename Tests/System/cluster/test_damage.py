@@ -17,7 +17,7 @@ from cluster.probes import await_minority, done, refused
 from harness import MEASURING, until
 from harness.file_damage import Backup, cut, files_of, flip, used_bytes
 from harness.machine import engine, need
-from harness.members import ADMIN, PATIENCE_S, Member, eventually, log_in, settle, together
+from harness.members import ADMIN, LONG_TIMEOUT_S, Member, await_replication, eventually, log_in, parallel_map
 from harness.network import has_network
 from harness.node import Node, binary, freeze
 from harness.pauses import Writers
@@ -27,7 +27,7 @@ from harness.strong import EVENTUAL
 
 pytestmark = pytest.mark.usefixtures("network")
 
-#: Appends resume so soon after full disks have room again.
+#: Appends resume so soon after full disks have space again.
 RESUME_S = 15
 #: Longer than a node waits before it sweeps the pages that no log uses, or gives a request up.
 WATCH_S = 15
@@ -67,19 +67,19 @@ class Cluster(ExitStack):
         first.expect(200, "PUT", "/safe", {"consistency": "strong"}, self.admin)
         for _ in range(count - 1):
             self.add()
-        self.settle()
+        self.await_stable()
         self.write(first, 5)
         self.await_written()
 
-    def settle(self):
-        together(Member.wait_ready, self.nodes)
-        settle(self.nodes)
+    def await_stable(self):
+        parallel_map(Member.wait_ready, self.nodes)
+        await_replication(self.nodes)
         for node in self.nodes:
             self.append(node, "inbox/probe", 0)
 
     def try_append(self, node, topic="inbox/probe", value=0, key=None):
         headers = [f"Idempotency-Key: {key}"] if key else []
-        return node.ask("POST", "/" + topic.replace("/", "/append/"), {"value": value}, self.admin, headers).status
+        return node.request("POST", "/" + topic.replace("/", "/append/"), {"value": value}, self.admin, headers).status
 
     def append(self, node, topic, value):
         """Retries as a backend does."""
@@ -87,14 +87,14 @@ class Cluster(ExitStack):
         eventually(lambda: self.try_append(node, topic, value, key) == 201, f"{node.name} takes no append")
 
     def try_put(self, node, topic, value):
-        return node.ask("PUT", "/" + topic.replace("/", "/key/"), {"value": value}, self.admin).status
+        return node.request("PUT", "/" + topic.replace("/", "/key/"), {"value": value}, self.admin).status
 
     def put(self, node, topic, value):
         eventually(lambda: self.try_put(node, topic, value) == 201, f"{node.name} takes no write to {topic}")
 
     def delete(self, node, topic):
         eventually(
-            lambda: node.ask("DELETE", "/" + topic.replace("/", "/key/"), None, self.admin).status in (200, 404),
+            lambda: node.request("DELETE", "/" + topic.replace("/", "/key/"), None, self.admin).status in (200, 404),
             f"{node.name} does not delete {topic}",
         )
 
@@ -107,7 +107,7 @@ class Cluster(ExitStack):
 
     def value(self, node, topic):
         """This node's own copy, or None."""
-        answer = node.ask("GET", "/" + topic.replace("/", "/key/"), None, self.admin, EVENTUAL)
+        answer = node.request("GET", "/" + topic.replace("/", "/key/"), None, self.admin, EVENTUAL)
         return answer.json["value"] if answer.status == 200 else None
 
     def entries(self, node, topic):
@@ -128,7 +128,7 @@ class Cluster(ExitStack):
         self.await_entries("inbox/all", self.written, nodes)
 
     def has_all_members(self, node):
-        return sorted(node.ask("GET", "/membership").json) == sorted(one.address for one in self.nodes)
+        return sorted(node.request("GET", "/membership").json) == sorted(one.address for one in self.nodes)
 
     def await_members(self):
         for node in self.nodes:
@@ -136,7 +136,7 @@ class Cluster(ExitStack):
 
     def await_whole(self):
         """Every member takes writes, has all that were acknowledged, and says that it is well."""
-        self.settle()
+        self.await_stable()
         self.await_members()
         for node in self.nodes:
             self.write(node, 1)
@@ -150,7 +150,7 @@ class Cluster(ExitStack):
             node.kill()
             self.nodes.remove(node)
         for node in self.nodes:
-            eventually(lambda: node.hears() == len(self.nodes), f"{node.name} still hears a dead node")
+            eventually(lambda: node.alive_count() == len(self.nodes), f"{node.name} still hears a dead node")
 
     def forget(self, node, *force):
         done(self.nodes[0], "CLUSTER", "FORGET", node.name, *force)
@@ -195,7 +195,7 @@ def repeat(work, seconds=WATCH_S):
 
 
 def problems(node):
-    return {problem["name"]: problem["message"] for problem in node.ask("GET", "/metrics").json["problems"]}
+    return {problem["name"]: problem["message"] for problem in node.request("GET", "/metrics").json["problems"]}
 
 
 def is_whole(node):
@@ -218,7 +218,7 @@ def cut_links(node, others):
 @contextmanager
 def apart(one, two):
     cut_links(one, [two])
-    eventually(lambda: one.hears() == two.hears() == 1, "the two still hear each other")
+    eventually(lambda: one.alive_count() == two.alive_count() == 1, "the two still hear each other")
     yield
     one.cut([two], "del")
 
@@ -229,14 +229,14 @@ def test_two_members_that_were_three_refuse_appends_while_their_link_is_cut(home
         cluster.lose(three)
         cluster.forget(three)
         for _ in "before a restart", "after it":
-            cluster.settle()
+            cluster.await_stable()
             cluster.write(one, 1)
             cluster.await_written()
             with apart(one, two):
                 assert [cluster.try_append(node, "inbox/all") for node in cluster.nodes] == [503, 503]
-                together(Member.kill, cluster.nodes)
-            together(Member.start, cluster.nodes)
-        cluster.settle()
+                parallel_map(Member.kill, cluster.nodes)
+            parallel_map(Member.start, cluster.nodes)
+        cluster.await_stable()
         for node in cluster.nodes:
             await_problem(node, "two_members")
         cluster.add()
@@ -354,10 +354,10 @@ class LostTail:
             self.intact.kill()
         self.lagging.cut([self.damaged], "del")
         self.damaged.start()
-        eventually(lambda: self.damaged.hears() == self.lagging.hears() == 2, "the two do not meet")
+        eventually(lambda: self.damaged.alive_count() == self.lagging.alive_count() == 2, "the two do not meet")
 
     def check_read(self, node):
-        status = node.ask("GET", f"/safe/key/{self.cluster.written[-1]}", None, self.cluster.admin).status
+        status = node.request("GET", f"/safe/key/{self.cluster.written[-1]}", None, self.cluster.admin).status
         if status not in (200, 503):
             raise AssertionError(f"{node.name} answers {status} to a strong read of an acknowledged write")
 
@@ -367,7 +367,7 @@ class LostTail:
             lambda: self.cluster.try_put(node, "safe/late", 1),
             lambda: self.cluster.try_append(node, "inbox/late"),
         ]
-        assert (node.name, together(lambda request: request(), requests)[1:]) == (node.name, [503, 503])
+        assert (node.name, parallel_map(lambda request: request(), requests)[1:]) == (node.name, [503, 503])
 
     def await_refusals(self):
         def names_the_damage(node):
@@ -376,10 +376,10 @@ class LostTail:
 
         def await_refusal(node):
             eventually(lambda: names_the_damage(node), f"{node.name} does not list engine_damaged with engine/streams")
-            eventually(lambda: node.ask("GET", "/ready").status == 503, f"{node.name} stays ready")
+            eventually(lambda: node.request("GET", "/ready").status == 503, f"{node.name} stays ready")
             self.check_refusals(node)
 
-        together(await_refusal, self.pair)
+        parallel_map(await_refusal, self.pair)
 
     def bring_back_intact(self):
         self.intact.cut(self.pair, "del")
@@ -416,7 +416,7 @@ def test_a_lagging_member_does_not_skip_the_messages_that_a_cut_stream_block_lac
     with three_nodes(home) as cluster:
         tail = LostTail(cluster, cut_stream, stop=Member.drain)
         tail.meet(kills_intact=True)
-        repeat(lambda: together(tail.check_read, tail.pair))
+        repeat(lambda: parallel_map(tail.check_read, tail.pair))
         tail.bring_back_intact()
         cluster.await_whole()
 
@@ -439,7 +439,7 @@ def test_a_member_that_is_killed_during_the_recovery_is_not_removed(home):
         tail.await_refusals()
         tail.bring_back_intact()
         victim = tail.damaged
-        until(lambda: "recovery begins" in victim.log(), "the recovery does not begin", seconds=PATIENCE_S)
+        until(lambda: "recovery begins" in victim.log(), "the recovery does not begin", seconds=LONG_TIMEOUT_S)
         victim.kill()
         watch(
             lambda: cluster.has_all_members(tail.intact) and cluster.has_all_members(tail.lagging),
@@ -490,7 +490,7 @@ def test_only_force_forgets_the_member_that_a_recovery_waits_for(home):
             if "FORCE" not in (error := refused(node, "CLUSTER", "FORGET", tail.intact.name)):
                 raise AssertionError(f"FORGET was refused with: {error}")
         cluster.forget(tail.intact, "FORCE")
-        cluster.settle()
+        cluster.await_stable()
         for node in cluster.nodes:
             cluster.write(node, 1)
             eventually(lambda: "engine_damaged" not in problems(node), f"{node.name} still lists engine_damaged")
@@ -632,7 +632,11 @@ def flip_record(node, key):
 def check_directory(directory):
     """What `needletail check` says of a directory that it must find damaged."""
     result = subprocess.run(
-        [binary(), "check", directory], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=PATIENCE_S
+        [binary(), "check", directory],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=LONG_TIMEOUT_S,
     )
     if result.returncode != 1:
         raise AssertionError(f"check ended with {result.returncode}, and said: {result.stdout}")
@@ -655,7 +659,7 @@ def needs_replacement(cluster, file=""):
         if file not in report.replace(node.directory, ""):
             raise AssertionError(f"check does not name the file: {report}")
         check_advises_replacement(report)
-        node.start().ends_with("empty --dir")
+        node.start().expect_exit("empty --dir")
         check_advises_replacement(node.log().splitlines()[-1])
     finally:
         # The next test needs three members too.
@@ -700,7 +704,7 @@ class TestOwnFiles:
             older = Backup(files_of(node.directory, "journal")[0], node.directory + ".journal")
             cluster.write(node, 20)
             repeat(lambda: cluster.try_append(node), seconds=JOURNAL_AGE_S)
-            settle(cluster.nodes)
+            await_replication(cluster.nodes)
             node.kill()
             older.restore()
 
@@ -719,14 +723,14 @@ class TestOwnFiles:
 
 def test_a_single_node_with_a_damaged_journal_is_told_to_restore_or_repair(home):
     with Node(binary(), home + "/data", "--fsync", "always", shards=1).wait_ready() as node:
-        token = node.ask("POST", "/auth/ada", {"secret": "a secret"}).json["token"]
+        token = node.request("POST", "/auth/ada", {"secret": "a secret"}).json["token"]
         for key in range(50):
-            assert node.ask("PUT", f"/notes/key/note{key}", {"value": 1}, token).status == 201
+            assert node.request("PUT", f"/notes/key/note{key}", {"value": 1}, token).status == 201
         node.kill()
         flip_record(node, "note10")
         report = check_directory(node.directory)
         node.start()
-        assert node.process.wait(PATIENCE_S) == 1
+        assert node.process.wait(LONG_TIMEOUT_S) == 1
         for text in report, node.log().splitlines()[-1]:
             if "backup" not in text or "--repair" not in text or "empty --dir" in text:
                 raise AssertionError(f"a single node gets this advice: {text}")
@@ -752,13 +756,13 @@ def overwrite_logs_on_a_cut_off_node(cluster):
         for entry in logs[topic]:
             cluster.append(one, topic, entry)
 
-    together(fill, logs)
+    parallel_map(fill, logs)
     for topic in replaced:
         cluster.put(alone, topic, "plain")
     for topic in deleted:
         cluster.delete(alone, topic)
     alone.cut([one, two], "del")
-    cluster.settle()
+    cluster.await_stable()
     for topic, entries in logs.items():
         cluster.await_entries(topic, entries)
     return logs
@@ -808,7 +812,7 @@ def check_audit_keeps_the_last_copy(cluster, has_it):
         node.expect(200, "GET", "/_test/damage?n=1&drop=1")
         eventually(lambda: not has_it(node), "the record is not dropped")
     # An audit compares only what all members have confirmed, which takes some seconds.
-    until(is_mended, "the others do not get the record back", seconds=PATIENCE_S, pause=1)
+    until(is_mended, "the others do not get the record back", seconds=LONG_TIMEOUT_S, pause=1)
     eventually(
         lambda: any("agreed record kept" in node.log() for node in cluster.nodes),
         "no log says that the record was kept",
@@ -839,7 +843,7 @@ def test_the_audit_keeps_a_strong_record_that_only_one_member_has(home):
     with three_nodes(home) as cluster:
         rules = {"consistency": "strong"}
         eventually(
-            lambda: cluster.nodes[0].ask("PUT", "/audited", rules, cluster.admin).status == 200,
+            lambda: cluster.nodes[0].request("PUT", "/audited", rules, cluster.admin).status == 200,
             "the table does not become strong",
         )
         cluster.put(cluster.nodes[0], "audited/1", "agreed")
@@ -861,6 +865,6 @@ def test_members_start_together_on_the_files_of_a_former_build(home):
             node.command[0] = binary()
             node.start()
         cluster.await_whole()
-        together(Member.drain, cluster.nodes)
-        together(Member.start, cluster.nodes)
+        parallel_map(Member.drain, cluster.nodes)
+        parallel_map(Member.start, cluster.nodes)
         cluster.await_whole()

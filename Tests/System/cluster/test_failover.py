@@ -62,7 +62,7 @@ class Scene(ExitStack):
             self.callback(node.kill)
             node.start(None if node is first else first).wait_ready()
         cluster = StrongCluster(self.nodes)
-        cluster.settle()
+        cluster.await_stable()
         return cluster
 
     def enter_or_skip(self, context, what):
@@ -84,16 +84,16 @@ def early_elections(nodes):
 
 
 def problems(node):
-    return {problem["name"]: problem["message"] for problem in node.ask("GET", "/metrics").json["problems"]}
+    return {problem["name"]: problem["message"] for problem in node.request("GET", "/metrics").json["problems"]}
 
 
 def lag_ms(witness, node):
-    return witness.ask("GET", "/membership?detail=1").json[node.address]["lag_ms"]
+    return witness.request("GET", "/membership?detail=1").json[node.address]["lag_ms"]
 
 
 def await_not_ready(node, reason):
     def says_so():
-        answer = node.ask("GET", "/ready")
+        answer = node.request("GET", "/ready")
         return answer.status == 503 and reason in answer.body.decode()
 
     eventually(says_so, f"/ready of {node.name} does not say 503 and '{reason}'")
@@ -163,7 +163,7 @@ def test_the_pinned_engine_refuses_the_vote_and_campaigns_early(scene):
         node.freeze()
     # A split vote or a busy machine can spoil a try. An engine that does not campaign early fails all of them.
     for _ in range(5):
-        leader, *followers = cluster.raft.settle()
+        leader, *followers = cluster.raft.await_stable()
         seconds = seconds_of(lambda: elect_by_hand(cluster.raft, leader, followers))
         if seconds <= EARLY_ELECTION_S_MAX:
             break
@@ -191,12 +191,12 @@ def test_random_vote_requests_among_kills_and_freezes_lose_nothing(scene, pytest
         return bool(cluster.raft.request_votes(node, term, candidate, count=1))
 
     for name, fault in itertools.islice(itertools.cycle(FAULTS.items()), pytestconfig.getoption("rounds") or ROUNDS):
-        leader, follower, _ = cluster.settle()
+        leader, follower, _ = cluster.await_stable()
         victim = dice.choice([leader, leader, follower])
         histories.begin()
         with (
-            Writers(scene.nodes, use_table, rest_s=0.02) as clients,
-            cluster.writers(scene.nodes, rest_s=0.05) as writers,
+            Writers(scene.nodes, use_table, interval_s=0.02) as clients,
+            cluster.writers(scene.nodes, interval_s=0.05) as writers,
         ):
             clients.await_more()
             with Writers(scene.nodes, request_votes) as requests:
@@ -205,7 +205,7 @@ def test_random_vote_requests_among_kills_and_freezes_lose_nothing(scene, pytest
                 cluster.repair(victim, fault)
                 requests.await_more(5)
             clients.await_more()
-        cluster.settle()
+        cluster.await_stable()
         histories.check()
         cluster.check_nothing_lost(writers)
         print(
@@ -223,7 +223,7 @@ def test_random_vote_requests_among_kills_and_freezes_lose_nothing(scene, pytest
 def test_a_follower_that_is_cut_off_refuses_at_once_and_begins_no_election(scene):
     need(has_network(), "network namespaces")
     cluster = scene.start()
-    leader, follower, alone = cluster.settle()
+    leader, follower, alone = cluster.await_stable()
     alone.cut([leader, follower])
     before = early_elections([alone])
     pending_s = seconds_to_refuse(cluster, alone, "pending")
@@ -238,15 +238,15 @@ def test_a_follower_that_is_cut_off_refuses_at_once_and_begins_no_election(scene
         writers.await_more()
     assert early_elections([alone]) == before
     alone.cut([leader, follower], "del")
-    cluster.settle()
+    cluster.await_stable()
     cluster.check_nothing_lost(writers)
-    eventually(lambda: alone.ask("GET", "/db9/key/refused").status == 404, "a refused write took effect")
+    eventually(lambda: alone.request("GET", "/db9/key/refused").status == 404, "a refused write took effect")
 
 
 def check_no_write_without_the_leader(scene, wipe):
     need(has_network(), "network namespaces")
     cluster = scene.start()
-    leader, stale, wiped = cluster.settle()
+    leader, stale, wiped = cluster.await_stable()
     candidate = cluster.raft.state(leader)["id"]
     # It keeps running: an engine that restarts without a majority may not run the group at all.
     stale.cut([leader, wiped])
@@ -258,7 +258,7 @@ def check_no_write_without_the_leader(scene, wipe):
     # The link to the leader stays cut, because its kernel would still deliver the missed writes.
     stale.cut([wiped], "del")
     wiped.start(stale)
-    with cluster.writers([stale, wiped], rest_s=0.1) as writers:
+    with cluster.writers([stale, wiped], interval_s=0.1) as writers:
         for _ in range(3):
             term = eventually(lambda: cluster.raft.state(stale), "the stale engine does not answer")["term"]
             cluster.raft.request_votes(stale, term + 1, candidate, count=1)
@@ -267,7 +267,7 @@ def check_no_write_without_the_leader(scene, wipe):
         stale.cut([leader], "del")
         leader.start()
         writers.await_more()
-    cluster.settle()
+    cluster.await_stable()
     cluster.check_nothing_lost(missed)
     cluster.check_nothing_lost(writers)
 
@@ -286,13 +286,13 @@ def test_a_stale_and_a_wiped_engine_take_no_write_until_the_leader_returns(scene
 
 
 @contextmanager
-def writes_without_election(cluster, rest_s):
+def writes_without_election(cluster, interval_s):
     def counts():
         return {"term": cluster.raft.term(), "early elections": early_elections(cluster.nodes)}
 
-    cluster.settle()
+    cluster.await_stable()
     before = counts()
-    with cluster.writers(cluster.nodes, rest_s=rest_s) as writers:
+    with cluster.writers(cluster.nodes, interval_s=interval_s) as writers:
         yield writers
         writers.await_more()
     print(f"{len(writers.acknowledged)} writes, and the longest pause took {writers.longest_pause_s():.2f} s")
@@ -307,7 +307,7 @@ def test_a_leader_with_some_syncs_of_400_ms_keeps_its_term(scene, pytestconfig):
     slow.directory = disk.path + "/data"
     cluster = scene.start()
     cluster.raft.make_leader(slow)
-    with writes_without_election(cluster, rest_s=0.02) as writers:
+    with writes_without_election(cluster, interval_s=0.02) as writers:
         for _ in range(3 * (pytestconfig.getoption("rounds") or ROUNDS)):
             writers.await_more()
             disk.stall(0.4)
@@ -318,11 +318,11 @@ def test_a_leader_with_some_syncs_of_400_ms_keeps_its_term(scene, pytestconfig):
 @pytest.mark.soak
 def test_a_leader_that_is_silent_for_a_moment_after_a_large_value_keeps_its_term(scene):
     cluster = scene.start()
-    leader, *followers = cluster.settle()
+    leader, *followers = cluster.await_stable()
     leader.redis("SET", "large", "x" * 8_000_000)
     for node in followers:
         eventually(lambda: node.redis("EXISTS", "large"), "the value does not arrive")
-    with writes_without_election(cluster, rest_s=0.02):
+    with writes_without_election(cluster, interval_s=0.02):
         # A busy machine does this to an engine that passes such values on.
         leader.signal_engine(signal.SIGSTOP)
         time.sleep(0.6)
@@ -334,7 +334,7 @@ def test_light_writes_in_a_quarter_of_a_processor_cause_no_election(scene, pytes
     for node in scene.nodes:
         launcher, _ = scene.enter_or_skip(limited(node.name, 0.25), "control groups")
         node.command = [*launcher, *node.command]
-    with writes_without_election(scene.start(), rest_s=0.1):
+    with writes_without_election(scene.start(), interval_s=0.1):
         time.sleep(pytestconfig.getoption("seconds") or QUARTER_S)
 
 
@@ -348,14 +348,14 @@ def hanging_sync(scene, call):
     faults = Faults(scene.home)
     stalled.environment = faults.environment
     cluster = scene.start()
-    # A node has no lag until the others have heard of its first sync.
+    # A node has no lag until the others have learned of its first sync.
     eventually(lambda: lag_ms(healthy, stalled), "the node reports no sync")
-    with Writers([healthy], lambda node, key: node.redis("SET", key, 1), rest_s=0.1):
+    with Writers([healthy], lambda node, key: node.redis("SET", key, 1), interval_s=0.1):
         faults.arm(call, HANG)
         eventually(lambda: faults.hits(call), "the node does not sync")
         yield scene.nodes
         faults.disarm(call)
-    cluster.settle()
+    cluster.await_stable()
     eventually(lambda: "sync_stalled" not in problems(stalled), "the problem stays")
 
 
@@ -364,7 +364,9 @@ def check_not_ready_but_alive(stalled, *others):
     eventually(lambda: "sync_stalled" in problems(stalled), "the stall is no problem")
     # The sync has hung for longer than --ttl by now, so only new heartbeats keep the node alive.
     for node in others:
-        eventually(lambda: node.hears() == 3 and "member_dead" not in problems(node), "the heartbeats have stopped")
+        eventually(
+            lambda: node.alive_count() == 3 and "member_dead" not in problems(node), "the heartbeats have stopped"
+        )
         node.wait_ready()
     stalled.expect(503, "GET", "/ready")
 
@@ -402,7 +404,7 @@ def test_a_stalled_node_without_a_majority_refuses_at_once_and_bounds_its_outbox
     faults.disarm("cluster_sync")
     for node in others:
         node.start()
-    cluster.settle()
+    cluster.await_stable()
     last = stalled.redis("GET", "key49")
     assert int(last) == 99_999
     for node in others:
@@ -428,4 +430,4 @@ def test_a_node_whose_cluster_thread_is_stopped_is_not_ready(scene):
     cluster = scene.start()
     with stopped_thread(scene.nodes[0], "cluster"):
         await_not_ready(scene.nodes[0], "cluster thread")
-    cluster.settle()
+    cluster.await_stable()

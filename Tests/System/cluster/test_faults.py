@@ -23,9 +23,9 @@ from cluster.probes import await_minority, await_warning, done, gauge, is_down, 
 from cluster.redis_collections import NAMES, Collections, sent_bytes
 from cluster.rounds import FAULTS, chosen_faults, disk_kind_for, strike_in_rounds
 from harness import until
-from harness.http1 import Connection, request
+from harness.http1 import Connection, encode_request
 from harness.machine import need
-from harness.members import ADMIN, PATIENCE_S, Member, Redis, eventually, log_in, settle, together
+from harness.members import ADMIN, LONG_TIMEOUT_S, Member, Redis, await_replication, eventually, log_in, parallel_map
 from harness.network import has_network
 from harness.resp import Refusal
 from harness.strong import EVENTUAL, STRONG, Strong, await_majority, make_strong
@@ -45,7 +45,7 @@ def shared_cluster(pytestconfig, tmp_path_factory):
 
 def test_a_value_too_long_to_travel_is_refused(nodes):
     nodes[0].redis("RPUSH", "huge", "x" * 6_000_000)
-    settle(nodes)
+    await_replication(nodes)
     assert "in a cluster" in refused(nodes[1], "RPUSH", "huge", "x" * 6_000_000)
     assert nodes[2].redis("LPOP", "huge") == "x" * 6_000_000
 
@@ -56,11 +56,11 @@ def test_a_write_of_another_node_waits_for_a_running_script(nodes):
         " if redis.call('GET', KEYS[1]) ~= first then return 'changed' end end return 'same'"
     )
     reader, writer = Redis(nodes[0]), Redis(nodes[1])
-    reader.post(*[("EVAL", script, 1, "steady")] * 5)
+    reader.send_only(*[("EVAL", script, 1, "steady")] * 5)
     for value in range(1000):
         writer("SET", "steady", value)
     assert [reader.reply() for _ in range(5)] == ["same"] * 5
-    settle(nodes)
+    await_replication(nodes)
     assert reader("GET", "steady") == "999"
 
 
@@ -69,7 +69,7 @@ def test_a_frozen_home_does_not_count_on_from_its_old_value(nodes):
     assert frozen.pipeline(("INCR", "frozen"), ("WAIT", 2, 0)) == [1, 2]
     nodes[0].freeze_machine()
     assert nodes[1].redis("INCR", "frozen") == 2
-    frozen.post(("INCR", "frozen"))
+    frozen.send_only(("INCR", "frozen"))
     nodes[0].signal(signal.SIGCONT)
     assert frozen.reply() == 3
 
@@ -87,13 +87,13 @@ def test_a_node_that_is_cut_off_gives_no_name_and_revives_no_key(nodes):
     alone, *others = nodes
     need(has_network(), "network namespaces")
     admin = log_in(alone, "admin", ADMIN)
-    place, key = make_key(alone, admin)
+    key_path, key = make_key(alone, admin)
     alone.cut(others)
     eventually(
-        lambda: others[0].ask("POST", "/auth/grace", {"secret": "a secret"}).status == 200,
+        lambda: others[0].request("POST", "/auth/grace", {"secret": "a secret"}).status == 200,
         "the majority makes no account",
     )
-    others[0].expect(204, "DELETE", place, None, admin)
+    others[0].expect(204, "DELETE", key_path, None, admin)
     alone.expect(200, "GET", "/v1/kv", headers=key)
     alone.expect(503, "POST", "/auth/grace", {"secret": "of a thief"})
     alone.expect(503, "PUT", "/notes", {"read": "public"}, admin)
@@ -104,7 +104,7 @@ def test_a_node_that_is_cut_off_gives_no_name_and_revives_no_key(nodes):
     token = others[0].expect(201, "PUT", "/t/key/far", {"value": 1}, admin).headers["x-needletail-token"]
     alone.expect(503, "GET", "/t/key/far", headers=[f"X-Needletail-Token: {token}"])
     alone.cut(others, "del")
-    settle(nodes)
+    await_replication(nodes)
     for node in nodes:
         log_in(node, "grace")
         node.expect(401, "GET", "/v1/kv", headers=key)
@@ -115,25 +115,30 @@ def test_a_node_that_is_ready_has_the_writes_that_it_missed(nodes):
     for stop in [late.drain, late.wipe]:
         stop()
         keys = [f"missed:{stop.__name__}:{number}" for number in range(5000)]
-        writer.redis("MSET", *(word for key in keys for word in [key, 1]))
+        writer.redis("MSET", *(argument for key in keys for argument in [key, 1]))
         late.start(writer)
-        with closing(eventually(lambda: Connection(late, PATIENCE_S), "the node does not listen")) as http:
-            until(lambda: http.ask("GET", "/ready").status == 200, "the node is not ready", seconds=PATIENCE_S, pause=0)
+        with closing(eventually(lambda: Connection(late, LONG_TIMEOUT_S), "the node does not listen")) as http:
+            until(
+                lambda: http.request("GET", "/ready").status == 200,
+                "the node is not ready",
+                seconds=LONG_TIMEOUT_S,
+                pause=0,
+            )
         assert late.redis("EXISTS", *keys) == len(keys)
-        settle(nodes)
+        await_replication(nodes)
         writer.redis("DEL", *keys)
 
 
-def test_a_node_that_is_killed_right_after_a_join_hears_the_new_member(nodes):
+def test_a_node_that_is_killed_right_after_a_join_sees_the_new_member(nodes):
     first, second, new = nodes
     for _ in range(3):
         new.wipe()
         new.start(first).wait_ready()
-        settle([*reversed(nodes)])
+        await_replication([*reversed(nodes)])
         second.kill()
         second.start().wait_ready()
         new.redis("INCR", "greetings")
-        settle(nodes)
+        await_replication(nodes)
 
 
 def test_a_node_gets_the_writes_of_one_that_died_while_it_was_away(nodes):
@@ -143,11 +148,11 @@ def test_a_node_gets_the_writes_of_one_that_died_while_it_was_away(nodes):
 
     # The figures of the cluster are renewed together with this time, so the next ones include the write.
     def renewed():
-        return writer.ask("GET", "/membership?detail=1").json[f"{writer.host}:{writer.port}"]["last_heartbeat"]
+        return writer.request("GET", "/membership?detail=1").json[f"{writer.host}:{writer.port}"]["last_heartbeat"]
 
     before = renewed()
     eventually(lambda: renewed() > before, "the figures stand still")
-    eventually(lambda: writer.ask("GET", "/metrics").json["queue_size"] == 0, "the engine stores nothing")
+    eventually(lambda: writer.request("GET", "/metrics").json["queue_size"] == 0, "the engine stores nothing")
     writer.drain()
     late.start().wait_ready()
     eventually(lambda: late.redis("GET", "last") == "words", "the write does not arrive")
@@ -157,20 +162,20 @@ def test_a_node_gets_the_writes_of_one_that_died_while_it_was_away(nodes):
 def test_two_of_four_are_ready_but_no_majority_and_a_dead_member_is_forgotten(nodes, spare):
     spare.start(nodes[1]).wait_ready()
     assert spare.redis("INCR", "half") == 1
-    settle([*nodes, spare])
+    await_replication([*nodes, spare])
     spare.wipe()
-    together(lambda node: node.kill(), nodes[1:])
+    parallel_map(lambda node: node.kill(), nodes[1:])
     await_minority(nodes[0])
     assert is_down(nodes[0], "INCR", "half") is True
     nodes[1].start().wait_ready()
     nodes[0].wait_ready()
     assert [is_down(nodes[1], "INCR", "half"), nodes[1].redis("SET", "plain", 1)] == [True, "OK"]
     nodes[2].start().wait_ready()
-    eventually(lambda: nodes[0].hears() == 3, "it is not declared dead")
+    eventually(lambda: nodes[0].alive_count() == 3, "it is not declared dead")
     assert nodes[0].redis("INCR", "half") == 2
     assert nodes[0].redis("CLUSTER", "FORGET", spare.name) == "OK"
     for node in nodes:
-        eventually(lambda: len(node.ask("GET", "/membership").json) == 3, "it is still a member")
+        eventually(lambda: len(node.request("GET", "/membership").json) == 3, "it is still a member")
 
 
 # Strong tables
@@ -180,27 +185,27 @@ def test_a_minority_refuses_strong_requests_and_shows_no_write_of_its_own(nodes)
     alone, *others = nodes
     admin, redis = make_strong(alone), Strong(alone)
     redis("SET", "few", 1)
-    together(lambda node: node.kill(), others)
+    parallel_map(lambda node: node.kill(), others)
     error = redis.error(("SET", "unsure", 1))
     assert error in ["UNCONFIRMED", "CLUSTERDOWN"]
     assert (
-        together(
+        parallel_map(
             lambda ask: ask(),
             [
                 lambda: Strong(alone).error(("INCR", "few")),
                 lambda: Strong(alone).error(["DBSIZE"]),
-                lambda: alone.ask("GET", "/db9/key/few").status,
-                lambda: alone.ask("GET", "/db9/keys").status,
-                lambda: alone.ask("PUT", "/db9/key/few", {"value": 5}, admin, EVENTUAL).status,
-                lambda: alone.ask("POST", "/db9/store", {"few": 5}, admin).status,
-                lambda: alone.ask("PUT", "/v1/kv/few", b"5", admin, STRONG).status,
+                lambda: alone.request("GET", "/db9/key/few").status,
+                lambda: alone.request("GET", "/db9/keys").status,
+                lambda: alone.request("PUT", "/db9/key/few", {"value": 5}, admin, EVENTUAL).status,
+                lambda: alone.request("POST", "/db9/store", {"few": 5}, admin).status,
+                lambda: alone.request("PUT", "/v1/kv/few", b"5", admin, STRONG).status,
             ],
         )
         == ["CLUSTERDOWN"] * 2 + [503] * 5
     )
     assert redis.pipeline(["READONLY"], ("MGET", "few", "unsure"), ["READWRITE"])[1] == ["1", None]
     alone.expect(200, "GET", "/db9/key/few", headers=EVENTUAL)
-    together(lambda node: node.start().wait_ready(), others)
+    parallel_map(lambda node: node.start().wait_ready(), others)
     await_majority(nodes)
     assert redis("GET", "few") == "1"
 
@@ -226,7 +231,7 @@ def test_a_node_that_missed_more_than_the_strong_log_keeps_takes_a_copy(nodes):
     assert Strong(late).pipeline(("GET", "deleted"), ("INCR", "missed")) == [None, 2]
 
 
-def test_clients_hear_of_each_new_map_and_the_prompt_goes_to_another_member(nodes):
+def test_clients_learn_of_each_new_map_and_the_prompt_goes_to_another_member(nodes):
     program = nodes[0].command[0] + "-cli"
     need(os.path.exists(program), "needletail-cli: ./dev build")
     first, second, third = nodes
@@ -252,13 +257,13 @@ def test_clients_hear_of_each_new_map_and_the_prompt_goes_to_another_member(node
         )
         third.start().wait_ready()
         await_map("slave")
-        together(lambda node: node.drain(), [first, second])
+        parallel_map(lambda node: node.drain(), [first, second])
         os.write(terminal, b"SET moved yes\r")
         eventually(lambda: third.redis("GET", "moved") == "yes", "the prompt stays with its server")
     finally:
         prompt.kill()
         prompt.wait()
-    together(lambda node: node.start().wait_ready(), [first, second])
+    parallel_map(lambda node: node.start().wait_ready(), [first, second])
 
 
 def test_two_of_four_take_strong_writes_after_forget_with_force(nodes, spare):
@@ -276,14 +281,14 @@ def test_two_of_four_take_strong_writes_after_forget_with_force(nodes, spare):
     two.start().wait_ready()
     assert two.redis("SET", "meanwhile", 1) == "OK"
     assert Strong(one).pipeline(["READONLY"], ("GET", "forced"))[1] == "2"
-    eventually(lambda: one.hears() == two.hears() == 2, "they are not declared dead")
+    eventually(lambda: one.alive_count() == two.alive_count() == 2, "they are not declared dead")
     assert refused(two, "CLUSTER", "FORGET", three.name).split()[0] == "CLUSTERDOWN"
     assert two.redis("CLUSTER", "FORGET", three.name, "FORCE") == "OK"
     await_majority([two, one])
     assert Strong(two).pipeline(("INCR", "forced"), ("GET", "undone")) == [3, None]
     assert one.redis("GET", "meanwhile") == "1"
-    three.start().ends_with("empty --dir")
-    assert len(one.ask("GET", "/membership").json) == 2
+    three.start().expect_exit("empty --dir")
+    assert len(one.request("GET", "/membership").json) == 2
     three.wipe()
     three.start(one).wait_ready()
     await_majority(nodes)
@@ -295,26 +300,26 @@ def test_two_of_four_take_strong_writes_after_forget_with_force(nodes, spare):
 
 def test_config_set_needs_a_majority_and_reaches_a_node_that_was_away(nodes):
     rules = dict(zip(nodes, ["admin", "granted", "authenticated"]))
-    together(lambda node: node.redis("CONFIG", "SET", "table-write", rules[node]), nodes * 3)
+    parallel_map(lambda node: node.redis("CONFIG", "SET", "table-write", rules[node]), nodes * 3)
     assert len({option(node, "table-write") for node in nodes}) == 1
     nodes[2].kill()
     assert nodes[0].redis("CONFIG", "SET", "table-write", "owner") == "OK"
     nodes[1].kill()
     assert refused(nodes[0], "CONFIG", "SET", "table-write", "admin").split()[0] == "CLUSTERDOWN"
-    together(Member.wait_ready, [node.start() for node in nodes[1:]])
-    settle(nodes)
+    parallel_map(Member.wait_ready, [node.start() for node in nodes[1:]])
+    await_replication(nodes)
     assert {option(node, "table-write") for node in nodes} == {"owner"}
 
 
 def test_a_flush_that_its_node_does_not_finish_reaches_the_others(nodes):
-    def ask(node, *words):
-        return Redis(node).pipeline(("SELECT", 5), words)[1]
+    def ask(node, *arguments):
+        return Redis(node).pipeline(("SELECT", 5), arguments)[1]
 
     first, second, _ = nodes
     for stop in [first.kill, first.drain]:
         for part in range(30):
-            ask(first, "MSET", *[word for key in range(1000) for word in [f"{part}-{key}", 1]])
-        settle(nodes)
+            ask(first, "MSET", *[argument for key in range(1000) for argument in [f"{part}-{key}", 1]])
+        await_replication(nodes)
         ask(first, "FLUSHDB")
         stop()
         ask(second, "SET", "9-999", "later")
@@ -337,7 +342,7 @@ def test_a_node_that_stalls_again_and_again_becomes_ready_beside_a_dead_member(n
         time.sleep(1)
         slow.process.send_signal(signal.SIGCONT)
         time.sleep(0.5)
-        return slow.ask("GET", "/ready").status == 200
+        return slow.request("GET", "/ready").status == 200
 
     eventually(is_ready, "it waits for the dead member for ever")
     dead.start().wait_ready()
@@ -372,7 +377,7 @@ def test_each_member_can_be_replaced_as_soon_as_the_last_one_is_ready(nodes):
     make_strong(nodes[0])
     await_majority(nodes)
     assert Strong(nodes[0])("SET", "kept", "through all") == "OK"
-    settle(nodes)
+    await_replication(nodes)
     for node, member in zip(nodes, nodes[1:] + nodes):
         node.wipe()
         node.start(member).wait_ready()
@@ -383,32 +388,32 @@ def test_each_member_can_be_replaced_as_soon_as_the_last_one_is_ready(nodes):
 # What one client must not do to the data, to the memory and to other clients
 
 
-def test_reads_that_wait_for_a_majority_leave_room_for_other_clients(nodes):
+def test_reads_that_wait_for_a_majority_leave_capacity_for_other_clients(nodes):
     make_strong(nodes[0])
     *others, node = nodes
     for other in others:
         other.kill()
     with ExitStack() as stack:
         for _ in range(17):
-            stack.enter_context(closing(Connection(node))).send(request("GET", "/db9/key/k") * 1000)
+            stack.enter_context(closing(Connection(node))).send(encode_request("GET", "/db9/key/k") * 1000)
         # Each of the reads waits for 10 seconds.
         for _ in range(200):
-            assert Connection(node, 5).ask("GET", "/health").status == 200
+            assert Connection(node, 5).request("GET", "/health").status == 200
     for other in others:
         other.start()
     for other in others:
         other.wait_ready()
     # Until the waiting reads have ended, WAIT is refused as busy.
     await_majority(nodes)
-    settle(nodes)
+    await_replication(nodes)
 
 
-def test_made_up_tokens_leave_room_for_a_real_one(nodes):
+def test_made_up_tokens_leave_capacity_for_a_real_one(nodes):
     node, admin = nodes[2], make_strong(nodes[0])
     for _ in range(4400):
-        with closing(Connection(node, PATIENCE_S)) as http:
-            http.send(request("GET", "/db9/key/k", headers=[f"X-Needletail-Token: {1 << 63}"]))
-    token = nodes[0].ask("PUT", "/default/key/real", {"value": 1}, admin).headers["x-needletail-token"]
+        with closing(Connection(node, LONG_TIMEOUT_S)) as http:
+            http.send(encode_request("GET", "/db9/key/k", headers=[f"X-Needletail-Token: {1 << 63}"]))
+    token = nodes[0].request("PUT", "/default/key/real", {"value": 1}, admin).headers["x-needletail-token"]
     node.expect(200, "GET", "/default/key/real", None, admin, headers=[f"X-Needletail-Token: {token}"])
 
 
@@ -417,14 +422,14 @@ def test_made_up_tokens_leave_room_for_a_real_one(nodes):
 
 @contextmanager
 def cut_off(nodes):
-    """The first node hears nobody, and knows it."""
+    """The first node sees no other node, and knows it."""
     alone, *others = nodes
     alone.cut(others)
     await_minority(alone)
-    eventually(lambda: [node.hears() for node in others] == [2, 2], "it is not declared dead")
+    eventually(lambda: [node.alive_count() for node in others] == [2, 2], "it is not declared dead")
     yield nodes
     alone.cut(others, "del")
-    settle(nodes)
+    await_replication(nodes)
 
 
 def test_a_minority_cannot_erase_a_queue_and_the_logs_tell_of_the_partition(nodes):
@@ -435,7 +440,7 @@ def test_a_minority_cannot_erase_a_queue_and_the_logs_tell_of_the_partition(node
     lost = sum(gauge(node, "lost_writes_total") for node in nodes)
     with cut_off(nodes) as (alone, other, _):
         assert Redis(other).pipeline(("RPUSH", "orders", "new"), ("WAIT", 1, 0)) == [2, 1]
-        for words in [
+        for arguments in [
             ("LPOP", "orders"),
             ("DEL", "orders"),
             ("UNLINK", "orders"),
@@ -443,7 +448,7 @@ def test_a_minority_cannot_erase_a_queue_and_the_logs_tell_of_the_partition(node
             ("SET", "few", 1, "NX"),
             ("EVAL", "return redis.call('DEL', 'orders')", 0),
         ]:
-            assert (words, is_down(alone, *words)) == (words, True)
+            assert (arguments, is_down(alone, *arguments)) == (arguments, True)
         alone.expect(503, "PUT", "/sides/key/k", {"value": 1}, admin, ["If-None-Match: *"])
         alone.expect(201, "PUT", "/sides/key/k", {"value": 1}, admin)
         assert [
@@ -468,11 +473,11 @@ def test_with_minority_writes_each_side_counts_for_itself(nodes):
     alone, *others = nodes
     assert others[0].redis("CONFIG", "SET", "minority-writes", "yes") == "OK"
     alone.cut(others)
-    eventually(lambda: alone.hears() == 1, "they are not declared dead")
+    eventually(lambda: alone.alive_count() == 1, "they are not declared dead")
     alone.expect(200, "GET", "/ready")
     assert [others[0].redis("INCRBY", "both", 5), alone.redis("INCR", "both")] == [5, 1]
     alone.cut(others, "del")
-    settle(nodes)
+    await_replication(nodes)
     assert [node.redis("GET", "both") for node in nodes] == ["1"] * 3
     done(alone, "CONFIG", "SET", "minority-writes", "no")
 
@@ -482,11 +487,11 @@ def test_a_member_that_starts_alone_with_old_data_changes_no_collection(nodes):
     assert Redis(first).pipeline(("HSET", "users", "ann", 1), ("WAIT", 2, 0)) == [1, 2]
     stale.drain()
     assert Redis(first).pipeline(("HSET", "users", "bob", 1), ("WAIT", 1, 0)) == [1, 1]
-    together(Member.drain, [first, second])
+    parallel_map(Member.drain, [first, second])
     await_warning(stale.start(), "no majority", stale.run_start)
-    assert (is_down(stale, "HSET", "users", "eve", 1), stale.ask("GET", "/ready").status) == (True, 503)
+    assert (is_down(stale, "HSET", "users", "eve", 1), stale.request("GET", "/ready").status) == (True, 503)
     first.start(), second.start()
-    together(Member.wait_ready, nodes)
+    parallel_map(Member.wait_ready, nodes)
     assert (done(stale, "HSET", "users", "eve", 1), stale.redis("HLEN", "users")) == (1, 3)
 
 
@@ -508,8 +513,8 @@ def test_a_login_with_a_former_password_on_a_cut_off_node_ends_with_the_partitio
 def test_a_flush_also_deletes_the_older_keys_of_a_member_that_is_cut_off(nodes):
     need(has_network(), "network namespaces")
 
-    def ask(node, *words):
-        return Redis(node).pipeline(("SELECT", 6), words)[1]
+    def ask(node, *arguments):
+        return Redis(node).pipeline(("SELECT", 6), arguments)[1]
 
     with cut_off(nodes) as (alone, other, _):
         ask(alone, "MSET", *range(100))
@@ -523,7 +528,7 @@ def test_a_home_that_is_stuck_in_a_script_is_passed_over(nodes):
     stuck, other, third = nodes
     since, redis = len(other.log()), Redis(stuck)
     redis("INCR", "stuck")
-    redis.post(("EVAL", "while redis.call('TIME')[1] + 0 < ARGV[1] + 0 do end", 1, "stuck", int(time.time()) + 22))
+    redis.send_only(("EVAL", "while redis.call('TIME')[1] + 0 < ARGV[1] + 0 do end", 1, "stuck", int(time.time()) + 22))
     time.sleep(1)
     assert [node.redis("INCR", "free") for node in [other, third, other]] == [1, 2, 3]
     await_warning(other, "member falls behind", since)
@@ -555,9 +560,9 @@ def test_a_collection_that_two_nodes_fill_stays_within_one_message(nodes):
         with closing(Redis(node)) as redis, suppress(Refusal):
             for _ in range(count):
                 redis("HSET", "full", next(fields), "v" * 30_000)
-            # The hash travels whole, so its copies have different spare room.
+            # The hash travels whole, so its copies have different spare capacity.
             redis.pipeline(("HEXPIRE", "full", 999, "FIELDS", 1, 1), ("HPERSIST", "full", "FIELDS", 1, 1))
-    settle(nodes)
+    await_replication(nodes)
     assert len({node.redis("HLEN", "full") for node in nodes}) == 1
     assert nodes[0].redis("HLEN", "full") * 30_000 < 14 << 20
     nodes[0].redis("DEL", "full")
@@ -565,10 +570,10 @@ def test_a_collection_that_two_nodes_fill_stays_within_one_message(nodes):
 
 def test_a_change_that_is_longer_than_its_collection_travels_whole(nodes):
     nodes[0].redis("HSET", "again", "field", "v" * 5000)
-    settle(nodes)
+    await_replication(nodes)
     before = sent_bytes(nodes)
     nodes[0].redis("HSET", "again", *["field", "w" * 5000] * 100)
-    settle(nodes)
+    await_replication(nodes)
     assert (nodes[1].redis("HGET", "again", "field")[0], sent_bytes(nodes) - before < 200_000) == ("w", True)
 
 
@@ -597,7 +602,7 @@ def test_all_nodes_drop_entries_that_are_too_old(nodes):
 def test_a_new_member_gets_the_pages_of_a_log(nodes):
     with closing(Redis(nodes[0])) as redis:
         fill(redis, "copied", 500, 1000)
-    settle(nodes)
+    await_replication(nodes)
     nodes[2].wipe()
     nodes[2].start(nodes[0]).wait_ready()
     with closing(Redis(nodes[2])) as redis:
@@ -607,7 +612,7 @@ def test_a_new_member_gets_the_pages_of_a_log(nodes):
 
 def test_the_pages_of_a_deleted_log_go_on_all_nodes(nodes):
     def memory():
-        return [node.ask("GET", "/metrics").json["keyspace_bytes"] for node in nodes]
+        return [node.request("GET", "/metrics").json["keyspace_bytes"] for node in nodes]
 
     make_strong(nodes[0])
     for database in [0, 9]:
@@ -615,7 +620,7 @@ def test_the_pages_of_a_deleted_log_go_on_all_nodes(nodes):
             redis("SELECT", database)
             for _ in range(100):
                 redis("XADD", "freed", "*", "n", "x" * 200_000)
-            settle(nodes)
+            await_replication(nodes)
             eventually(lambda: min(memory()) > 20_000_000, "a node lacks pages")
             before = memory()
             redis("DEL", "freed")
@@ -627,7 +632,7 @@ def test_a_node_that_deletes_a_log_while_it_is_cut_off_takes_no_entry_from_the_o
     admin = log_in(nodes[0], "admin", ADMIN)
     with closing(Redis(nodes[0])) as redis:
         fill(redis, "contested", 100, 1000)
-        settle(nodes)
+        await_replication(nodes)
         nodes[2].cut(nodes[:2])
         await_minority(nodes[2])
         nodes[2].expect(200, "DELETE", "/default/key/contested", None, admin)
@@ -635,7 +640,7 @@ def test_a_node_that_deletes_a_log_while_it_is_cut_off_takes_no_entry_from_the_o
         time.sleep(3)
         redis("XADD", "contested", "*", "n", 100)
     nodes[2].cut(nodes[:2], "del")
-    settle(nodes)
+    await_replication(nodes)
     time.sleep(3)
     for node in nodes:
         with closing(Redis(node)) as redis:
@@ -648,12 +653,12 @@ def test_an_append_to_a_log_of_200_mb_sends_little_while_a_node_is_down(nodes):
     with closing(Redis(nodes[0])) as redis:
         for _ in range(10):
             fill(redis, "long-log", count // 10, 4000)
-            settle(nodes)
+            await_replication(nodes)
         nodes[2].kill()
-        eventually(lambda: nodes[0].hears() == 2 == nodes[1].hears(), "a dead node still counts as alive")
+        eventually(lambda: nodes[0].alive_count() == 2 == nodes[1].alive_count(), "a dead node still counts as alive")
         eventually(lambda: redis("SET", "warm", 1) and redis("WAIT", 1, 1000), "two nodes confirm no write")
         eventually(
-            lambda: nodes[0].ask("GET", "/metrics").json["queue_size"] == 0, "the engine does not store the changes"
+            lambda: nodes[0].request("GET", "/metrics").json["queue_size"] == 0, "the engine does not store the changes"
         )
 
         def is_quiet():
@@ -674,7 +679,7 @@ def test_an_append_to_a_log_of_200_mb_sends_little_while_a_node_is_down(nodes):
         if max(costs) >= 100_000:
             raise AssertionError("an append costs more than what it appends")
         nodes[2].start().wait_ready()
-        settle(nodes)
+        await_replication(nodes)
         assert nodes[2].redis("XLEN", "long-log") == count + 5
         assert nodes[2].redis("XRANGE", "long-log", "-", "+", "COUNT", 9) == redis(
             "XRANGE", "long-log", "-", "+", "COUNT", 9

@@ -31,16 +31,16 @@ from cluster.probes import await_minority
 from harness import MEASURING, SEED
 from harness.balancer import balancer
 from harness.faults import HANG, Faults
-from harness.listeners import SIGNING_KEY
 from harness.machine import engine, need
-from harness.members import ADMIN, Member, eventually, log_in, together
+from harness.members import ADMIN, Member, eventually, log_in, parallel_map
 from harness.network import has_network, private_network
 from harness.node import binary
 from harness.ports import free_port
 from harness.postgres import Postgres, Session
 from harness.raft import RaftGroup
 from harness.small_disk import StallingDisk
-from harness.spread import group_of, settled_map
+from harness.spread import group_of, stable_map
+from harness.subscribers import SIGNING_KEY
 
 DEVICES = 200
 #: The gate shares its processors with other tests.
@@ -119,9 +119,9 @@ class Scene(ExitStack):
             node.start(None if node is first else first).wait_ready()
         self.raft = RaftGroup(self.nodes)
         admin, rules = log_in(first, "admin", ADMIN), {"read": "granted", "write": "granted"}
-        eventually(lambda: first.ask("PUT", "/inbox", rules, admin).status == 200, "the table's rules are refused")
+        eventually(lambda: first.request("PUT", "/inbox", rules, admin).status == 200, "the table's rules are refused")
         if self.is_spread:
-            eventually(lambda: first.map()["number"] and settled_map(self.nodes), "the tables do not spread")
+            eventually(lambda: first.map()["number"] and stable_map(self.nodes), "the tables do not spread")
 
     def hanging_syncs(self, node):
         """It needs no root, but does not reach the engine."""
@@ -207,9 +207,9 @@ class Scene(ExitStack):
         """The promise holds for one fault at a time."""
         for node in self.nodes:
             node.wait_ready()
-            eventually(lambda: node.hears() == len(self.nodes), f"{node.name} does not hear all others")
+            eventually(lambda: node.alive_count() == len(self.nodes), f"{node.name} does not hear all others")
         eventually(lambda: self.balancer.ready_count() == len(self.nodes), "the balancer misses a node")
-        self.raft.settle()
+        self.raft.await_stable()
 
     def await_delivery(self):
         """It also waits for the appends in flight, so that none spends its minute on several faults."""
@@ -236,7 +236,7 @@ class Scene(ExitStack):
                 self.spawn(self.client.close_log("inbox", inbox.name)).result()
 
         self.client.retry_for = 60
-        together(close, [self.inboxes[first::8] for first in range(8)])
+        parallel_map(close, [self.inboxes[first::8] for first in range(8)])
         self.await_inboxes(lambda _: False, "no end of their log")
 
 
@@ -270,7 +270,7 @@ def freeze(scene, victim, _):
 
 def partition(scene, victim, others):
     def delete(name):
-        answer = victim.ask("DELETE", f"/inbox/key/{name}", None, BACKEND)
+        answer = victim.request("DELETE", f"/inbox/key/{name}", None, BACKEND)
         scene.note(f"  DELETE of inbox {name}: {answer}")
         if answer.status != 503:
             scene.report(f"{victim.name} was cut off, and answered a DELETE with {answer}")
@@ -311,7 +311,7 @@ def run_faults(scene, seconds):
         scene.prepare(strike)
         sleep_until(scene.sends_from + seconds * (index + 0.1) / len(scene.plan))
         name = strike.fault.__name__.replace("_", " ")
-        role = "the leader" if scene.raft.settle()[0] is strike.victim else "a follower"
+        role = "the leader" if scene.raft.await_stable()[0] is strike.victim else "a follower"
         scene.note(f"{name}: {strike.victim.name}, {role}, with {len(scene.followed_at([strike.victim]))} devices")
         began = now()
         strike.fault(scene, strike.victim, strike.others)
@@ -357,7 +357,7 @@ def check_logs(scene):
 
         return eventually(flaws, f"{node.name} lacks the end of inbox {inbox.name}")
 
-    found = together(lambda node: {inbox: log_flaws(node, inbox) for inbox in scene.inboxes}, scene.nodes)
+    found = parallel_map(lambda node: {inbox: log_flaws(node, inbox) for inbox in scene.inboxes}, scene.nodes)
     for node, flaws in zip(scene.nodes, found):
         count_flaws(scene, f"on {node.name}", flaws.get)
     spares = {

@@ -16,13 +16,13 @@ import pytest
 
 from cluster.clusters import members
 from cluster.probes import gauge, option, refused
-from harness.http1 import Connection, request
-from harness.listeners import Socket
+from harness.http1 import Connection, encode_request
 from harness.machine import engine
-from harness.members import ADMIN, PATIENCE_S, Member, Redis, eventually, log_in, settle, together
+from harness.members import ADMIN, LONG_TIMEOUT_S, Member, Redis, await_replication, eventually, log_in, parallel_map
 from harness.node import binary
 from harness.ports import free_port
 from harness.strong import EVENTUAL, Strong, await_majority, make_strong
+from harness.subscribers import Socket
 
 pytestmark = pytest.mark.usefixtures("network")
 
@@ -48,43 +48,43 @@ def shared_engine(home, program, payload):
 def test_nodes_share_an_engine_and_make_all_tables_strong(home):
     program = engine()
     with members(home, 2, [binary(), "--consistency", "strong", "--ttl", "10s"]) as (one, two), ExitStack() as engines:
-        small, fit = [engines.enter_context(shared_engine(home, program, payload)) for payload in ["1MB", "16MB"]]
-        one.start(None, "--engine", fit).ends_with("NEEDLETAIL_ENGINE")
-        one.environment["NEEDLETAIL_ENGINE"], two.environment["NEEDLETAIL_ENGINE"] = fit, small
+        small, large = [engines.enter_context(shared_engine(home, program, payload)) for payload in ["1MB", "16MB"]]
+        one.start(None, "--engine", large).expect_exit("NEEDLETAIL_ENGINE")
+        one.environment["NEEDLETAIL_ENGINE"], two.environment["NEEDLETAIL_ENGINE"] = large, small
         one.start().wait_ready()
         admin = log_in(one, "admin", ADMIN)
-        two.start(one).ends_with("max_payload")
-        two.start(one, "--engine", program).ends_with("--engine nats://")
+        two.start(one).expect_exit("max_payload")
+        two.start(one, "--engine", program).expect_exit("--engine nats://")
         two.environment = one.environment
         two.start(one).wait_ready()
         await_majority([one, two])
-        assert sorted(together(lambda node: node.redis("INCR", "n"), [one, two] * 3)) == [1, 2, 3, 4, 5, 6]
+        assert sorted(parallel_map(lambda node: node.redis("INCR", "n"), [one, two] * 3)) == [1, 2, 3, 4, 5, 6]
         assert one.expect(200, "PUT", "/v1/kv/k", b"1", admin).json["replicas"] == 1
         for number in range(5):
             two.expect(404, "GET", f"/new{number}/keys")
             one.expect(201, "PUT", f"/new{number}/key/k", {"value": 1}, admin)
             assert two.expect(200, "GET", f"/new{number}/keys").json == ["k"]
         assert two.expect(200, "GET", "/new0").json["consistency"] == "strong"
-        assert Socket(two, admin, timeout=PATIENCE_S).reply("get", table="none", key="k")["status"] == 404
+        assert Socket(two, admin, timeout=LONG_TIMEOUT_S).reply("get", table="none", key="k")["status"] == 404
         one.expect(200, "PUT", "/loose", {"consistency": "eventual"}, admin)
         eventually(
-            lambda: two.ask("GET", "/membership?detail=1").json[f"{one.host}:{one.port}"]["leader"], "nobody leads"
+            lambda: two.request("GET", "/membership?detail=1").json[f"{one.host}:{one.port}"]["leader"], "nobody leads"
         )
         assert (os.path.exists(one.directory + "/engine"), "unspoken" in one.log() + two.log()) == (False, False)
         two.kill()
-        two.start(None, "--consistency", "eventual").ends_with("--consistency strong")
+        two.start(None, "--consistency", "eventual").expect_exit("--consistency strong")
 
         # Without the engine, the node cannot know that a table is absent.
         engines.close()
         assert (
-            together(
+            parallel_map(
                 lambda ask: ask(),
                 [
-                    lambda: one.ask("GET", "/none/keys").status,
-                    lambda: one.ask("POST", "/none/keys", ["k"]).status,
-                    lambda: one.ask("GET", "/none/key/k").status,
-                    lambda: one.ask("GET", "/v1/kv/k", None, admin).status,
-                    lambda: Socket(one, admin, timeout=PATIENCE_S).reply("keys", table="none")["status"],
+                    lambda: one.request("GET", "/none/keys").status,
+                    lambda: one.request("POST", "/none/keys", ["k"]).status,
+                    lambda: one.request("GET", "/none/key/k").status,
+                    lambda: one.request("GET", "/v1/kv/k", None, admin).status,
+                    lambda: Socket(one, admin, timeout=LONG_TIMEOUT_S).reply("keys", table="none")["status"],
                 ],
             )
             == [503] * 5
@@ -104,20 +104,20 @@ def test_a_node_takes_over_the_options_and_config_set_changes_them_on_all(home):
         ann, admin = log_in(one, "ann"), log_in(one, "admin", ADMIN)
         one.expect(201, "PUT", "/old/key/k", {"value": 1}, admin)
         one.expect(200, "PUT", "/own", {"read": "public"}, admin)
-        two.start(one, "--signup", "closed").ends_with("--signup open: leave out --signup")
+        two.start(one, "--signup", "closed").expect_exit("--signup open: leave out --signup")
         os.rename(keys, keys + ".away")
-        two.start(one).ends_with("cannot read")
+        two.start(one).expect_exit("cannot read")
         os.rename(keys + ".away", keys)
-        assert len(one.ask("GET", "/membership").json) == 1
+        assert len(one.request("GET", "/membership").json) == 1
         two.start(one).wait_ready()
-        settle([one, two])
+        await_replication([one, two])
         log_in(two, "bob")
         two.expect(403, "PUT", "/old/key/ann", {"value": 1}, ann)
         assert "token keys" in two.log()
         assert refused(two, "REPLICAOF", "NO", "ONE").endswith("CLUSTER FORGET node2")
 
-        with closing(Connection(one, PATIENCE_S)) as stream:
-            stream.send(request("GET", "/old/subscribe/k"))
+        with closing(Connection(one, LONG_TIMEOUT_S)) as stream:
+            stream.send(encode_request("GET", "/old/subscribe/k"))
             head = stream.head()
             for change in ["table-read authenticated", "signup closed", "scripts everyone"]:
                 assert two.redis("CONFIG", "SET", *change.split()) == "OK"
@@ -140,18 +140,18 @@ def test_a_node_takes_over_the_options_and_config_set_changes_them_on_all(home):
             with closing(Redis(node)) as redis:
                 assert redis.pipeline(("AUTH", "ann", "a secret"), ("EVAL", "return 1", 0)) == ["OK", 1]
 
-        together(check, [one, two])
+        parallel_map(check, [one, two])
         one.drain()
-        one.start(None, "--table-read", "public").ends_with("leave out --table-read")
+        one.start(None, "--table-read", "public").expect_exit("leave out --table-read")
         two.kill()
-        together(Member.wait_ready, [one.start(None, "--table-read", "authenticated"), two.start()])
-        together(check, [one, two])
+        parallel_map(Member.wait_ready, [one.start(None, "--table-read", "authenticated"), two.start()])
+        parallel_map(check, [one, two])
         for flags in [["--token-keys", keys, "--token-issuer", "them"], []]:
             two.kill()
             two.start(None, *flags).wait_ready()
             assert option(two, "token-issuer") == "them"
         two.kill()
-        two.start(None, "--token-keys", keys + ".typo").ends_with(".typo")
+        two.start(None, "--token-keys", keys + ".typo").expect_exit(".typo")
         two.start().wait_ready()
 
 
@@ -166,7 +166,7 @@ def test_a_start_with_less_memory_evicts_nothing_of_a_strong_table(home):
         node.start(None, "--max-memory", "32MiB").wait_ready()
         assert (Strong(node)("DBSIZE"), node.redis("DBSIZE") < 1200) == (50, True)
         # The quota counts each record once, and a write that waits for the disk gets its reply.
-        assert [node.ask("PUT", f"/db9/key/{key}", {"value": 1}, ada).status for key in "ab"] == [201, 507]
+        assert [node.request("PUT", f"/db9/key/{key}", {"value": 1}, ada).status for key in "ab"] == [201, 507]
 
 
 @pytest.mark.soak
@@ -179,17 +179,17 @@ def test_config_set_turns_eviction_on_and_off_for_running_nodes(home):
         large.start(None, "--eviction", "lru").wait_ready()
         small.start(large, "--max-memory", "32MiB").wait_ready()
         fill(small, "a")
-        settle([large, small])
+        await_replication([large, small])
         assert (large.redis("DBSIZE") < 800, "memory limit reached" in large.log()) == (True, False)
         assert large.redis("CONFIG", "SET", "eviction", "none") == "OK"
         assert refused(small, "SETRANGE", "long", 6_000_000, "x").split()[0] == "OOM"
-        settle([large, small])
+        await_replication([large, small])
         # The node joined with lru, but a start with less memory must not evict any more.
         count = small.redis("DBSIZE")
         small.drain()
         small.start(None, "--max-memory", "24MiB").wait_ready()
         assert small.redis("DBSIZE") == count
-        settle([large, small])
+        await_replication([large, small])
         assert large.redis("CONFIG", "SET", "eviction", "lru") == "OK"
         eventually(lambda: small.redis("DBSIZE") < count, "the node does not evict")
         fill(small, "b")
@@ -214,7 +214,7 @@ def test_a_node_catches_up_although_no_engine_has_what_it_missed(home):
         for node in three:
             node.kill()
             shutil.rmtree(node.directory + "/engine")
-        together(lambda node: node.start().wait_ready(), [writer, late])
+        parallel_map(lambda node: node.start().wait_ready(), [writer, late])
         eventually(lambda: late.redis("GET", "missed") == "1", "the write does not arrive")
 
 
@@ -223,7 +223,7 @@ def test_a_join_without_a_majority_names_the_dead_member_and_can_be_stopped(home
     with members(home, 3) as (one, two, three):
         one.start().wait_ready()
         two.start(one).wait_ready()
-        settle([one, two])
+        await_replication([one, two])
         make_strong(one)
         two.kill()
         three.start(one)
@@ -239,7 +239,7 @@ def test_a_member_does_not_start_with_another_secret_unless_all_change_it(home):
         two.start(one).wait_ready()
         two.drain()
         one.environment = two.environment = {"CLUSTER_SECRET": "another secret of the tests"}
-        two.start().ends_with("it has changed since the last start")
+        two.start().expect_exit("it has changed since the last start")
         one.drain()
         for node in one, two:
             os.remove(node.directory + "/engine/engine.conf")
@@ -273,10 +273,10 @@ def test_a_replaced_member_stops_counting_even_if_all_others_have_restarted(clus
 def test_a_forgotten_member_that_returns_stops(cluster):
     one, two, three = cluster
     three.drain()
-    eventually(lambda: one.hears() == 2, "it is not declared dead")
+    eventually(lambda: one.alive_count() == 2, "it is not declared dead")
     assert one.redis("CLUSTER", "FORGET", three.name) == "OK"
-    eventually(lambda: len(one.ask("GET", "/membership").json) == 2, "it is still a member")
-    three.start().ends_with("removed from the cluster")
+    eventually(lambda: len(one.request("GET", "/membership").json) == 2, "it is still a member")
+    three.start().expect_exit("removed from the cluster")
 
 
 @pytest.mark.soak
@@ -284,12 +284,12 @@ def test_a_forgotten_member_does_not_serve_through_a_long_drain(cluster):
     one, two, three = cluster
     three.drain()
     three.start(None, "--drain-timeout", "10m").wait_ready()
-    with closing(Connection(three, PATIENCE_S)) as stream:
-        stream.send(request("GET", "/rooms/subscribe/7"))
+    with closing(Connection(three, LONG_TIMEOUT_S)) as stream:
+        stream.send(encode_request("GET", "/rooms/subscribe/7"))
         stream.head()
         three.signal(signal.SIGSTOP)
-        eventually(lambda: one.hears() == 2, "it is not declared dead")
+        eventually(lambda: one.alive_count() == 2, "it is not declared dead")
         assert one.redis("CLUSTER", "FORGET", three.name) == "OK"
-        eventually(lambda: len(one.ask("GET", "/membership").json) == 2, "it is still a member")
+        eventually(lambda: len(one.request("GET", "/membership").json) == 2, "it is still a member")
         three.signal(signal.SIGCONT)
-        three.ends_with("removed from the cluster")
+        three.expect_exit("removed from the cluster")

@@ -32,7 +32,7 @@ from cluster.spread import spread_databases
 from harness import SEED, file_damage, until
 from harness.http1 import Connection
 from harness.machine import engine, need
-from harness.members import PATIENCE_S, Member, eventually, together
+from harness.members import LONG_TIMEOUT_S, Member, eventually, parallel_map
 from harness.network import has_network, private_network
 from harness.node import binary
 from harness.producers import Log
@@ -182,7 +182,7 @@ class Run:
         if self.has_failed.wait(seconds):
             raise self.failure
 
-    def wait(self, condition, what, seconds=PATIENCE_S, pause_s=0.1):
+    def wait(self, condition, what, seconds=LONG_TIMEOUT_S, pause_s=0.1):
         def holds():
             self.pause(0)
             with suppress(OSError, Refusal):
@@ -217,7 +217,7 @@ class Run:
 def ask(node, *request):
     """The answer, or None if none comes soon."""
     with suppress(OSError), closing(Connection(node, REQUEST_TIMEOUT_S)) as connection:
-        return connection.ask(*request)
+        return connection.request(*request)
     return None
 
 
@@ -272,7 +272,7 @@ class Machine:
     def terminate(self):
         self.node.process.terminate()
         # A node that has just started does not handle the signal yet.
-        if self.node.process.wait(PATIENCE_S) not in [0, -signal.SIGTERM]:
+        if self.node.process.wait(LONG_TIMEOUT_S) not in [0, -signal.SIGTERM]:
             self.handle_exit()
 
     def start(self):
@@ -354,7 +354,7 @@ class Inboxes:
         self.token, self.logs, self.lock = token, {}, threading.Lock()
         self.count, self.acknowledged_at = 0, {node: now() for node in nodes}
         eventually(
-            lambda: nodes[0].ask("PUT", "/inbox", {"logs": "strong"}, token).status == 200, "the rule is refused"
+            lambda: nodes[0].request("PUT", "/inbox", {"logs": "strong"}, token).status == 200, "the rule is refused"
         )
 
     def append(self, node, key, entry):
@@ -387,7 +387,7 @@ class Inboxes:
 
     def read_checked(self, node):
         found = {}
-        with closing(Connection(node, PATIENCE_S)) as connection:
+        with closing(Connection(node, LONG_TIMEOUT_S)) as connection:
             for key, log in self.logs.items():
                 try:
                     found[key] = log.check(connection)
@@ -498,9 +498,9 @@ class Records:
 
     def read_copy(self, node, paths):
         copy = {}
-        with closing(Connection(node, PATIENCE_S)) as connection:
+        with closing(Connection(node, LONG_TIMEOUT_S)) as connection:
             for path in paths:
-                answer = connection.ask("GET", path, None, self.token, EVENTUAL)
+                answer = connection.request("GET", path, None, self.token, EVENTUAL)
                 if answer.status not in [200, 404]:
                     raise AssertionError(f"{node.name} answered {path} with {answer}")
                 copy[path] = answer.json["value"] if answer.status == 200 else None
@@ -602,7 +602,7 @@ class Cluster:
             if self.has_open_loss:
                 self.await_whole()
             self.has_open_loss = True
-        together(self.strike, burst)
+        parallel_map(self.strike, burst)
         self.run.pause(0)
 
     def strike(self, fault):
@@ -657,8 +657,12 @@ class Cluster:
         def is_forgotten():
             member = next(members)
             # A command whose reply was lost may have had its effect.
-            listed = member.ask("GET", "/membership?detail=1")
-            if listed.status == 200 and victim.address not in listed.json and member.ask("GET", "/ready").status == 200:
+            listed = member.request("GET", "/membership?detail=1")
+            if (
+                listed.status == 200
+                and victim.address not in listed.json
+                and member.request("GET", "/ready").status == 200
+            ):
                 return True
             return member.redis("CLUSTER", "FORGET", victim.name)
 
@@ -680,13 +684,13 @@ class Cluster:
     def lag_and_damage(self, fault, victim, others):
         minority = len(others) // 2
         lagging, current = others[:minority], others[minority:]
-        self.await_service(PATIENCE_S)
+        self.await_service(LONG_TIMEOUT_S)
         self.announce(fault.kind, f"{victim.name} beside {' and '.join(node.name for node in lagging)}")
         backup = self.prepare_damage(fault, victim)
         with ExitStack() as lag, ExitStack() as isolation:
             for node in lagging:
                 lag.enter_context(self.outage(fault.lag, node, [victim, *current], "until the damage is done"))
-            self.await_appends(PATIENCE_S)
+            self.await_appends(LONG_TIMEOUT_S)
             with self.machines[victim].down():
                 self.damage_files(fault, victim, backup)
                 for node in current:
@@ -751,7 +755,7 @@ class Cluster:
         since, acknowledged_at = now(), self.load.inboxes.acknowledged_at
 
         def serves(node):
-            return acknowledged_at[node] > since and node.ask("GET", "/ready").status == 200
+            return acknowledged_at[node] > since and node.request("GET", "/ready").status == 200
 
         self.run.wait(
             lambda: all(map(serves, self.nodes)), f"not all nodes are ready and take appends after {seconds} s", seconds
@@ -759,8 +763,8 @@ class Cluster:
 
     def await_whole(self):
         began = now()
-        self.await_service(PATIENCE_S)
-        self.run.wait(lambda: are_whole(self.nodes), f"the copies are not whole after {PATIENCE_S} s", pause_s=1)
+        self.await_service(LONG_TIMEOUT_S)
+        self.run.wait(lambda: are_whole(self.nodes), f"the copies are not whole after {LONG_TIMEOUT_S} s", pause_s=1)
         self.run.say(f"all copies are whole, after a wait of {now() - began:.1f} s")
         self.has_open_loss = False
         for machine in self.machines.values():
@@ -770,7 +774,7 @@ class Cluster:
 def are_whole(nodes):
     is_spread = len(nodes) == SPREAD_SIZE
     return all(
-        has_whole_copies(status_of(node), is_spread) and node.ask("GET", "/ready").status == 200 for node in nodes
+        has_whole_copies(status_of(node), is_spread) and node.request("GET", "/ready").status == 200 for node in nodes
     )
 
 
@@ -824,7 +828,7 @@ def counted(counts):
 
 def strike_and_heal(cluster, bursts, healing_s):
     """Returns how long the nodes took after the last fault: to serve, and to have whole copies."""
-    cluster.await_appends(PATIENCE_S)
+    cluster.await_appends(LONG_TIMEOUT_S)
     for number, burst in enumerate(bursts, 1):
         cluster.run.say(f"burst {number} of {len(bursts)}")
         if number % 2 == 0:
@@ -858,7 +862,7 @@ def strike_and_check(nodes, bursts, healing_s):
 
 def test_a_damaged_member_beside_a_lagging_one_loses_nothing(home):
     with running(home, 3) as nodes:
-        strike_and_check(nodes, BRIEF_SCHEDULE, PATIENCE_S)
+        strike_and_check(nodes, BRIEF_SCHEDULE, LONG_TIMEOUT_S)
 
 
 @pytest.mark.soak

@@ -18,7 +18,17 @@ from cluster.clusters import members
 from cluster.probes import await_minority, await_warning, done, gauge, is_down, option, refused
 from harness.http1 import Connection
 from harness.machine import engine, need
-from harness.members import ADMIN, PATIENCE_S, Member, Redis, eventually, log_in, run, settle, together
+from harness.members import (
+    ADMIN,
+    LONG_TIMEOUT_S,
+    Member,
+    Redis,
+    await_replication,
+    eventually,
+    log_in,
+    parallel_map,
+    run,
+)
 from harness.network import has_network
 from harness.node import binary
 from harness.ports import free_port
@@ -56,14 +66,14 @@ class Data:
 
     def check(self, nodes):
         """These nodes are the whole cluster. Each of them counts on from where the last one stopped."""
-        together(Member.wait_ready, nodes)
+        parallel_map(Member.wait_ready, nodes)
         for node in nodes if nodes[1:] else []:
             eventually(
-                lambda: sorted(node.ask("GET", "/membership").json) == sorted(one.address for one in nodes),
+                lambda: sorted(node.request("GET", "/membership").json) == sorted(one.address for one in nodes),
                 f"{node.name} lists other members",
             )
         if nodes[1:]:
-            settle(nodes)
+            await_replication(nodes)
         await_majority(nodes)
         self.await_copies(nodes)
         for node in nodes:
@@ -77,7 +87,7 @@ class Data:
             assert (node.redis("INCR", "kept"), Strong(node)("INCR", "kept")) == (self.count, self.count)
             node.expect(200, "GET", "/apikeys", None, self.token)
         if nodes[1:]:
-            settle(nodes)
+            await_replication(nodes)
 
 
 def back_up(node):
@@ -110,7 +120,7 @@ def test_procedure_replace_a_dead_node(cluster):
     one, two, three = cluster
     data = Data([one, two, three])
     three.wipe()
-    done(one, "CLUSTER", "FORGET", one.ask("GET", "/membership?detail=1").json[three.address]["node_id"])
+    done(one, "CLUSTER", "FORGET", one.request("GET", "/membership?detail=1").json[three.address]["node_id"])
     three.port = free_port()
     data.check([one, two, three.start(two)])
 
@@ -125,8 +135,8 @@ def test_procedure_move_one_node(cluster):
 
 def test_procedure_move_all_nodes(cluster):
     data = Data(cluster)
-    together(Member.drain, cluster)
-    together(move, cluster)
+    parallel_map(Member.drain, cluster)
+    parallel_map(move, cluster)
     data.check([node.start(None if node is cluster[0] else cluster[0]) for node in cluster])
 
 
@@ -149,7 +159,7 @@ def test_procedure_restore_one_node_whose_backup_is_refused(cluster):
     restore(three)
     # A service manager starts it again and again.
     for _ in range(3):
-        three.start().ends_with("empty --dir")
+        three.start().expect_exit("empty --dir")
     three.wipe()
     data.check([one, two, three.start(one)])
 
@@ -159,7 +169,7 @@ def test_procedure_restore_all_nodes_from_one_backup(cluster):
     data = Data([one, two, three])
     back_up(two)
     done(one, "SET", "later", 1)
-    together(Member.wipe, [one, two, three])
+    parallel_map(Member.wipe, [one, two, three])
     restore(two)
     await_warning(two.start(), "directory was copied or moved", two.run_start)
     eventually(lambda: is_down(two, "SET", "early", 1), "the copy takes writes")
@@ -174,12 +184,12 @@ def test_procedure_go_back_to_one_node_and_grow_again(cluster):
     one, two, three = cluster
     data = Data([one, two, three])
     assert one.redis("CONFIG", "SET", "table-write", "admin") == "OK"
-    together(Member.drain, [one, two])
+    parallel_map(Member.drain, [one, two])
     await_minority(three)
     eventually(lambda: "needs a majority" in refused(three, "CLUSTER", "FORGET", one.name), "a last copy would be lost")
     done(three, "CLUSTER", "FORGET", one.name, "FORCE")
     data.check([three])
-    two.start().ends_with("empty --dir")
+    two.start().expect_exit("empty --dir")
     three.drain()
     three.environment["CLUSTER_SECRET"] = None
     data.check([three.start()])
@@ -187,7 +197,7 @@ def test_procedure_go_back_to_one_node_and_grow_again(cluster):
     three.environment.clear()
     # Its command line still names the member through which it joined.
     data.check([three.start(one)])
-    together(Member.wipe, [one, two])
+    parallel_map(Member.wipe, [one, two])
     data.check([one.start(three).wait_ready(), two.start(three), three])
     assert option(two, "table-write") == "admin"
 
@@ -198,7 +208,7 @@ def test_a_clone_of_a_running_member_does_not_start(cluster, home):
         back_up(cluster[0])
         data.check(cluster)
         shutil.copytree(cluster[0].directory + ".backup", clone.directory)
-        clone.start(cluster[1]).ends_with("empty --dir")
+        clone.start(cluster[1]).expect_exit("empty --dir")
         data.check(cluster)
 
 
@@ -211,9 +221,9 @@ def test_a_first_join_through_a_firewall_names_the_port_and_leaves_the_node_as_i
             "nft 'table ip wall { chain in { type filter hook input priority 0;"
             f" tcp dport {{ {one.port + 10000}, {two.port + 10000} }} drop; }}; }}'"
         )
-        two.start(one).ends_with(str(one.port + 10000))
+        two.start(one).expect_exit(str(one.port + 10000))
         data.check([one])
-        assert one.ask("GET", "/membership").json == [one.address]
+        assert one.request("GET", "/membership").json == [one.address]
         run("nft delete table ip wall")
         data.check([one, two.start(one)])
 
@@ -227,11 +237,11 @@ def test_nodes_that_answer_only_over_tls_form_a_cluster(home):
         )
 
         def ask(node, *request):
-            with closing(Connection(node, PATIENCE_S)) as http:
+            with closing(Connection(node, LONG_TIMEOUT_S)) as http:
                 http.socket = ssl.create_default_context(cafile=certificate).wrap_socket(
                     http.socket, server_hostname=node.host
                 )
-                return http.ask(*request)
+                return http.request(*request)
 
         for node, member in [(one, None), (two, one)]:
             node.start(member, "--tls-cert", certificate, "--tls-key", key, "--tls-only")
@@ -314,13 +324,15 @@ def test_a_clock_that_steps_gives_no_lock_twice_and_expires_nothing(home):
         assert fresh["timestamp"] / 1000 - time.time() < 60
         wrong.drain()
         set_clock(3600)
-        wrong.start().ends_with("clock far from the other members")
+        wrong.start().expect_exit("clock far from the other members")
         # Nobody answers at this start, so the node learns of its error later.
-        together(lambda node: node.freeze_machine(), [one, two])
+        parallel_map(lambda node: node.freeze_machine(), [one, two])
         await_warning(wrong.start(), "no majority", wrong.run_start)
-        together(lambda node: node.signal(signal.SIGCONT), [one, two])
+        parallel_map(lambda node: node.signal(signal.SIGCONT), [one, two])
         await_warning(wrong, "clock far from the other members", wrong.run_start)
-        eventually(lambda: gauge(wrong, "clock_is_far") and wrong.ask("GET", "/ready").status == 503, "it stays ready")
+        eventually(
+            lambda: gauge(wrong, "clock_is_far") and wrong.request("GET", "/ready").status == 503, "it stays ready"
+        )
         assert is_down(wrong, "SET", "ahead", 1) is True
         # Its stamps stay an hour ahead, so it is replaced. Nobody has followed them.
         wrong.wipe()
@@ -333,7 +345,7 @@ def test_a_clock_that_steps_gives_no_lock_twice_and_expires_nothing(home):
 def test_one_wrong_clock_does_not_stop_the_two_that_start_after_it(cluster):
     one, two, wrong = cluster
     data = Data([one, two, wrong])
-    together(Member.drain, [one, two, wrong])
+    parallel_map(Member.drain, [one, two, wrong])
     wrong.environment = {
         "LD_PRELOAD": glob.glob(FAKETIME)[0],
         "FAKETIME": "+2h",
@@ -341,7 +353,7 @@ def test_one_wrong_clock_does_not_stop_the_two_that_start_after_it(cluster):
     }
     await_warning(wrong.start(), "no majority", wrong.run_start)
     await_warning(one.start(), "clock far from the other members", one.run_start)
-    together(Member.wait_ready, [one, two.start()])
+    parallel_map(Member.wait_ready, [one, two.start()])
     await_warning(wrong, "clock far from the other members", wrong.run_start)
     wrong.wipe()
     wrong.environment = {}
@@ -358,7 +370,7 @@ def test_a_first_node_that_lost_its_directory_is_not_ready_as_a_second_database(
 def test_a_directory_with_new_rights_is_no_copy(home):
     with members(home, 2) as (one, two):
         two.start(one.start().wait_ready()).wait_ready()
-        together(Member.drain, [one, two])
+        parallel_map(Member.drain, [one, two])
         os.chmod(one.directory + "/lock", 0o640)
         assert one.start().wait_ready().redis("SET", "alone", 1) == "OK"
 
@@ -366,7 +378,7 @@ def test_a_directory_with_new_rights_is_no_copy(home):
 def test_eviction_holds_for_the_whole_cluster(home):
     with members(home, 2) as (one, two):
         one.start(None, "--eviction", "lru").wait_ready()
-        two.start(one, "--eviction", "none").ends_with("--eviction lru")
+        two.start(one, "--eviction", "none").expect_exit("--eviction lru")
         two.start(one).wait_ready()
         assert option(two, "eviction") == "lru"
         done(two, "CONFIG", "SET", "eviction", "none")

@@ -22,12 +22,12 @@ from cluster.redis_collections import NAMES, Collections, sent_bytes
 from cluster.rounds import FAULTS, chosen_faults, strike_in_rounds
 from cluster.streams import connect, share_entries
 from harness import MEASURING, TOP
-from harness.http1 import Connection, request
-from harness.listeners import Socket, Stream
-from harness.members import ADMIN, PATIENCE_S, Redis, eventually, log_in, settle, together
+from harness.http1 import Connection, encode_request
+from harness.members import ADMIN, LONG_TIMEOUT_S, Redis, await_replication, eventually, log_in, parallel_map
 from harness.node import binary
 from harness.resp import Refusal
 from harness.strong import EVENTUAL, STRONG, Strong, make_strong
+from harness.subscribers import Socket, Stream
 
 pytestmark = pytest.mark.in_order
 
@@ -64,23 +64,25 @@ def test_no_increment_is_lost(nodes):
             seen.append(value)
         return seen
 
-    assert sorted(sum(together(count, nodes * 2), [])) == list(range(1, 541))
+    assert sorted(sum(parallel_map(count, nodes * 2), [])) == list(range(1, 541))
 
 
 def test_a_connection_keeps_its_order_on_every_node(nodes):
     for node in nodes:
         assert Redis(node).pipeline(("SET", "x", 5), ("INCR", "x"), ("GET", "x")) == ["OK", 6, "6"]
-        settle(nodes)
+        await_replication(nodes)
     admin = log_in(nodes[0], "admin", ADMIN)
     for node in nodes:
         http, path = Connection(node), f"/order/key/{node.name}"
         http.send(
-            request("PUT", path, {"value": {}}, admin) + request("PATCH", path, {"a": 1}, admin) + request("GET", path)
+            encode_request("PUT", path, {"value": {}}, admin)
+            + encode_request("PATCH", path, {"a": 1}, admin)
+            + encode_request("GET", path)
         )
         assert [http.read().json["value"] for _ in range(3)] == [{}, {"a": 1}, {"a": 1}]
     for count, node in enumerate(nodes, 1):
         redis = Redis(node)
-        redis.post(("APPEND", "long", "x" * 200_000), ("STRLEN", "long"))
+        redis.send_only(("APPEND", "long", "x" * 200_000), ("STRLEN", "long"))
         redis.socket.shutdown(socket.SHUT_WR)
         assert [redis.reply(), redis.reply()] == [count * 200_000] * 2
 
@@ -88,10 +90,10 @@ def test_a_connection_keeps_its_order_on_every_node(nodes):
 def test_one_client_gets_the_lock_and_one_condition_holds(nodes):
     admin = log_in(nodes[0], "admin", ADMIN)
     for lock in range(10):
-        assert together(lambda node: node.redis("SET", f"lock{lock}", 1, "NX"), nodes).count("OK") == 1
+        assert parallel_map(lambda node: node.redis("SET", f"lock{lock}", 1, "NX"), nodes).count("OK") == 1
         for condition in ["If-None-Match: *", 'If-Match: "1"']:
-            answers = together(
-                lambda node: node.ask("PUT", f"/locks/key/{lock}", {"value": 1}, admin, [condition]), nodes
+            answers = parallel_map(
+                lambda node: node.request("PUT", f"/locks/key/{lock}", {"value": 1}, admin, [condition]), nodes
             )
             assert sorted(answer.status for answer in answers) == [201, 412, 412]
 
@@ -106,14 +108,14 @@ def test_each_job_of_a_queue_goes_to_one_worker(nodes):
         return []
 
     tasks = [(node, keys) for keys in [["jobs"], ["p", "q", "r", "jobs"], None] for node in nodes]
-    assert len(set(sum(together(work, tasks), []))) == 60
+    assert len(set(sum(parallel_map(work, tasks), []))) == 60
 
 
 def test_a_name_and_an_address_are_given_once(nodes):
-    answers = together(lambda node: node.ask("POST", "/auth/ada", {"secret": node.name}), nodes)
+    answers = parallel_map(lambda node: node.request("POST", "/auth/ada", {"secret": node.name}), nodes)
     assert sorted(answer.status for answer in answers) == [200, 401, 401]
-    answers = together(
-        lambda node: node.ask(
+    answers = parallel_map(
+        lambda node: node.request(
             "POST", "/signup", {"email": "one@example.org", "username": node.name, "password": "a long secret"}
         ),
         nodes,
@@ -124,10 +126,10 @@ def test_a_name_and_an_address_are_given_once(nodes):
 def test_rights_hold_on_all_nodes_with_their_reply(nodes):
     one, two, three = nodes
     admin, bob, eve = log_in(one, "admin", ADMIN), log_in(two, "bob"), log_in(three, "eve")
-    place, key = make_key(one, bob)
+    key_path, key = make_key(one, bob)
     two.expect(200, "PUT", "/v1/kv/diary", b"private", headers=key)
     two.expect(201, "PUT", "/notes/key/bob", {"value": 1}, bob)
-    settle(nodes)
+    await_replication(nodes)
     three.expect(200, "PUT", "/notes", {"read": "owner"}, admin)
     for node in nodes:
         node.expect(403, "GET", "/notes/key/bob", None, eve)
@@ -139,7 +141,7 @@ def test_rights_hold_on_all_nodes_with_their_reply(nodes):
     _, key_of_eve = make_key(three, eve)
     one.expect(200, "GET", "/v1/kv", headers=key_of_eve)
     for revocation, credential in [
-        ((204, "DELETE", place, None, bob), {"headers": key}),
+        ((204, "DELETE", key_path, None, bob), {"headers": key}),
         ((200, "POST", "/logout", {}, bob), {"token": bob}),
         ((200, "PATCH", "/admin/users/eve", {"is_active": False}, admin), {"headers": key_of_eve}),
     ]:
@@ -200,16 +202,16 @@ def test_a_read_with_the_token_of_a_write_sees_it(nodes):
         ][turn % 3]
         token = "X-Needletail-Token: " + writer.expect(*write, admin).headers["x-needletail-token"]
         for node in nodes:
-            assert node.ask("GET", "/t/key/k", headers=[token]).json.get("value") == (write[3] and value)
+            assert node.request("GET", "/t/key/k", headers=[token]).json.get("value") == (write[3] and value)
     nodes[0].expect(400, "GET", "/t/key/k", headers=["X-Needletail-Token: nonsense"])
 
 
 def test_subscribers_of_all_nodes_add_up(nodes):
     streams = [Connection(node) for node in [nodes[0], nodes[1], nodes[1]]]
     for stream in streams:
-        stream.send(request("GET", "/rooms/subscribe/7"))
+        stream.send(encode_request("GET", "/rooms/subscribe/7"))
     for node in nodes:
-        eventually(lambda: node.ask("GET", "/rooms/subscribers/7").json == {"count": 3}, "the count is not 3")
+        eventually(lambda: node.request("GET", "/rooms/subscribers/7").json == {"count": 3}, "the count is not 3")
     nodes[0].expect(200, "PUT", "/rooms", {"read": "admin"}, log_in(nodes[0], "admin", ADMIN))
     nodes[2].expect(401, "GET", "/rooms/subscribers/7")
 
@@ -229,11 +231,11 @@ def test_the_alert_rules_and_the_dashboard_name_metrics_that_exist(nodes):
 
 
 def test_a_node_with_other_rules_or_its_own_accounts_cannot_join(nodes, spare):
-    assert spare.start(nodes[0], "--table-write", "authenticated").process.wait(PATIENCE_S) == 1
+    assert spare.start(nodes[0], "--table-write", "authenticated").process.wait(LONG_TIMEOUT_S) == 1
     assert "--table-write owner" in spare.log()
     spare.start().wait_ready()
     spare.kill()
-    assert spare.start(nodes[0]).process.wait(PATIENCE_S) == 1
+    assert spare.start(nodes[0]).process.wait(LONG_TIMEOUT_S) == 1
     assert "already has records" in spare.log()
     spare.wipe()
 
@@ -243,7 +245,7 @@ def test_a_node_with_other_rules_or_its_own_accounts_cannot_join(nodes, spare):
 
 def test_every_node_reads_a_strong_write_at_once(nodes):
     admin = make_strong(nodes[0])
-    events = Stream(nodes[2], "/db9/subscribe/heard", timeout=PATIENCE_S).events()
+    events = Stream(nodes[2], "/db9/subscribe/heard", timeout=LONG_TIMEOUT_S).events()
     for turn, writer in enumerate(nodes):
         reader, key, value = nodes[turn - 1], f"now{turn}", "x" * 300**turn
         writer.expect(201, "PUT", f"/db9/key/{key}", {"value": {"a": value}}, admin)
@@ -252,16 +254,20 @@ def test_every_node_reads_a_strong_write_at_once(nodes):
         token = writer.expect(200, "DELETE", f"/db9/key/{key}", None, admin).headers["x-needletail-token"]
         reader.expect(404, "GET", f"/db9/key/{key}", headers=[*EVENTUAL, f"X-Needletail-Token: {token}"])
         assert writer.expect(200, "POST", "/db9/store", {"p": turn, "q": turn}, admin).json == {"stored": 2}
-        assert [one["value"] for one in reader.ask("POST", "/db9/keys", ["p", "q", "r"]).json.values()] == [turn] * 2
-    answers = together(lambda node: node.ask("PUT", "/db9/key/heard", {"value": 1}, admin, ["If-None-Match: *"]), nodes)
+        assert [one["value"] for one in reader.request("POST", "/db9/keys", ["p", "q", "r"]).json.values()] == [
+            turn
+        ] * 2
+    answers = parallel_map(
+        lambda node: node.request("PUT", "/db9/key/heard", {"value": 1}, admin, ["If-None-Match: *"]), nodes
+    )
     assert sorted(answer.status for answer in answers) == [201, 412, 412]
     assert next(events)["value"]["value"] == 1
-    together(lambda node: Strong(node).pipeline(*[("INCR", "heard")] * 5), nodes)
+    parallel_map(lambda node: Strong(node).pipeline(*[("INCR", "heard")] * 5), nodes)
     assert [next(events)["value"]["value"] for _ in range(15)] == list(range(2, 17))
     nodes[1].expect(401, "PUT", "/db9/key/heard", {"value": 0}, log_in(nodes[1], "mallory"))
     nodes[1].expect(409, "PUT", "/db9", {"consistency": "eventual"}, admin)
 
-    operate = partial(Socket(nodes[1], admin, timeout=PATIENCE_S).reply, table="db9")
+    operate = partial(Socket(nodes[1], admin, timeout=LONG_TIMEOUT_S).reply, table="db9")
     assert operate(op="put", key="ws", value=1)["status"] == 201
     assert Strong(nodes[0]).pipeline(("GET", "ws"), ("SET", "ws2", 1)) == ["1", "OK"]
     assert operate(op="keys", prefix="ws")["keys"] == ["ws", "ws2"]
@@ -275,11 +281,11 @@ def test_a_request_can_ask_for_strong_consistency(nodes):
     nodes[1].expect(404, "GET", "/raised/key/k", headers=STRONG)
     nodes[1].expect(400, "GET", "/raised/key/k", headers=["X-Consistency: some"])
     for node in nodes:
-        http, path = Connection(node, PATIENCE_S), f"/raised/key/{node.name}"
+        http, path = Connection(node, LONG_TIMEOUT_S), f"/raised/key/{node.name}"
         http.send(
-            request("PUT", path, {"value": {}}, admin)
-            + request("PATCH", path, {"a": 1}, admin, STRONG)
-            + request("GET", path)
+            encode_request("PUT", path, {"value": {}}, admin)
+            + encode_request("PATCH", path, {"a": 1}, admin, STRONG)
+            + encode_request("GET", path)
         )
         assert [http.read().json["value"] for _ in range(3)] == [{}, {"a": 1}, {"a": 1}]
     nodes[2].expect(409, "PUT", "/raised", {"consistency": "strong"}, admin)
@@ -300,7 +306,7 @@ def test_transactions_on_a_strong_table_lose_no_update(nodes):
             seen.append(value)
         return seen
 
-    assert sorted(sum(together(count, nodes), [])) == list(range(1, 76))
+    assert sorted(sum(parallel_map(count, nodes), [])) == list(range(1, 76))
     assert Strong(nodes[0])("LLEN", "{n}log") == 15
 
 
@@ -332,8 +338,8 @@ def test_a_script_releases_a_lock_on_a_strong_table(nodes):
         "if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0 end redis.call('DEL', KEYS[1]) redis.call('TIME')"
         " local turn = redis.call('INCR', KEYS[2]) redis.call('PUBLISH', 'released', turn) return turn"
     )
-    listener = Redis(nodes[0])
-    listener("SUBSCRIBE", "released")
+    subscriber = Redis(nodes[0])
+    subscriber("SUBSCRIBE", "released")
 
     def work(node):
         redis, turns = Strong(node), []
@@ -345,8 +351,8 @@ def test_a_script_releases_a_lock_on_a_strong_table(nodes):
             turns += [turn] * bool(turn)
         return turns
 
-    assert sorted(sum(together(work, nodes), [])) == list(range(1, 10))
-    assert sorted(int(listener.reply()[2]) for _ in range(9)) == list(range(1, 10))
+    assert sorted(sum(parallel_map(work, nodes), [])) == list(range(1, 10))
+    assert sorted(int(subscriber.reply()[2]) for _ in range(9)) == list(range(1, 10))
     redis = Strong(nodes[1])
     redis(
         "FUNCTION",
@@ -396,14 +402,14 @@ def test_no_command_changes_a_strong_table_without_agreement(nodes):
 def test_a_delete_by_prefix_reaches_every_node_and_a_strong_table_refuses_it(nodes):
     admin = make_strong(nodes[0])
     nodes[0].expect(200, "POST", "/swept/store", {f"{n % 2}/{n}": n for n in range(2000)}, admin)
-    settle(nodes)
+    await_replication(nodes)
     deleted = nodes[1].expect(200, "DELETE", "/swept/keys?prefix=0/", token=admin)
     assert deleted.json == {"deleted": 1000}
     seen = [f"X-Needletail-Token: {deleted.headers['x-needletail-token']}"]
-    assert [node.ask("GET", "/swept/count", headers=seen).json for node in nodes] == [{"count": 1000}] * 3
+    assert [node.request("GET", "/swept/count", headers=seen).json for node in nodes] == [{"count": 1000}] * 3
     nodes[0].expect(201, "PUT", "/db9/key/swept/1", {"value": 1}, admin)
     nodes[1].expect(409, "DELETE", "/db9/keys?prefix=swept/", token=admin)
-    assert nodes[2].ask("GET", "/db9/count?prefix=swept/").json == {"count": 1}
+    assert nodes[2].request("GET", "/db9/count?prefix=swept/").json == {"count": 1}
     nodes[0].expect(200, "DELETE", "/db9/key/swept/1", token=admin)
 
 
@@ -418,7 +424,7 @@ def test_the_admin_sees_and_closes_connections_of_other_nodes_and_learns_which_a
         return [row for row in answer["connections"] if row["topics"] == ["far/away/*"]]
 
     with closing(Connection(there)) as stream:
-        stream.send(request("GET", "/far/subscribe?prefix=away/"))
+        stream.send(encode_request("GET", "/far/subscribe?prefix=away/"))
         head = stream.head()
         (row,) = eventually(lambda: watchers(listed()), "the stream of another node is not listed")
         assert [row["node"], watchers(listed(""))] == [there.address, []]
@@ -435,7 +441,7 @@ def test_the_admin_sees_and_closes_connections_of_other_nodes_and_learns_which_a
         here.expect(503, "DELETE", f"/admin/connections/127.0.0.1:1?node={frozen.address}", token=admin)
     finally:
         frozen.signal(signal.SIGCONT)
-    settle(nodes)
+    await_replication(nodes)
 
 
 # Tokens and joins
@@ -450,7 +456,7 @@ def test_a_join_does_not_replace_a_living_member(nodes, spare):
     spare.start(nodes[0], "--advertise", f"{nodes[1].host}:{nodes[1].port}")
     eventually(lambda: "a live node has the address" in spare.log(), "the join does not wait")
     spare.wipe()
-    assert [node.hears() for node in nodes] == [3, 3, 3]
+    assert [node.alive_count() for node in nodes] == [3, 3, 3]
 
 
 # What one client must not do to the data, to the memory and to other clients
@@ -516,8 +522,8 @@ def test_a_transaction_selects_a_bounded_number_of_tables_by_name(nodes):
 
 def test_a_node_whose_engine_port_is_busy_does_not_become_a_member(nodes, home):
     with members(home, 1) as (new,), socket.create_server((new.host, new.port + 10000)):
-        new.start(nodes[0]).ends_with(str(new.port + 10000))
-    assert [len(node.ask("GET", "/membership").json) for node in nodes] == [3, 3, 3]
+        new.start(nodes[0]).expect_exit(str(new.port + 10000))
+    assert [len(node.request("GET", "/membership").json) for node in nodes] == [3, 3, 3]
 
 
 def test_a_redis_write_sees_every_write_that_another_node_has_acknowledged(nodes):
@@ -536,8 +542,8 @@ def test_a_redis_write_sees_every_write_that_another_node_has_acknowledged(nodes
 
 def test_the_node_that_made_an_account_names_it_as_an_owner(nodes):
     nodes[1].expect(201, "PUT", "/owned/key/k", {"value": 1}, log_in(nodes[0], "olga"))
-    settle(nodes)
-    assert [node.ask("GET", "/owned/key/k").json["owner"] for node in nodes] == ["olga"] * 3
+    await_replication(nodes)
+    assert [node.request("GET", "/owned/key/k").json["owner"] for node in nodes] == ["olga"] * 3
 
 
 # Redis' streams
@@ -547,7 +553,7 @@ def test_consumers_of_all_nodes_share_a_stream(nodes):
     share_entries(nodes, 0)
     with connect(nodes[0], 0) as consumer:
         consumer("XGROUP", "CREATE", "orders", "g", "$", "MKSTREAM")
-        consumer.post(["XREADGROUP", "GROUP", "g", "ann", "BLOCK", 0, "STREAMS", "orders", ">"])
+        consumer.send_only(["XREADGROUP", "GROUP", "g", "ann", "BLOCK", 0, "STREAMS", "orders", ">"])
         eventually(lambda: "blocked_clients:1" in nodes[0].redis("INFO", "clients"), "the consumer waits")
         new = nodes[1].redis("XADD", "orders", "*", "n", 1)
         assert consumer.reply() == [["orders", [[new, ["n", "1"]]]]]
@@ -573,7 +579,7 @@ def test_a_long_collection_travels_as_its_changes(nodes):
             with closing(Redis(node)) as redis:
                 for _ in range(50):
                     collections.change(redis)
-        settle(nodes)
+        await_replication(nodes)
         assert [collections.read(node) for node in nodes[1:]] == [collections.read(nodes[0])] * 2
         count = sent_bytes(nodes) - before
         if not MEASURING or count < 150 * 200:
@@ -586,10 +592,10 @@ def test_the_expiry_of_a_long_string_travels_with_the_string_for_older_members(n
     nodes[0].redis("SET", "lasting", text)
     nodes[0].expect(201, "PUT", "/default/key/lasting-json", {"value": text}, log_in(nodes[0], "admin", ADMIN))
     for key in ["lasting", "lasting-json"]:
-        settle(nodes)
+        await_replication(nodes)
         before, end = sent_bytes(nodes), 4_000_000_000
         nodes[0].redis("EXPIREAT", key, end)
-        settle(nodes)
+        await_replication(nodes)
         assert [(node.redis("EXPIRETIME", key), node.redis("STRLEN", key)) for node in nodes] == [(end, len(text))] * 3
         eventually(lambda: sent_bytes(nodes) - before >= len(text), "the string is sent")
 
@@ -608,7 +614,7 @@ def test_a_long_hash_stays_equal_while_its_fields_expire(nodes):
 
 def test_a_log_with_pages_and_a_group_is_the_same_on_all_nodes(nodes):
     make_strong(nodes[0])
-    settle(nodes)
+    await_replication(nodes)
     for database in [0, 9]:
         clients = [Redis(node) for node in nodes]
         for redis in clients:
@@ -617,12 +623,12 @@ def test_a_log_with_pages_and_a_group_is_the_same_on_all_nodes(nodes):
         clients[0]("XGROUP", "CREATE", "paged", "group", 0)
         assert clients[1]("XDEL", "paged", ids[30], ids[119]) == 2
         clients[2]("XREADGROUP", "GROUP", "group", "one", "COUNT", 5, "STREAMS", "paged", ">")
-        settle(nodes)
+        await_replication(nodes)
         for redis in clients:
             assert numbers(redis, "paged") == [n for n in range(20, 119) if n != 30]
             assert redis("XPENDING", "paged", "group")[0] == 5
         clients[0]("DEL", "paged")
-        together(Redis.close, clients)
+        parallel_map(Redis.close, clients)
 
 
 # A fault under load

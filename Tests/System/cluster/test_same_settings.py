@@ -18,7 +18,7 @@ import pytest
 from cluster.spread import spread_databases
 from harness import TOP
 from harness.machine import engine, need
-from harness.members import ADMIN, PATIENCE_S, Member, eventually, log_in, run, together
+from harness.members import ADMIN, LONG_TIMEOUT_S, Member, eventually, log_in, parallel_map, run
 from harness.network import has_network
 from harness.node import binary
 from harness.resp import Refusal
@@ -58,7 +58,7 @@ class Scene(ExitStack):
         path = f"{self.home}/{target.name}.backup"
         # On a busy machine a node may be unready for a moment.
         eventually(lambda: command(source, "backup", path).returncode == 0, "no backup")
-        source.refuse_lines("a transaction has not ended", "the backup found no cut")
+        source.forbid_log_lines("a transaction has not ended", "the backup found no cut")
         assert command(target, "restore", path, target.directory).returncode == 0
         return target
 
@@ -69,10 +69,14 @@ def scene(home):
         yield scene
 
 
-def command(node, *words):
+def command(node, *arguments):
     settings = {"PATH": os.environ["PATH"], "NEEDLETAIL_LISTEN": node.address, "ADMIN_PASSWORD": ADMIN}
     ran = subprocess.run(
-        [*node.inside.split(), binary(), *words], env=settings, capture_output=True, text=True, timeout=PATIENCE_S
+        [*node.inside.split(), binary(), *arguments],
+        env=settings,
+        capture_output=True,
+        text=True,
+        timeout=LONG_TIMEOUT_S,
     )
     if ran.returncode:
         print(ran.stderr, end="")
@@ -85,22 +89,22 @@ def await_line(node, text):
 
 def await_waiting(node, *awaited):
     await_line(node, f"waiting for nodes addr={','.join(one.address for one in awaited)} ")
-    assert [node.ask("GET", path).status for path in ("/health", "/ready", "/default/key/gate")] == [200, 503, 503]
+    assert [node.request("GET", path).status for path in ("/health", "/ready", "/default/key/gate")] == [200, 503, 503]
 
 
 def await_cluster(nodes, addresses=None):
     wanted = sorted(addresses or [node.address for node in nodes])
     for node in nodes:
         eventually(
-            lambda: sorted(node.wait_ready().ask("GET", "/membership").json) == wanted,
+            lambda: sorted(node.wait_ready().request("GET", "/membership").json) == wanted,
             f"{node.name} lists other members",
         )
-    together(Member.wait_ready, nodes)
+    parallel_map(Member.wait_ready, nodes)
 
 
 def move(scene, nodes):
     """Stops the nodes, and gives their directories to nodes with other hosts and ports."""
-    together(Member.drain, nodes)
+    parallel_map(Member.drain, nodes)
     moved = scene.listed()
     for old, new in zip(nodes, moved):
         os.rename(old.directory, new.directory)
@@ -172,17 +176,17 @@ def test_the_first_node_waits_for_all_and_never_founds_a_second_cluster(scene):
     await_cluster(nodes)
     second.redis("SET", "gate", "B44")
 
-    together(Member.drain, [second, third])
+    parallel_map(Member.drain, [second, third])
     first.wipe()
     await_waiting(first.start(), second, third)
-    together(Member.start, [second, third])
+    parallel_map(Member.start, [second, third])
     await_cluster(nodes)
     eventually(lambda: first.redis("GET", "gate") == "B44", "the node lacks the cluster's records")
     assert first.log().count("founding a cluster") == 1
 
 
 def test_any_member_gives_whole_transactions_and_the_problems_of_all(scene):
-    first, second, third = nodes = together(Member.start, scene.listed())
+    first, second, third = nodes = parallel_map(Member.start, scene.listed())
     await_cluster(nodes)
     make_strong(first)
     if has_network():
@@ -205,9 +209,9 @@ def test_any_member_gives_whole_transactions_and_the_problems_of_all(scene):
 
 def test_a_rolling_change_of_the_admins_password_ends_the_old_logins_on_all_nodes(scene):
     def statuses(token):
-        return [node.ask("GET", "/admin/users", None, token).status for node in nodes]
+        return [node.request("GET", "/admin/users", None, token).status for node in nodes]
 
-    nodes = together(Member.start, scene.listed(2))
+    nodes = parallel_map(Member.start, scene.listed(2))
     await_cluster(nodes)
     for node in nodes:
         stolen = log_in(nodes[-1].wait_ready(), "admin", ADMIN)
@@ -230,11 +234,11 @@ def test_the_others_join_a_restored_node_wherever_the_list_names_it(scene):
     old.redis("SET", "gate", "B44")
     first, second, third = nodes = scene.listed()
     scene.restore(old, third)
-    together(Member.start, nodes)
+    parallel_map(Member.start, nodes)
     await_cluster(nodes)
     assert first.redis("GET", "gate") == "B44"
     second.wipe()
-    scene.restore(old, second).start().ends_with("already has records")
+    scene.restore(old, second).start().expect_exit("already has records")
 
 
 @pytest.mark.all
@@ -243,10 +247,10 @@ def test_a_single_node_that_is_still_in_the_list_goes_on_serving(scene):
     one, two = scene.listed(2)
     await_cluster([one.start(), two.start()])
     single = scene.member(has_network()).start().wait_ready()
-    together(Member.drain, [one, two])
+    parallel_map(Member.drain, [one, two])
     one.environment["NEEDLETAIL_JOIN"] += "," + single.address
     await_line(one.start(), "cluster id=")
-    single.refuse_lines("expects a member", "the single node was taken for a member")
+    single.forbid_log_lines("expects a member", "the single node was taken for a member")
 
 
 @pytest.mark.all
@@ -255,10 +259,10 @@ def test_a_single_node_grows_by_the_list_and_all_nodes_move(scene):
     first, *others = nodes = scene.listed()
     del first.environment["NEEDLETAIL_JOIN"]
     first.start().wait_ready().redis("SET", "gate", "B44")
-    together(Member.start, others)
+    parallel_map(Member.start, others)
     await_cluster(nodes)
     moved = move(scene, nodes)
-    together(Member.start, moved)
+    parallel_map(Member.start, moved)
     await_cluster(moved)
     assert [node.redis("GET", "gate") for node in moved] == ["B44"] * 3
 
@@ -268,11 +272,11 @@ def test_a_single_node_grows_by_the_list_and_all_nodes_move(scene):
 def test_the_first_of_the_moved_nodes_learns_the_new_hosts_of_the_others(scene):
     """Its own calls find nobody, and the first calls of the others still name their former hosts."""
     nodes = scene.listed()
-    together(Member.start, nodes)
+    parallel_map(Member.start, nodes)
     await_cluster(nodes)
     first, *others = moved = move(scene, nodes)
     await_line(first.start(), "cluster id=")
-    together(Member.start, others)
+    parallel_map(Member.start, others)
     await_cluster(moved)
 
 
@@ -295,15 +299,15 @@ def test_the_settings_of_compose_form_a_cluster_while_names_appear(scene):
         with hosts.open("a") as file:
             print(node.host, name, file=file)
     await_cluster(nodes, join.split(","))
-    together(Member.drain, nodes)
-    together(Member.start, nodes)
+    parallel_map(Member.drain, nodes)
+    parallel_map(Member.start, nodes)
     await_cluster(nodes, join.split(","))
 
 
 @pytest.mark.all
 @pytest.mark.alone
 def test_the_backup_of_a_spread_cluster_holds_whole_transactions(scene):
-    nodes = together(Member.start, scene.listed(4))
+    nodes = parallel_map(Member.start, scene.listed(4))
     await_cluster(nodes)
     spread_databases(nodes)
     *living, last = nodes
@@ -311,5 +315,5 @@ def test_the_backup_of_a_spread_cluster_holds_whole_transactions(scene):
     writers += [(nodes[0], STRONG, "{strong}"), (nodes[1], 1, "unspread")]
     check_backups(scene, nodes, writers)
     last.kill()
-    eventually(lambda: all(node.hears() == len(living) for node in living), "a dead node counts as alive")
+    eventually(lambda: all(node.alive_count() == len(living) for node in living), "a dead node counts as alive")
     check_backups(scene, living, writers)

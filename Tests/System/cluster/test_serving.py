@@ -1,4 +1,4 @@
-"""A node that is not fit to serve lets its clients go, and no message between nodes vanishes in silence.
+"""A node that is not ready to serve lets its clients go, and no message between nodes vanishes in silence.
 
 Each test has new nodes. Those with the marker `soak` watch for a while, or need more nodes.
 """
@@ -14,19 +14,19 @@ from cluster.probes import is_down
 from harness import ftp
 from harness.channels import APP, PATH, Client, call, trigger
 from harness.faults import HANG, Faults
-from harness.http1 import Connection, Link, request
+from harness.http1 import Connection, Link, encode_request
 from harness.http2 import head, preface
-from harness.listeners import SIGNING_KEY, Socket, Stream, granted
 from harness.machine import engine, need
-from harness.members import PATIENCE_S, Member, eventually
+from harness.members import LONG_TIMEOUT_S, Member, eventually
 from harness.network import has_network
 from harness.node import binary
 from harness.pauses import StrongCluster, Writers
+from harness.subscribers import SIGNING_KEY, Socket, Stream, make_token
 
 pytestmark = pytest.mark.usefixtures("network")
 
-ADMIN = granted("admin", needletail="admin")
-#: Longer than any node needs to find itself unfit, and than the linger of a presence.
+ADMIN = make_token("admin", needletail="admin")
+#: Longer than any node needs to find that it is not ready, and than the linger of a presence.
 WATCH_S = 15
 
 
@@ -59,19 +59,21 @@ def scene(home):
 
 
 def await_all(nodes):
-    eventually(lambda: all(node.hears() == len(nodes) and is_ready(node) for node in nodes), "the nodes do not meet")
+    eventually(
+        lambda: all(node.alive_count() == len(nodes) and is_ready(node) for node in nodes), "the nodes do not meet"
+    )
 
 
 def is_ready(node):
-    return node.ask("GET", "/ready").status == 200
+    return node.request("GET", "/ready").status == 200
 
 
 def why_not_ready(node):
-    return node.ask("GET", "/ready").json.get("error", "")
+    return node.request("GET", "/ready").json.get("error", "")
 
 
 def publish(node, value=1, key="room"):
-    return node.ask("POST", f"/chat/publish/{key}", {"value": value}, ADMIN).status
+    return node.request("POST", f"/chat/publish/{key}", {"value": value}, ADMIN).status
 
 
 def watch(is_well, what):
@@ -85,23 +87,23 @@ def check_closed(subscriber):
     assert subscriber.socket.recv(1) == b""
 
 
-class Listeners:
-    """One listener of each kind."""
+class Subscribers:
+    """One subscriber of each kind."""
 
     def __init__(self, node):
-        self.log = Stream(node, "/chat/subscribe/log?from=start", ADMIN, timeout=PATIENCE_S)
+        self.log = Stream(node, "/chat/subscribe/log?from=start", ADMIN, timeout=LONG_TIMEOUT_S)
         while self.log.event()["event"] != "following":
             pass
-        self.stream = Stream(node, "/chat/subscribe/room", ADMIN, timeout=PATIENCE_S)
-        self.socket = Socket(node, ADMIN, "/chat/subscribe/room", timeout=PATIENCE_S)
-        self.pusher = Client(node, timeout=PATIENCE_S).join("news")
+        self.stream = Stream(node, "/chat/subscribe/room", ADMIN, timeout=LONG_TIMEOUT_S)
+        self.socket = Socket(node, ADMIN, "/chat/subscribe/room", timeout=LONG_TIMEOUT_S)
+        self.pusher = Client(node, timeout=LONG_TIMEOUT_S).join("news")
         self.redis = node.connect()
         self.redis("SUBSCRIBE", "news")
 
     def check_event(self, name):
-        for listener in self.stream, self.socket:
+        for subscriber in self.stream, self.socket:
             # In a spread table, a change of the replica gives `reset`.
-            while (got := listener.event()["event"]) == "reset":
+            while (got := subscriber.event()["event"]) == "reset":
                 pass
             assert got == name
 
@@ -130,7 +132,7 @@ class Listeners:
 
 
 def http2_streams(node, count):
-    link = Link(node, PATIENCE_S)
+    link = Link(node, LONG_TIMEOUT_S)
     link.send(
         preface(1 << 30) + b"".join(head(id, b"GET", b"/chat/subscribe/many", ()) for id in range(1, 2 * count, 2))
     )
@@ -157,22 +159,22 @@ def check_turns_clients_away(node, reason):
 def test_a_node_that_is_cut_off_lets_its_clients_go_and_confirms_no_revocation(scene):
     need(has_network(), "network namespaces")
     alone, *others = nodes = scene.start()
-    alice = granted("alice")
-    listeners = Listeners(alone)
+    alice = make_token("alice")
+    subscribers = Subscribers(alone)
     alone.cut(others)
     alone.expect(503, "POST", "/token/revoke", {"sub": "alice"}, ADMIN)
     alone.expect(401, "GET", "/hooks", None, alice)
     others[0].expect(200, "GET", "/hooks", None, alice)
-    listeners.check_dismissed()
+    subscribers.check_dismissed()
     check_turns_clients_away(alone, "fewer than half")
     assert alone.expect(503, "POST", "/chat/append/log", {"value": 1}, ADMIN).headers.get("connection") == "close"
     alone.expect(201, "PUT", "/chat/key/plain", {"value": 1}, ADMIN)
     alone.expect(200, "GET", "/chat/key/plain", None, ADMIN)
     alone.cut(others, "del")
     await_all(nodes)
-    eventually(lambda: others[0].ask("GET", "/hooks", None, alice).status == 401, "the revocation does not spread")
+    eventually(lambda: others[0].request("GET", "/hooks", None, alice).status == 401, "the revocation does not spread")
     others[0].expect(200, "POST", "/token/revoke", {"sub": "alice"}, ADMIN)
-    Listeners(alone).check_served_by(others[0])
+    Subscribers(alone).check_served_by(others[0])
 
 
 def await_choice(*ends):
@@ -184,38 +186,40 @@ def await_choice(*ends):
 def test_one_end_of_a_broken_link_lets_its_clients_go(scene):
     need(has_network(), "network namespaces")
     one, two, witness = scene.start()
-    listeners = {node: Listeners(node) for node in (one, two)}
+    subscribers = {node: Subscribers(node) for node in (one, two)}
     one.cut([two])
     for node in one, two:
         assert publish(node, key="other") == 202
     chosen, other = await_choice(one, two)
-    listeners[chosen].check_dismissed()
+    subscribers[chosen].check_dismissed()
     check_turns_clients_away(chosen, "link")
-    listeners[other].check_told_of_gap()
-    Listeners(other.wait_ready()).check_served_by(witness)
+    subscribers[other].check_told_of_gap()
+    Subscribers(other.wait_ready()).check_served_by(witness)
     other.kill()
     chosen.wait_ready()
 
 
 @pytest.mark.soak
-def test_the_choice_at_a_broken_link_lasts_and_removes_no_client_of_the_fit_nodes(scene):
+def test_the_choice_at_a_broken_link_lasts_and_removes_no_client_of_the_ready_nodes(scene):
     need(has_network(), "network namespaces")
     nodes = scene.start()
-    leader, follower, witness = StrongCluster(nodes).settle()
+    leader, follower, witness = StrongCluster(nodes).await_stable()
     clients = [Client(node).join("presence-room", node.name) for node in (leader, follower, witness)]
     watcher = clients[-1]
-    eventually(lambda: watcher.heard() == [] and len(watcher.members["presence-room"]) == 3, "a member is missing")
+    eventually(
+        lambda: watcher.drain_events() == [] and len(watcher.members["presence-room"]) == 3, "a member is missing"
+    )
     leader.cut([follower])
     chosen, other = await_choice(leader, follower)
     print("the leader was chosen" if chosen is leader else "the follower was chosen")
     watch(lambda: is_ready(other) and is_ready(witness) and not is_ready(chosen), "the choice changes")
-    assert watcher.heard() == [("pusher_internal:member_removed", "presence-room", {"user_id": chosen.name})]
+    assert watcher.drain_events() == [("pusher_internal:member_removed", "presence-room", {"user_id": chosen.name})]
     leader.cut([follower], "del")
     await_all(nodes)
 
 
 @pytest.mark.soak
-def test_the_fit_nodes_of_a_spread_cluster_publish_to_every_key_despite_a_broken_link(scene):
+def test_the_ready_nodes_of_a_spread_cluster_publish_to_every_key_despite_a_broken_link(scene):
     need(has_network(), "network namespaces")
     nodes = scene.start(5)
     await_spread(nodes)
@@ -237,17 +241,17 @@ def await_spread(nodes):
 def test_a_node_with_a_stalled_disk_lets_its_clients_go_while_a_member_restarts(scene):
     faults = Faults(scene.home)
     stalled, other, _ = nodes = scene.start(first_environment=faults.environment)
-    listeners = Listeners(stalled)
+    subscribers = Subscribers(stalled)
     for name in "sync", "cluster_sync":
         faults.arm(name, HANG)
     other.kill()
     other.start()
-    listeners.check_dismissed()
+    subscribers.check_dismissed()
     check_turns_clients_away(stalled, "disk")
     for name in "sync", "cluster_sync":
         faults.disarm(name)
     await_all(nodes)
-    Listeners(stalled).check_served_by(other)
+    Subscribers(stalled).check_served_by(other)
 
 
 def test_a_wiped_node_serves_only_its_operator(scene):
@@ -262,8 +266,8 @@ def test_a_wiped_node_serves_only_its_operator(scene):
     # More streams than a shard ends in one turn.
     links = [http2_streams(wiped, 100) for _ in range(12)]
     wiped.expect(201, "POST", "/chat/append/log", {"value": 0}, ADMIN)
-    poll = Connection(wiped, PATIENCE_S)
-    poll.send(request("GET", "/chat/log/log?offset=now&live=long-poll", None, ADMIN))
+    poll = Connection(wiped, LONG_TIMEOUT_S)
+    poll.send(encode_request("GET", "/chat/log/log?offset=now&live=long-poll", None, ADMIN))
     eventually(lambda: wiped.metric("streams_open") == 1201, "the streams do not open")
     files = ftp.connect(wiped, "admin", ADMIN, host=wiped.host)
     other.signal(signal.SIGCONT)
@@ -292,69 +296,71 @@ def test_a_single_node_serves_again_when_no_cluster_expects_a_member_there(scene
     assert publish(wiped.wait_ready()) == 202
 
 
-def check_keeps_its_listeners(node, victims):
-    listeners = Listeners(node)
+def check_keeps_its_subscribers(node, victims):
+    subscribers = Subscribers(node)
     for victim in victims:
         victim.kill()
     watch(lambda: is_ready(node), "the node is not ready")
-    listeners.check_served_by(node)
+    subscribers.check_served_by(node)
 
 
 @pytest.mark.soak
-def test_exactly_half_of_the_nodes_keep_their_listeners(scene):
+def test_exactly_half_of_the_nodes_keep_their_subscribers(scene):
     nodes = scene.start(4, ["--replicas", "all"])
-    check_keeps_its_listeners(nodes[0], nodes[2:])
+    check_keeps_its_subscribers(nodes[0], nodes[2:])
 
 
 @pytest.mark.soak
-def test_a_node_with_minority_writes_keeps_its_listeners(scene):
+def test_a_node_with_minority_writes_keeps_its_subscribers(scene):
     nodes = scene.start(3, ["--minority-writes"])
-    check_keeps_its_listeners(nodes[0], nodes[1:])
+    check_keeps_its_subscribers(nodes[0], nodes[1:])
 
 
 # Gaps
 
 
-def test_listeners_hear_of_a_lost_last_message(scene):
+def test_subscribers_learn_of_a_lost_last_message(scene):
     sender, receiver = scene.start(2)
-    listeners = Listeners(receiver)
-    listeners.check_served_by(sender)
+    subscribers = Subscribers(receiver)
+    subscribers.check_served_by(sender)
     # It takes the message with it, and no later one reveals the gap.
     sender.signal_engine(signal.SIGSTOP)
-    eventually(lambda: sender.hears() == 1, "the engine does not stop")
+    eventually(lambda: sender.alive_count() == 1, "the engine does not stop")
     assert publish(sender) == 202
     sender.signal_engine(signal.SIGKILL)
-    listeners.check_told_of_gap()
+    subscribers.check_told_of_gap()
     eventually(lambda: "published messages missed" in receiver.log(), "the gap is not logged")
-    eventually(lambda: receiver.ask("POST", "/chat/append/log", {"value": 1}, ADMIN).status == 201, "no append works")
-    assert listeners.log.event()["event"] == "Appended"
+    eventually(
+        lambda: receiver.request("POST", "/chat/append/log", {"value": 1}, ADMIN).status == 201, "no append works"
+    )
+    assert subscribers.log.event()["event"] == "Appended"
 
 
 @pytest.mark.soak
-def test_listeners_of_a_spread_cluster_hear_of_a_lost_last_message(scene):
+def test_subscribers_of_a_spread_cluster_learn_of_a_lost_last_message(scene):
     nodes = scene.start(5)
     await_spread(nodes)
     receiver, *others = nodes
-    listeners = Listeners(receiver)
-    listeners.check_served_by(others[0])
+    subscribers = Subscribers(receiver)
+    subscribers.check_served_by(others[0])
     receiver.signal_engine(signal.SIGSTOP)
-    eventually(lambda: all(node.hears() == 4 for node in others), "the engine does not stop")
+    eventually(lambda: all(node.alive_count() == 4 for node in others), "the engine does not stop")
     assert publish(others[0]) == 202
     receiver.signal_engine(signal.SIGKILL)
-    listeners.check_told_of_gap()
+    subscribers.check_told_of_gap()
 
 
 @pytest.mark.soak
-def test_joins_and_clean_restarts_alarm_no_listener(scene):
+def test_joins_and_clean_restarts_alarm_no_subscriber(scene):
     first, *others = nodes = scene.start(3, ["--replicas", "all"])
-    listeners = Listeners(first)
+    subscribers = Subscribers(first)
     with Writers([first], lambda node, key: publish(node, key=key) == 202):
         for node in others * 2:
-            listeners.check_served_by(node)
+            subscribers.check_served_by(node)
             node.drain()
-            Listeners(node.start().wait_ready()).check_served_by(first)
-            listeners.check_served()
+            Subscribers(node.start().wait_ready()).check_served_by(first)
+            subscribers.check_served()
         new = scene.add(first)
-        Listeners(new).check_served_by(new)
-        listeners.check_served()
+        Subscribers(new).check_served_by(new)
+        subscribers.check_served()
     assert [node.name for node in [*nodes, new] if "published messages missed" in node.log()] == []

@@ -17,7 +17,7 @@ from cluster.clusters import running
 from cluster.probes import is_down
 from cluster.rounds import SPREAD_FAULTS, chosen_faults, disk_kind_for, strike_in_rounds
 from cluster.spread import holders, spread_databases
-from harness.members import ADMIN, Redis, eventually, log_in, together
+from harness.members import ADMIN, Redis, eventually, log_in, parallel_map
 
 pytestmark = pytest.mark.in_order
 
@@ -61,7 +61,7 @@ def test_no_increment_of_a_spread_key_is_lost(nodes):
                 ]
             ]
 
-    assert sorted(sum(together(count, nodes), [])) == [
+    assert sorted(sum(parallel_map(count, nodes), [])) == [
         (key, value + 1) for key in keys for value in range(15 * len(nodes))
     ]
 
@@ -69,8 +69,9 @@ def test_no_increment_of_a_spread_key_is_lost(nodes):
 def test_no_conditional_write_of_a_spread_key_is_lost(nodes):
     admin = log_in(nodes[0], "admin", ADMIN)
     for key in range(10):
-        statuses = together(
-            lambda node: node.ask("PUT", f"/once/key/{key}", {"value": 1}, admin, ["If-None-Match: *"]).status, nodes
+        statuses = parallel_map(
+            lambda node: node.request("PUT", f"/once/key/{key}", {"value": 1}, admin, ["If-None-Match: *"]).status,
+            nodes,
         )
         assert sorted(statuses) == [201] + [412] * (len(nodes) - 1)
 
@@ -78,11 +79,11 @@ def test_no_conditional_write_of_a_spread_key_is_lost(nodes):
 def test_each_job_of_a_spread_queue_goes_to_one_blocked_client(nodes):
     clients = [Redis(node) for node in nodes]
     for redis in clients:
-        redis.post(("BLPOP", "jobs", 60))
+        redis.send_only(("BLPOP", "jobs", 60))
     for node in nodes:
         node.redis("RPUSH", "jobs", node.name)
     assert sorted(redis.reply()[1] for redis in clients) == [node.name for node in nodes]
-    together(Redis.close, clients)
+    parallel_map(Redis.close, clients)
 
 
 def test_wait_counts_the_holders_and_a_group_needs_most_of_them(nodes):
@@ -98,11 +99,11 @@ def test_wait_counts_the_holders_and_a_group_needs_most_of_them(nodes):
     )
     try:
         third.signal(signal.SIGSTOP)
-        eventually(lambda: first.hears() == 5, "a frozen node counts as alive")
+        eventually(lambda: first.alive_count() == 5, "a frozen node counts as alive")
         with closing(Redis(first)) as redis:
             assert redis.pipeline(("INCR", "waited"), ("WAIT", 1, 30_000), ("WAIT", 2, 300)) == [len(nodes) + 1, 1, 1]
         second.signal(signal.SIGSTOP)
-        eventually(lambda: first.hears() == 4, "a frozen node counts as alive")
+        eventually(lambda: first.alive_count() == 4, "a frozen node counts as alive")
         assert is_down(first, "INCR", "waited") is True
         assert (first.redis("GET", "waited"), first.redis("SET", "waited", 0), first.redis("INCR", elsewhere)) == (
             str(len(nodes) + 1),

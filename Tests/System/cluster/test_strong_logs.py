@@ -7,15 +7,15 @@ import pytest
 
 from cluster.probes import await_minority
 from harness import until
-from harness.http1 import Connection, request
-from harness.listeners import Socket, Stream
+from harness.http1 import Connection, encode_request
 from harness.machine import engine, need
-from harness.members import ADMIN, PATIENCE_S, Member, Redis, eventually, log_in, settle, together
+from harness.members import ADMIN, LONG_TIMEOUT_S, Member, Redis, await_replication, eventually, log_in, parallel_map
 from harness.network import has_network
 from harness.node import binary
 from harness.pauses import Writers
 from harness.producers import read_entries
 from harness.resp import Refusal
+from harness.subscribers import Socket, Stream
 
 pytestmark = pytest.mark.usefixtures("network")
 
@@ -44,15 +44,15 @@ class Cluster(ExitStack):
         self.nodes.append(node)
         return node
 
-    def settle(self):
-        settle(self.nodes)
+    def await_stable(self):
+        await_replication(self.nodes)
         for node in self.nodes:
             self.append(node, "warm/up", 0)
             node.wait_ready()
 
     def try_append(self, node, topic, value, key=None):
         headers = [f"Idempotency-Key: {key}"] if key else []
-        return node.ask("POST", "/" + topic.replace("/", "/append/"), {"value": value}, self.admin, headers)
+        return node.request("POST", "/" + topic.replace("/", "/append/"), {"value": value}, self.admin, headers)
 
     def append(self, node, topic, value):
         """Retries as a backend does, and returns the offset."""
@@ -72,7 +72,7 @@ class Cluster(ExitStack):
 
     def set_rule(self, table, rule):
         eventually(
-            lambda: self.nodes[0].ask("PUT", "/" + table, {"logs": rule}, self.admin).status == 200,
+            lambda: self.nodes[0].request("PUT", "/" + table, {"logs": rule}, self.admin).status == 200,
             "the rule is refused",
         )
 
@@ -91,12 +91,12 @@ class Cluster(ExitStack):
             yield
         finally:
             node.cut(others, "del")
-        self.settle()
+        self.await_stable()
 
     @contextmanager
     def appending(self, topic, nodes):
         """The nodes append to one log meanwhile. Afterwards every node must have each acknowledged entry once."""
-        with Writers(nodes, lambda node, name: self.append(node, topic, name), rest_s=0) as writers:
+        with Writers(nodes, lambda node, name: self.append(node, topic, name), interval_s=0) as writers:
             writers.await_more()
             yield writers
             writers.await_more()
@@ -112,7 +112,7 @@ def three_nodes(home):
     with Cluster(home, "--test-routes", "--quota-bytes", "2MiB") as cluster:
         for shards in [2, 1, 3]:
             cluster.add(shards)
-        cluster.settle()
+        cluster.await_stable()
         yield cluster
 
 
@@ -122,17 +122,17 @@ def cluster(network, tmp_path_factory):
         yield cluster
 
 
-def refusal(redis, *words):
+def refusal(redis, *arguments):
     try:
-        reply = redis(*words)
+        reply = redis(*arguments)
     except Refusal as error:
         return str(error)
-    raise AssertionError(f"{words} was answered {reply}")
+    raise AssertionError(f"{arguments} was answered {reply}")
 
 
-def names_the_rule(redis, *words):
-    if RULE not in (error := refusal(redis, *words)):
-        raise AssertionError(f"{words} was refused with: {error}")
+def names_the_rule(redis, *arguments):
+    if RULE not in (error := refusal(redis, *arguments)):
+        raise AssertionError(f"{arguments} was refused with: {error}")
 
 
 def test_only_the_databases_of_redis_begin_with_eventual_logs(cluster):
@@ -166,11 +166,11 @@ def test_pipelines_that_mix_logs_and_plain_writes_keep_their_order(cluster):
         ("DELETE", "key", 200),
         ("GET", "key", 404),
     ]
-    with closing(Connection(node, PATIENCE_S)) as http, closing(Socket(node, cluster.admin)) as socket:
+    with closing(Connection(node, LONG_TIMEOUT_S)) as http, closing(Socket(node, cluster.admin)) as socket:
         for key in KEYS:
             http.send(
                 b"".join(
-                    request(
+                    encode_request(
                         method, f"/ordered/{route}/{key}", {"value": 1} if method[0] == "P" else None, cluster.admin
                     )
                     for method, route, _ in steps
@@ -201,9 +201,9 @@ def test_refused_appends_to_a_counter_lose_none_of_its_increments(cluster):
         return [redis("INCR", "n") for _ in range(100)]
 
     cluster.redis(cluster.nodes[0], "counters")("SET", "n", 0)
-    settle(cluster.nodes)
-    with Writers(cluster.nodes, lambda node, _: cluster.try_append(node, "counters/n", 1).status == 409, rest_s=0):
-        assert sorted(sum(together(count, cluster.nodes), [])) == list(range(1, 301))
+    await_replication(cluster.nodes)
+    with Writers(cluster.nodes, lambda node, _: cluster.try_append(node, "counters/n", 1).status == 409, interval_s=0):
+        assert sorted(sum(parallel_map(count, cluster.nodes), [])) == list(range(1, 301))
 
 
 def test_what_a_strong_log_does_not_support_is_refused_with_the_rule(cluster):
@@ -213,7 +213,7 @@ def test_what_a_strong_log_does_not_support_is_refused_with_the_rule(cluster):
     redis("XGROUP", "CREATE", "s", "group", 0)
     assert len(redis("XREADGROUP", "GROUP", "group", "me", "STREAMS", "s", ">")) == 1
     redis("SADD", "set", 1)
-    for words in [
+    for arguments in [
         ("XREADGROUP", "GROUP", "group", "me", "BLOCK", 1, "STREAMS", "s", ">"),
         ("FLUSHDB",),
         ("MOVE", "s", 1),
@@ -226,7 +226,7 @@ def test_what_a_strong_log_does_not_support_is_refused_with_the_rule(cluster):
         ("EVAL", "return redis.call('DEL', KEYS[1])", 1, "s"),
         ("EVAL", "return redis.call('FLUSHDB')", 0),
     ]:
-        names_the_rule(redis, *words)
+        names_the_rule(redis, *arguments)
     redis.pipeline(("MULTI",), ("XADD", "s", "*", "n", 1), ("INCR", "{s}count"))
     names_the_rule(redis, "EXEC")
     assert redis.pipeline(("XLEN", "s"), ("SCARD", "set"), ("EXISTS", *KEYS)) == [1, 1, 0]
@@ -252,8 +252,10 @@ def test_an_append_to_a_fork_that_is_being_copied_is_not_lost(cluster):
     for value in source:
         cluster.append(node, "forks/source", value)
     redis = cluster.redis(node, "forks")
-    with closing(Connection(node, PATIENCE_S)) as http:
-        http.send(request("PUT", "/forks/log/fork", None, cluster.admin, ["Stream-Forked-From: /forks/log/source"]))
+    with closing(Connection(node, LONG_TIMEOUT_S)) as http:
+        http.send(
+            encode_request("PUT", "/forks/log/fork", None, cluster.admin, ["Stream-Forked-From: /forks/log/source"])
+        )
         until(lambda: redis("EXISTS", "fork"), "the fork does not begin", pause=0)
         cluster.append(node, "forks/fork", "mine")
         assert http.read().status == 201
@@ -263,16 +265,18 @@ def test_an_append_to_a_fork_that_is_being_copied_is_not_lost(cluster):
 def test_entries_that_keep_has_dropped_do_not_fill_the_quota(cluster):
     alice = log_in(cluster.nodes[0], "alice")
     sizes = range(100_000, 100_060)
-    with closing(Connection(cluster.nodes[0], PATIENCE_S)) as http:
-        http.send(b"".join(request("POST", "/kept/append/k?keep=1", {"value": "x" * size}, alice) for size in sizes))
+    with closing(Connection(cluster.nodes[0], LONG_TIMEOUT_S)) as http:
+        http.send(
+            b"".join(encode_request("POST", "/kept/append/k?keep=1", {"value": "x" * size}, alice) for size in sizes)
+        )
         assert {http.read().status for _ in sizes} == {201}
 
 
 def test_an_append_passes_the_backlog_of_another_user(cluster):
     def is_passed():
         for number in range(count):
-            socket.post("append", table="flood", key="k", value="x" * 50_000, keep=1, id=number)
-        socket.post("ping", id="ping")
+            socket.send_only("append", table="flood", key="k", value="x" * 50_000, keep=1, id=number)
+        socket.send_only("ping", id="ping")
         # The reply to the ping proves that the node has taken all appends.
         replies = []
         while (reply := socket.receive())["id"] != "ping":
@@ -282,22 +286,23 @@ def test_an_append_passes_the_backlog_of_another_user(cluster):
         return any(reply.get("offset", "") > mine for reply in replies)
 
     node, count = cluster.nodes[1], 200
-    with closing(Socket(node, log_in(node, "mallory"), timeout=PATIENCE_S)) as socket:
+    with closing(Socket(node, log_in(node, "mallory"), timeout=LONG_TIMEOUT_S)) as socket:
         eventually(is_passed, "the append waits for the whole backlog")
 
 
 def test_an_append_sends_its_entry_and_not_the_head(cluster):
     def append_to_each(value):
-        with closing(Connection(cluster.nodes[0], PATIENCE_S)) as http:
+        with closing(Connection(cluster.nodes[0], LONG_TIMEOUT_S)) as http:
             http.send(
                 b"".join(
-                    request("POST", f"/sent/append/{log}", {"value": value}, cluster.admin) for log in range(count)
+                    encode_request("POST", f"/sent/append/{log}", {"value": value}, cluster.admin)
+                    for log in range(count)
                 )
             )
             assert {http.read().status for _ in range(count)} == {201}
         last = cluster.append(cluster.nodes[0], "sent/last", 0)
         eventually(
-            lambda: last in cluster.nodes[1].ask("GET", "/sent/key/last").body.decode(), "the appends do not arrive"
+            lambda: last in cluster.nodes[1].request("GET", "/sent/key/last").body.decode(), "the appends do not arrive"
         )
         return cluster.nodes[1].received()
 
@@ -347,13 +352,13 @@ def test_a_cut_off_node_changes_no_log_and_calls_no_offset_gone(cluster):
                     503, method, f"/inbox/{route}/{key}", None if method == "DELETE" else {"value": 2}, cluster.admin
                 )
             alone.expect(503, "POST", "/inbox/store", {key: 2}, cluster.admin)
-            for words in [("XADD", key, "*", "n", 2), ("XTRIM", key, "MAXLEN", 0), ("SET", key, 2), ("DEL", key)]:
-                assert refusal(redis, *words).split()[0] == "CLUSTERDOWN"
+            for arguments in [("XADD", key, "*", "n", 2), ("XTRIM", key, "MAXLEN", 0), ("SET", key, 2), ("DEL", key)]:
+                assert refusal(redis, *arguments).split()[0] == "CLUSTERDOWN"
             assert cluster.entries(alone, f"inbox/{key}") == [1]
         alone.expect(503, "DELETE", "/inbox/keys?prefix=", None, cluster.admin)
         names_the_rule(redis, "FLUSHDB")
         alone.expect(201, "PUT", "/inbox/key/plain", {"value": 2}, cluster.admin)
-        eventually(lambda: one.hears() == 2, "the node still counts as alive")
+        eventually(lambda: one.alive_count() == 2, "the node still counts as alive")
         one.expect(503, "PUT", "/inbox", {"logs": "eventual"}, cluster.admin)
 
         offset = cluster.append(one, "inbox/renewed?ttl=2h", 2)
@@ -375,7 +380,7 @@ def test_a_cut_off_node_changes_no_log_and_calls_no_offset_gone(cluster):
 def test_a_third_node_joins_under_appends_and_eviction_skips_its_logs(home):
     with Cluster(home, "--eviction", "lru", "--max-memory", "32MiB") as cluster:
         nodes = [cluster.add(), cluster.add()]
-        cluster.settle()
+        cluster.await_stable()
         with cluster.appending("inbox/joined", nodes):
             cluster.append(cluster.add(), "inbox/joined", "third")
         entries = cluster.entries(nodes[0], "inbox/joined")

@@ -15,7 +15,7 @@ from harness.resp import Redis
 KEYS = [b"a", b"b", b"c", b"list", b"l2", b"num", b"f", b"{t}x", b"{t}y", b"gone"]
 HASHES, SETS, RANKINGS = [b"h1", b"h2"], [b"s1", b"s2", b"s3"], [b"z1", b"z2", b"z3"]
 KEYS += HASHES + SETS + RANKINGS
-BITS, LOGS, PLACES = [b"bits1", b"bits2", b"bits3"], [b"log1", b"log2", b"log3"], [b"geo1", b"geo2"]
+BITS, LOGS, GEO_KEYS = [b"bits1", b"bits2", b"bits3"], [b"log1", b"log2", b"log3"], [b"geo1", b"geo2"]
 TOWNS = [b"Palermo", b"Catania", b"Agrigento", b"Rome", b"Sydney", b"Lagos", b"Osaka", b"nowhere"]
 POINTS = [
     (b"13.361389", b"38.115556"),
@@ -264,7 +264,7 @@ def values(r):
     case = lambda w: w if r.random() < 0.7 else w.lower()
     bits = lambda: r.choice(BITS) if r.random() < 0.93 else r.choice(KEYS)
     logs = lambda: r.choice(LOGS) if r.random() < 0.95 else r.choice(KEYS)
-    geo = lambda: r.choice(PLACES) if r.random() < 0.95 else r.choice(KEYS)
+    geo = lambda: r.choice(GEO_KEYS) if r.random() < 0.95 else r.choice(KEYS)
     town = lambda: r.choice(TOWNS)
     number = lambda: r.choice([b"0", b"1", b"2", b"-1", b"-2", b"7", b"8", b"100", b"-100", b"x"])
     offset = lambda: r.choice([b"0", b"1", b"7", b"8", b"9", b"63", b"100", b"1000", b"-1", b"x", b"#1", b"#3"])
@@ -333,7 +333,7 @@ def values(r):
         lambda: [b"GEODIST", geo(), town(), town()],
         lambda: [b"GEOPOS", geo(), town(), town()],
         lambda: [b"GEOHASH", geo(), town(), town()],
-        lambda: [b"ZRANGE", r.choice(PLACES), b"0", b"-1", b"WITHSCORES"],
+        lambda: [b"ZRANGE", r.choice(GEO_KEYS), b"0", b"-1", b"WITHSCORES"],
         lambda: [b"GEOSEARCH", geo()] + around() + shown(),
         lambda: (
             [b"GEOSEARCH", geo()]
@@ -404,20 +404,20 @@ def command(r):
     future = lambda: b"%d" % (int(time.time()) + 5000)
     futurems = lambda: b"%d" % ((int(time.time()) + 5000) * 1000)
 
-    def expiry(words=(b"EX", b"PX", b"EXAT", b"PXAT", b"KEEPTTL", b"PERSIST")):
-        word = r.choice(words)
-        if word in (b"KEEPTTL", b"PERSIST"):
-            return [case(word)]
+    def expiry(options=(b"EX", b"PX", b"EXAT", b"PXAT", b"KEEPTTL", b"PERSIST")):
+        option = r.choice(options)
+        if option in (b"KEEPTTL", b"PERSIST"):
+            return [case(option)]
         if r.random() < 0.1:
-            return [case(word)]
-        if word == b"EXAT":
-            return [case(word), r.choice([future(), life()])]
-        if word == b"PXAT":
-            return [case(word), r.choice([futurems(), life()])]
+            return [case(option)]
+        if option == b"EXAT":
+            return [case(option), r.choice([future(), life()])]
+        if option == b"PXAT":
+            return [case(option), r.choice([futurems(), life()])]
         return [
-            case(word),
+            case(option),
             r.choice([b"100", b"1000", b"5000"])
-            if word == b"EX"
+            if option == b"EX"
             else r.choice([b"100000", b"500000"])
             if r.random() < 0.7
             else life(),
@@ -563,8 +563,8 @@ class Connection(Redis):
     def simple(self, kind, text):
         return kind, text
 
-    def ask(self, words):
-        return self(*words)
+    def execute(self, arguments):
+        return self(*arguments)
 
 
 UNORDERED = (b"SMEMBERS", b"SINTER", b"SUNION", b"SDIFF", b"HKEYS", b"HVALS", b"SPOP")
@@ -599,15 +599,15 @@ def without_minus_zero(reply):
     return list(map(without_minus_zero, reply)) if isinstance(reply, list) else b"0" if reply == b"-0" else reply
 
 
-def normal(words, reply):
+def normal(arguments, reply):
     """What of a reply has to be the same."""
-    if words[:2] == IN_SCRIPT[:2]:
-        words = words[3:]
-    name = words[0].upper()
+    if arguments[:2] == IN_SCRIPT[:2]:
+        arguments = arguments[3:]
+    name = arguments[0].upper()
     if reply == (b"+", b"QUEUED"):
         return reply
     if name.startswith(b"X"):
-        return streams.normal(words, reply)
+        return streams.normal(arguments, reply)
     if name.startswith((b"Z", b"BZ")):
         reply = without_minus_zero(reply)
     # PFCOUNT in a transaction writes nothing here, so a HyperLogLog's head may lack its last estimate.
@@ -618,7 +618,7 @@ def normal(words, reply):
     if name == b"HGETALL" and isinstance(reply, list):
         return sorted(zip(reply[::2], reply[1::2]))
     if name in (b"HSCAN", b"SSCAN", b"ZSCAN") and isinstance(reply, list):
-        step = 1 if name == b"SSCAN" or b"NOVALUES" in words else 2
+        step = 1 if name == b"SSCAN" or b"NOVALUES" in arguments else 2
         return (reply[0], sorted(zip(*(reply[1][at::step] for at in range(step)))))
     if name in BY_CHANCE and not isinstance(reply, tuple):
         return len(reply) if isinstance(reply, list) else reply is None
@@ -633,14 +633,18 @@ def normal(words, reply):
     if reply in (b"listpack", b"hashtable", b"skiplist", b"intset") and name == b"OBJECT":
         return "collection"
     # Elements that weigh the same come in any order, and so a limit may choose others.
-    if name in (b"SORT", b"SORT_RO") and b"BY" in [word.upper() for word in words] and isinstance(reply, list):
+    if (
+        name in (b"SORT", b"SORT_RO")
+        and b"BY" in [argument.upper() for argument in arguments]
+        and isinstance(reply, list)
+    ):
         return len(reply)
     # Two towns may stand on one point.
-    if name == b"GEOSEARCH" and b"COUNT" in words and isinstance(reply, list):
+    if name == b"GEOSEARCH" and b"COUNT" in arguments and isinstance(reply, list):
         return len(reply)
     # Without ASC or DESC a search promises no order.
     if name.startswith((b"GEOSEARCH", b"GEORADIUS")) and isinstance(reply, list):
-        return reply if {b"ASC", b"DESC"} & {word.upper() for word in words} else sorted(reply, key=repr)
+        return reply if {b"ASC", b"DESC"} & {argument.upper() for argument in arguments} else sorted(reply, key=repr)
     # Each server restores the payload of the other, and later commands compare the values.
     if name == b"DUMP" and isinstance(reply, bytes):
         return "payload"
@@ -650,7 +654,7 @@ def normal(words, reply):
         return (reply[0], int(reply[1]) // 5)
     if name in (b"PTTL", b"PEXPIRETIME") and isinstance(reply, tuple) and int(reply[1]) > 0:
         return (reply[0], b"some")
-    if name == b"OBJECT" and len(words) > 1 and words[1] == b"HELP":
+    if name == b"OBJECT" and len(arguments) > 1 and arguments[1] == b"HELP":
         return "help"
     return reply
 
@@ -662,17 +666,17 @@ def close(a, b):
     return False
 
 
-def is_alike(words, one, other):
-    if words[0].upper() in (b"HSCAN", b"SSCAN", b"ZSCAN") and isinstance(one, list) and isinstance(other, list):
+def is_alike(arguments, one, other):
+    if arguments[0].upper() in (b"HSCAN", b"SSCAN", b"ZSCAN") and isinstance(one, list) and isinstance(other, list):
         # Only a walk that ends at once has to be the same.
         if one[0] != b"0" or other[0] != b"0":
             return True
     # A command with two mistakes may be refused for its empty key.
-    if other == (b"-", b"ERR a key must be 1 to 1024 bytes") and b"" in words and one[0] == b"-":
+    if other == (b"-", b"ERR a key must be 1 to 1024 bytes") and b"" in arguments and one[0] == b"-":
         return True
-    if normal(words, one) == normal(words, other):
+    if normal(arguments, one) == normal(arguments, other):
         return True
-    if not (words[3] if words[:2] == IN_SCRIPT[:2] else words[0]).endswith((b"TTL", b"EXPIRETIME")):
+    if not (arguments[3] if arguments[:2] == IN_SCRIPT[:2] else arguments[0]).endswith((b"TTL", b"EXPIRETIME")):
         return False
     if isinstance(one, list) and isinstance(other, list):
         return len(one) == len(other) and all(a == b or close(a, b) for a, b in zip(one, other))
@@ -693,7 +697,7 @@ def converse(servers):
     for conversation in more.CONVERSATIONS:
         both = [Connection(server) for server in servers]
         for line in conversation.split("; "):
-            one, other = (server.ask(line.encode().split()) for server in both)
+            one, other = (server.execute(line.encode().split()) for server in both)
             if one != other:
                 different += 1
                 print(f"{line}\n   redis: {one!r:.300}\n   ours:  {other!r:.300}")
@@ -708,7 +712,7 @@ def unknown(ours):
     # FLUSHDB is drawn too seldom for a sample.
     known = {draw(r)[0] for _ in range(20_000)} | {b"FLUSHDB", *more.FIELD_COMMANDS}
     known |= {line.split()[0].encode() for one in more.CONVERSATIONS for line in one.split("; ")}
-    return {name.upper() for name in ours.ask([b"COMMAND", b"LIST"]) if b"|" not in name} - known
+    return {name.upper() for name in ours.execute([b"COMMAND", b"LIST"]) if b"|" not in name} - known
 
 
 def compare(servers, count, seed):
@@ -719,7 +723,7 @@ def compare(servers, count, seed):
     for one in (redis, ours):
         one("FLUSHALL")
     different, shown, multi, is_queueing = 0, 0, [], False
-    has_fields = redis.ask([b"COMMAND", b"INFO", b"hexpire"]) != [None]
+    has_fields = redis.execute([b"COMMAND", b"INFO", b"hexpire"]) != [None]
     if not has_fields:
         if names := unknown(ours):
             raise AssertionError(f"these commands are never compared: {names}")
@@ -733,37 +737,37 @@ def compare(servers, count, seed):
     for one in (redis, ours):
         one("FLUSHALL")
     for number in range(count):
-        words = more.fields(r) if has_fields else draw(r)
+        arguments = more.fields(r) if has_fields else draw(r)
         # A count of keys that is too high makes a key of an empty option, which MULTI refuses at once here.
-        if is_queueing and words[0].endswith((b"MPOP", b"STORE")) and b"9" in words[1:3]:
-            words = [word or b"x" for word in words]
-        if r.random() < 0.05 and words[0].upper() not in SESSION and b"BLOCK" not in words:
-            words = IN_SCRIPT + words
-        redis.post(words)
-        ours.post(words)
+        if is_queueing and arguments[0].endswith((b"MPOP", b"STORE")) and b"9" in arguments[1:3]:
+            arguments = [argument or b"x" for argument in arguments]
+        if r.random() < 0.05 and arguments[0].upper() not in SESSION and b"BLOCK" not in arguments:
+            arguments = IN_SCRIPT + arguments
+        redis.send_only(arguments)
+        ours.send_only(arguments)
         one = redis.reply()
         try:
             other = ours.reply()
         except OSError as failure:
             raise AssertionError(
-                f"{number}: {b' '.join(words)[:200]!r} was not answered; queued: {multi[-20:]!r:.2000}"
+                f"{number}: {b' '.join(arguments)[:200]!r} was not answered; queued: {multi[-20:]!r:.2000}"
             ) from failure
-        name = words[0].upper()
+        name = arguments[0].upper()
         if name == b"DUMP" and isinstance(one, bytes) and isinstance(other, bytes):
-            words = [b"RESTORE", words[1], b"0"]
-            one, other = redis.ask(words + [other, b"REPLACE"]), ours.ask(words + [one, b"REPLACE"])
+            arguments = [b"RESTORE", arguments[1], b"0"]
+            one, other = redis.execute(arguments + [other, b"REPLACE"]), ours.execute(arguments + [one, b"REPLACE"])
         if name == b"EXEC" and isinstance(one, list) and isinstance(other, list):
             fine = len(one) == len(other) == len(multi) and all(map(is_alike, multi, one, other))
             if not fine:
                 # The first command of the transaction that shows it.
                 for queued, reply, ours_reply in zip(multi, one, other):
                     if not is_alike(queued, reply, ours_reply):
-                        words, one, other = queued, reply, ours_reply
+                        arguments, one, other = queued, reply, ours_reply
                         break
         else:
-            fine = is_alike(words, one, other)
+            fine = is_alike(arguments, one, other)
         if one == (b"+", b"QUEUED"):
-            multi.append(words)
+            multi.append(arguments)
         elif name in (b"EXEC", b"DISCARD", b"MULTI"):
             is_queueing = name == b"MULTI"
             multi = multi if name == b"MULTI" and one[0] == b"-" else []
@@ -771,6 +775,6 @@ def compare(servers, count, seed):
             different += 1
             if shown < 40:
                 shown += 1
-                print(f"{number}: {b' '.join(words)[:200]!r}\n   redis: {one!r:.300}\n   ours:  {other!r:.300}")
+                print(f"{number}: {b' '.join(arguments)[:200]!r}\n   redis: {one!r:.300}\n   ours:  {other!r:.300}")
     print(f"{count} commands, seed {seed}: {different} replies differ")
     assert different == 0

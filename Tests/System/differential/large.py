@@ -129,12 +129,12 @@ def transaction(r):
     return lines
 
 
-def words_of(line, tag):
+def arguments_of(line, tag):
     return line.replace("@", tag).encode().split()
 
 
 def in_pipeline(server, lines, tag):
-    return server.pipeline(*(words_of(line, tag) for line in lines))
+    return server.pipeline(*(arguments_of(line, tag) for line in lines))
 
 
 def in_multi(server, lines, tag):
@@ -143,7 +143,7 @@ def in_multi(server, lines, tag):
 
 def script_of(lines, tag):
     commands = [line.replace("@", tag).split() for line in lines]
-    return ["EVAL", RUN_ALL, len(NAMES), *words_of(" ".join(NAMES), tag), json.dumps(commands)]
+    return ["EVAL", RUN_ALL, len(NAMES), *arguments_of(" ".join(NAMES), tag), json.dumps(commands)]
 
 
 def in_script(server, lines, tag):
@@ -153,7 +153,7 @@ def in_script(server, lines, tag):
 def in_script_in_multi(server, lines, tag):
     """The script has the first half of the commands."""
     half = len(lines) // 2
-    rest = [words_of(line, tag) for line in lines[half:]]
+    rest = [arguments_of(line, tag) for line in lines[half:]]
     replies = server.pipeline(["MULTI"], script_of(lines[:half], tag), *rest, ["EXEC"])[-1]
     return [*replies[0], *replies[1:]]
 
@@ -162,10 +162,10 @@ def compare_replies(both, send, lines, tag, what):
     expected, found = (send(server, lines, tag) for server in both)
     if len(found) != len(lines):
         raise AssertionError(f"{what}: {len(lines)} commands were answered with {found!r:.300}")
-    for place, (line, one, other) in enumerate(zip(lines, expected, found)):
-        if not is_alike(words_of(line, tag), one, other):
+    for index, (line, one, other) in enumerate(zip(lines, expected, found)):
+        if not is_alike(arguments_of(line, tag), one, other):
             raise AssertionError(
-                f"{what}: command {place}, {line:.100}\n   redis: {one!r:.300}\n   ours:  {other!r:.300}"
+                f"{what}: command {index}, {line:.100}\n   redis: {one!r:.300}\n   ours:  {other!r:.300}"
             )
 
 

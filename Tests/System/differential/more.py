@@ -63,7 +63,7 @@ def fields(r):
     odd = r.choice([b"0", b"-1", b"x", b"70368744177664", b"9223372036854775807"])
     return r.choice(
         [
-            [b"HSET", key] + [word for name in names for word in (name, b"1")],
+            [b"HSET", key] + [argument for name in names for argument in (name, b"1")],
             [b"HINCRBY", key, names[0], b"2"],
             [b"HINCRBYFLOAT", key, names[0], b"1"],
             [b"HDEL", key, names[0]],

@@ -1,6 +1,6 @@
 """Searches of many keys and many places, with patterns and shapes that are drawn to be hard.
 
-Each generator asks both servers, and yields (words, the reply of redis-server, ours).
+Each generator asks both servers, and yields (arguments, the reply of redis-server, ours).
 """
 
 LATITUDE_MAX = 85.05112878
@@ -37,13 +37,13 @@ def patterns(r, redis, ours, count):
     for prefix in prefixes:
         keys = [prefix + b"".join(r.choices(letters, k=r.choice([1, 1, 2, 2, 3, 4, 6, 12]))) for _ in range(150)]
         for server in (redis, ours):
-            server.ask([b"MSET"] + [word for key in keys for word in (key, b"1")])
+            server.execute([b"MSET"] + [argument for key in keys for argument in (key, b"1")])
     for _ in range(count):
         pattern = r.choice(prefixes) + b"".join(r.choices(PIECES, k=r.randint(1, 7)))
         # Whether a range from ASCII to a higher byte is reversed depends on the processor of Redis.
         pattern = pattern.replace(b"-[\x80", b"[\x80")
-        words = [b"KEYS", pattern]
-        yield words, sorted(redis.ask(words)), sorted(ours.ask(words))
+        arguments = [b"KEYS", pattern]
+        yield arguments, sorted(redis.execute(arguments)), sorted(ours.execute(arguments))
 
 
 def point(r):
@@ -59,25 +59,25 @@ def point(r):
 def places(r, redis, ours, count):
     """GEOSEARCH with circles and boxes from a meter to more than the earth."""
     number = lambda value: b"%.9f" % value
-    added = [b"GEOADD", b"world"] + [word for n in range(400) for word in (*map(number, point(r)), b"%d" % n)]
-    yield added, redis.ask(added), ours.ask(added)
+    added = [b"GEOADD", b"world"] + [argument for n in range(400) for argument in (*map(number, point(r)), b"%d" % n)]
+    yield added, redis.execute(added), ours.execute(added)
     size = lambda: 10 ** r.choice([r.uniform(0, 8), r.uniform(5, 7.5)])
     for _ in range(count):
         longitude, latitude = point(r)
         center = [b"GEOSEARCH", b"world", b"FROMLONLAT", number(longitude), number(latitude)]
         box = lambda width, height: center + [b"BYBOX", number(width), number(height), b"m"]
         is_box, width, reach = r.random() < 0.5, size(), size()
-        words = box(width, 2 * reach) if is_box else center + [b"BYRADIUS", number(reach), b"m"]
-        expected, found = redis.ask(words), ours.ask(words)
+        arguments = box(width, 2 * reach) if is_box else center + [b"BYRADIUS", number(reach), b"m"]
+        expected, found = redis.execute(arguments), ours.execute(arguments)
         # Redis misses places of large shapes near a pole. It misses none if the shape is larger than the earth.
         if len(found) > len(expected):
             if is_box:
-                missed = set(redis.ask(box(width, 1e9))) & set(redis.ask(box(1e9, 2 * reach)))
+                missed = set(redis.execute(box(width, 1e9))) & set(redis.execute(box(1e9, 2 * reach)))
             else:
-                measured = redis.ask(center + [b"BYRADIUS", b"1e9", b"m", b"WITHDIST"])
+                measured = redis.execute(center + [b"BYRADIUS", b"1e9", b"m", b"WITHDIST"])
                 missed = {name for name, distance in measured if float(distance) <= reach}
             expected = missed.union(expected)
-        yield words, sorted(expected), sorted(found)
+        yield arguments, sorted(expected), sorted(found)
 
 
 def compare(r, redis, ours, count):
@@ -85,13 +85,13 @@ def compare(r, redis, ours, count):
     different = 0
     for search in (patterns, places):
         found = 0
-        for words, one, other in search(r, redis, ours, count):
+        for arguments, one, other in search(r, redis, ours, count):
             found += bool(one)
             if one != other:
                 different += 1
                 if different <= 20:
                     print(
-                        f"{b' '.join(words)[:200]!r}\n   only redis: {set(one) - set(other)!r:.300}"
+                        f"{b' '.join(arguments)[:200]!r}\n   only redis: {set(one) - set(other)!r:.300}"
                         f"\n   only ours:  {set(other) - set(one)!r:.300}"
                     )
         print(f"{count} searches of {search.__name__}, {found} of them found something")

@@ -29,7 +29,7 @@ def command(r):
     count = lambda: r.choice([b"1", b"2", b"3", b"10", b"1000"]) if r.random() < 0.9 else r.choice([b"0", b"-1", b"x"])
     # Redis 7.0 does not cap this count at the number of added entries.
     entries_read = lambda: [b"ENTRIESREAD", r.choice([b"0", b"0", b"-1", b"-2", b"x"])]
-    some = lambda *choices: [word for choice in choices if r.random() < 0.3 for word in choice]
+    some = lambda *choices: [argument for choice in choices if r.random() < 0.3 for argument in choice]
     odd = lambda: [r.choice([b"X", b"COUNT", b"LIMIT"])] * (r.random() < 0.04)
     ids = lambda: [id() for _ in range(r.randint(1, 4))]
     fields = lambda: [
@@ -168,14 +168,14 @@ def described(reply):
     return found
 
 
-def normal(words, reply):
-    name = words[0].upper()
+def normal(arguments, reply):
+    name = arguments[0].upper()
     if isinstance(reply, tuple) and reply[1].startswith(b"ERR Unbalanced"):
         return "unbalanced"
-    if isinstance(reply, tuple) and reply[1].startswith(b"NOGROUP") and b"\x00" in words:
+    if isinstance(reply, tuple) and reply[1].startswith(b"NOGROUP") and b"\x00" in arguments:
         return "no group"
-    if words[:2] == [b"XGROUP", b"CREATECONSUMER"] and words[4:] == [b"ann"] and reply[0] == b":":
+    if arguments[:2] == [b"XGROUP", b"CREATECONSUMER"] and arguments[4:] == [b"ann"] and reply[0] == b":":
         return "maybe"
-    if name == b"XPENDING" and len(words) > 3 and isinstance(reply, list):
+    if name == b"XPENDING" and len(arguments) > 3 and isinstance(reply, list):
         return [one[:2] + one[3:] for one in reply]
     return described(reply) if name == b"XINFO" and isinstance(reply, list) else reply

@@ -12,7 +12,7 @@ import threading
 import time
 import uuid
 
-from documentation.place import Place
+from documentation.sandbox import Sandbox
 from harness import TOP
 from harness.browser import chromium
 
@@ -60,11 +60,11 @@ def blocks(text):
 class Shell:
     """One bash for a page, so that a variable that one command sets is there for the next."""
 
-    def __init__(self, place):
+    def __init__(self, sandbox):
         self.process = subprocess.Popen(
             ["bash", "--norc"],
-            cwd=place.folder,
-            env=place.environment,
+            cwd=sandbox.folder,
+            env=sandbox.environment,
             text=True,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -151,15 +151,15 @@ def run(name, home):
     if "```" not in text:
         return
     settings = re.search(r"<!-- node: (.*) -->", text)
-    words = shlex.split(settings[1]) if settings else []
-    with Place(home) as place:
+    tokens = shlex.split(settings[1]) if settings else []
+    with Sandbox(home) as sandbox:
         # With "none", the page starts its own.
-        if words != ["none"]:
-            place.start_node(dict(word.split("=", 1) for word in words))
+        if tokens != ["none"]:
+            sandbox.start_node(dict(token.split("=", 1) for token in tokens))
         if "<!-- with PostgreSQL -->" in text:
-            place.add_database()
-        shell = Shell(place)
-        place.callback(shell.end)
+            sandbox.add_database()
+        shell = Shell(sandbox)
+        sandbox.callback(shell.end)
         for language, block, line, note in blocks(text):
             said = f"{name}:{line}"
             if "not run" in note:
@@ -190,35 +190,35 @@ def run(name, home):
                 good = status in (0, 124)
                 yield good, f"{said}: {block.splitlines()[0]}" + ("" if good else f"\n{found}")
             elif language in ("js", "python"):
-                status, found = place.play(language, block, environment=shell.exported())
+                status, found = sandbox.play(language, block, environment=shell.exported())
                 good = status in (0, None) and "Error" not in found
                 yield good, f"{said}: {language}" + ("" if good else f"\n{found}")
-            elif language == "sql" and place.postgres:
+            elif language == "sql" and sandbox.postgres:
                 status, found = shell.say(f'psql "$OUTBOX_URL" -c {shlex.quote(block)}')
-                place.wait_for_outbox()
+                sandbox.wait_for_outbox()
                 yield status == 0, f"{said}: sql" + ("" if status == 0 else f"\n{found}")
             elif language == "lua":
                 status, found = shell.say(f"redis-cli -p 6660 EVAL {shlex.quote(block)} 1 key argument")
                 good = status == 0 and "ERR" not in found
                 yield good, f"{said}: lua" + ("" if good else f"\n{found}")
             elif language == "html":
-                yield from page(place, said, block)
+                yield from page(sandbox, said, block)
             elif language in PROXIES and "live.example" in block:
-                yield from proxy(place, said, language, block)
+                yield from proxy(sandbox, said, language, block)
             elif language not in ("json", "text", *PROXIES, "yaml", "http", "mermaid", ""):
                 yield False, f"{said}: nothing here runs {language}"
 
 
-def page(place, said, text):
+def page(sandbox, said, text):
     """A page has run when Chromium loaded all of it, and nothing in it failed."""
     if not shutil.which("chromium"):
         yield LACKING, f"{said}: needs Chromium"
         return
-    with open(os.path.join(place.folder, "index.html"), "w") as file:
+    with open(os.path.join(sandbox.folder, "index.html"), "w") as file:
         file.write(text)
     server = subprocess.Popen(
         ["python3", "-m", "http.server", "--bind", "127.0.0.1", "8000"],
-        cwd=place.folder,
+        cwd=sandbox.folder,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
     )
@@ -238,17 +238,17 @@ def page(place, said, text):
         server.wait()
 
 
-def proxy(place, said, language, text):
+def proxy(sandbox, said, language, text):
     """Behind a proxy a change arrives at once, and figures are not shown."""
     command, port = PROXIES[language]
     if not shutil.which(command[0]):
         yield LACKING, f"{said}: needs {language}"
         return
     text = f"events {{}}\nhttp {{\naccess_log off;\n{text}\n}}\n"
-    with open(os.path.join(place.folder, "proxy"), "w") as file:
+    with open(os.path.join(sandbox.folder, "proxy"), "w") as file:
         file.write(text)
-    with open(os.path.join(place.folder, "proxy.log"), "w+") as log:
-        running = subprocess.Popen(command, cwd=place.folder, stdout=log, stderr=log, env=place.environment)
+    with open(os.path.join(sandbox.folder, "proxy.log"), "w+") as log:
+        running = subprocess.Popen(command, cwd=sandbox.folder, stdout=log, stderr=log, env=sandbox.environment)
         try:
             tried = subprocess.run(
                 [
@@ -265,13 +265,13 @@ def proxy(place, said, language, text):
                     for _ in $(seq 100); do grep -q proxied events && break; sleep 0.1; done; kill $!
                     cat health events; curl -s -o /dev/null -w 'metrics %{{http_code}}' 127.0.0.1:{port}/metrics""",
                 ],
-                cwd=place.folder,
-                env=place.environment,
+                cwd=sandbox.folder,
+                env=sandbox.environment,
                 capture_output=True,
                 text=True,
             ).stdout
             log.seek(0)
-            good = all(word in tried for word in ["healthy", '"key":"proxied"', "metrics 404"])
+            good = all(part in tried for part in ["healthy", '"key":"proxied"', "metrics 404"])
             yield good, f"{said}: {language}" + ("" if good else f"\n{tried}\n{log.read()}")
         finally:
             running.terminate()

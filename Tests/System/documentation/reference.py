@@ -6,7 +6,7 @@ import re
 import signal
 import subprocess
 
-from documentation.place import ADDRESS, ADMIN, Place
+from documentation.sandbox import ADDRESS, ADMIN, Sandbox
 from harness import TOP
 
 #: What can't be asked by itself.
@@ -40,13 +40,13 @@ KEY=$(curl -s -H "Authorization: Bearer $TOKEN" --json '{{"name":"my program"}}'
 LIMIT_S = 60
 
 
-def until_first_event(place, script):
+def until_first_event(sandbox, script):
     """What a script that listens prints up to its first event."""
     text = ""
     with subprocess.Popen(
         ["timeout", str(LIMIT_S), "bash", "-c", script],
-        cwd=place.folder,
-        env=place.environment,
+        cwd=sandbox.folder,
+        env=sandbox.environment,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
         text=True,
@@ -60,28 +60,28 @@ def until_first_event(place, script):
     return text
 
 
-def answer_to(place, language, source, is_stream, is_text, is_empty):
+def answer_to(sandbox, language, source, is_stream, is_text, is_empty):
     if language == "Shell" and is_stream:
-        text = until_first_event(place, SETUP[language] + source)
+        text = until_first_event(sandbox, SETUP[language] + source)
     elif language == "Shell":
         ended = subprocess.run(
             ["bash", "-c", SETUP[language] + source],
-            cwd=place.folder,
-            env=place.environment,
+            cwd=sandbox.folder,
+            env=sandbox.environment,
             capture_output=True,
             text=True,
         )
         text = ended.stdout
     elif language == "JavaScript":
         source = re.sub(r"(?ms)^await .*", lambda call: f"console.log(JSON.stringify({call[0]}))", source)
-        text = place.play(
+        text = sandbox.play(
             "js",
             SETUP[language] + source.replace(", console.log", ", (change) => console.log(JSON.stringify(change))"),
             LIMIT_S,
         )[1]
     else:
         source = re.sub(r"(?ms)^(admin_)?client\..*", lambda call: f"print(json.dumps({call[0]}))", source)
-        text = place.play(
+        text = sandbox.play(
             "python", SETUP[language] + source.replace("print(change)", "print(json.dumps(change))"), LIMIT_S
         )[1]
     if is_empty and text.strip() in ("", "undefined", "null"):
@@ -131,8 +131,8 @@ def run(name, home):
     with open(os.path.join(TOP, name)) as file:
         paths = json.load(file)["paths"]
     for language in SETUP:
-        with Place(home) as place:
-            place.start_node({**ADMIN, "NEEDLETAIL_PUSH_CONTACT": "mailto:ops@example.org"})
+        with Sandbox(home) as sandbox:
+            sandbox.start_node({**ADMIN, "NEEDLETAIL_PUSH_CONTACT": "mailto:ops@example.org"})
             # The admin's samples are about him.
             subprocess.run(
                 ["curl", "-s", "--json", '{"secret":"open sesame"}', f"{ADDRESS}/auth/bob"],
@@ -159,7 +159,7 @@ def run(name, home):
                     wanted = json.loads(wanted.removeprefix("data: "))
                 try:
                     found = answer_to(
-                        place, language, sample[0]["source"], kind == "text/event-stream", is_text, not kind
+                        sandbox, language, sample[0]["source"], kind == "text/event-stream", is_text, not kind
                     )
                     wrong = list(differences(found, wanted)) if wanted is not None else []
                     yield not wrong, "\n".join([said, *wrong])

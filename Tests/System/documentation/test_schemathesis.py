@@ -13,7 +13,7 @@ import sysconfig
 
 import pytest
 
-from documentation.place import ADDRESS, ADMIN, Place
+from documentation.sandbox import ADDRESS, ADMIN, Sandbox
 from harness import TOP
 from harness.machine import need
 
@@ -25,9 +25,9 @@ ENDS_LOGIN = "^/logout$|^/password$"
 def test_every_answer_is_as_described(home, pytestconfig):
     program = need(shutil.which("schemathesis", path=sysconfig.get_path("scripts")), "the group schemathesis")
     seconds = pytestconfig.getoption("seconds") or 60
-    with Place(home) as place:
-        place.start_node({**ADMIN, "NEEDLETAIL_RATE": "1000000/s,1000000"})
-        token = place.node.ask("POST", "/auth/admin", {"secret": ADMIN["ADMIN_PASSWORD"]}).json["token"]
+    with Sandbox(home) as sandbox:
+        sandbox.start_node({**ADMIN, "NEEDLETAIL_RATE": "1000000/s,1000000"})
+        token = sandbox.node.request("POST", "/auth/admin", {"secret": ADMIN["ADMIN_PASSWORD"]}).json["token"]
         command = [
             program,
             f"--config-file={TOP}/Tests/System/documentation/schemathesis.toml",
@@ -41,4 +41,4 @@ def test_every_answer_is_as_described(home, pytestconfig):
             [f"--max-time={seconds}", f"--exclude-path-regex=subscribe$|subscribe/|^/ws$|{ENDS_LOGIN}"],
             ["--max-time=15", f"--include-path-regex={ENDS_LOGIN}"],
         ]
-        assert [subprocess.call([*command, *words], cwd=place.folder) for words in runs] == [0, 0]
+        assert [subprocess.call([*command, *arguments], cwd=sandbox.folder) for arguments in runs] == [0, 0]

@@ -19,20 +19,20 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 import pytest
 
 from harness import MEASURING, SEED, http2, until
-from harness.http1 import Connection, Link, request
-from harness.listeners import Stream
+from harness.http1 import Connection, Link, encode_request
 from harness.machine import engine
 from harness.members import ADMIN, Member, eventually
 from harness.node import Node, binary
 from harness.resp import Redis, Refusal
 from harness.small_disk import Mount
+from harness.subscribers import Stream
 
 MIB = 1 << 20
 BYTES = random.Random(SEED).randbytes(20 * MIB + 17)
 
 
 def head(method, path, token, *fields):
-    return request(method, path, token=token, headers=fields)
+    return encode_request(method, path, token=token, headers=fields)
 
 
 class User:
@@ -41,7 +41,7 @@ class User:
     def __init__(self, node, name, token=None):
         self.node, self.name = node, name
         secret = ADMIN if name == "admin" else "open sesame"
-        self.token = token or node.ask("POST", f"/auth/{name}", {"secret": secret}).json["token"]
+        self.token = token or node.request("POST", f"/auth/{name}", {"secret": secret}).json["token"]
 
     def at(self, node):
         return User(node, self.name, self.token)
@@ -65,18 +65,18 @@ class User:
         assert answer.status == status, (path, answer.body)
         return answer
 
-    def ask(self, status, method, path, *fields, body=None):
+    def request(self, status, method, path, *fields, body=None):
         with closing(Connection(self.node)) as http:
-            http.send(request(method, self.target(path), body, self.token, fields))
+            http.send(encode_request(method, self.target(path), body, self.token, fields))
             answer = http.head() if method == "HEAD" else http.read()
         assert answer.status == status, (path, answer.body)
         return answer
 
     def get(self, path):
-        return self.ask(200, "GET", path).body
+        return self.request(200, "GET", path).body
 
     def names(self, path):
-        return [entry["name"] for entry in self.ask(200, "GET", path).json["entries"]]
+        return [entry["name"] for entry in self.request(200, "GET", path).json["entries"]]
 
     def offset(self, path):
         with closing(Connection(self.node)) as http:
@@ -133,7 +133,7 @@ def wait_for_sweep(node, condition, what):
 
 
 def metrics(node):
-    return node.ask("GET", "/metrics").json
+    return node.request("GET", "/metrics").json
 
 
 def resident_kib(node, name="VmHWM"):
@@ -141,11 +141,11 @@ def resident_kib(node, name="VmHWM"):
         return next(int(line.split()[1]) for line in status if line.startswith(name))
 
 
-def curl(*words):
-    return subprocess.run(["curl", "-sS", "--fail", *words], check=True, stdout=subprocess.PIPE).stdout
+def curl(*arguments):
+    return subprocess.run(["curl", "-sS", "--fail", *arguments], check=True, stdout=subprocess.PIPE).stdout
 
 
-def test_a_file_comes_back_as_it_was_sent_and_listeners_hear_its_record(home):
+def test_a_file_comes_back_as_it_was_sent_and_subscribers_receive_its_record(home):
     for io in ["auto", "epoll"]:
         with start(home, "--io", io, name=io) as (node, alice):
             events = alice.listen()
@@ -178,13 +178,13 @@ def test_curl_uploads_and_downloads_over_every_protocol(home):
             ("https", "--http2"),
             ("http", "--http1.0"),
         ]:
-            words = [version, "--cacert", f"{home}/tls/ca.pem", "-H", f"Authorization: Bearer {alice.token}"]
+            arguments = [version, "--cacert", f"{home}/tls/ca.pem", "-H", f"Authorization: Bearer {alice.token}"]
             url = f"{scheme}://127.0.0.1:{node.port}/file/alice/"
-            curl(*words, "-T", f"{home}/big.bin", url)
-            assert curl(*words, url + "big.bin") == BYTES, version
+            curl(*arguments, "-T", f"{home}/big.bin", url)
+            assert curl(*arguments, url + "big.bin") == BYTES, version
             if version != "--http1.0":
                 subprocess.run(
-                    ["curl", "-sS", "--fail", *words, "-T", "-", url + "piped"],
+                    ["curl", "-sS", "--fail", *arguments, "-T", "-", url + "piped"],
                     input=BYTES[: 9 * MIB],
                     check=True,
                     stdout=subprocess.DEVNULL,
@@ -194,9 +194,9 @@ def test_curl_uploads_and_downloads_over_every_protocol(home):
 
 def test_requests_on_one_connection_are_answered_in_order(home):
     with start(home) as (node, alice), closing(Connection(node)) as http:
-        writes = b"".join(request("PUT", f"/t/key/{n}", {"value": n}, alice.token) for n in range(8))
+        writes = b"".join(encode_request("PUT", f"/t/key/{n}", {"value": n}, alice.token) for n in range(8))
         text = writes + b"".join(
-            request(*each, alice.token)
+            encode_request(*each, alice.token)
             for each in [
                 ("PUT", "/file/alice/a", BYTES[:300_000]),
                 ("GET", "/file/alice/a", None),
@@ -216,31 +216,31 @@ def test_ranges_preconditions_and_expiry_work_as_http_says(home):
     with start(home) as (node, alice):
         tag = alice.put(201, "digits", b"0123456789", "If-None-Match: *").headers["etag"]
         for wanted, body in [("2-4", b"234"), ("7-", b"789"), ("-2", b"89"), ("8-99", b"89"), ("-99", b"0123456789")]:
-            assert alice.ask(206, "GET", "digits", f"Range: bytes={wanted}").body == body
+            assert alice.request(206, "GET", "digits", f"Range: bytes={wanted}").body == body
         assert (
-            alice.ask(206, "GET", "digits", "Range: bytes=2-4", f"If-Range: {tag}").headers["content-range"]
+            alice.request(206, "GET", "digits", "Range: bytes=2-4", f"If-Range: {tag}").headers["content-range"]
             == "bytes 2-4/10"
         )
-        assert alice.ask(416, "GET", "digits", "Range: bytes=10-").headers["content-range"] == "bytes */10"
+        assert alice.request(416, "GET", "digits", "Range: bytes=10-").headers["content-range"] == "bytes */10"
         for fields in [["Range: bytes=1-2,4-5"], ["Range: bytes=5-2"], ["Range: bytes=2-4", 'If-Range: "9-0"']]:
-            assert alice.ask(200, "GET", "digits", *fields).body == b"0123456789"
-        date = alice.ask(200, "HEAD", "digits").headers["last-modified"]
-        alice.ask(304, "GET", "digits", f"If-None-Match: {tag}")
-        alice.ask(304, "GET", "digits", f"If-Modified-Since: {date}")
-        alice.ask(200, "GET", "digits", f"If-Unmodified-Since: {date}")
-        alice.ask(412, "GET", "digits", "If-Unmodified-Since: Sun, 06 Nov 1994 08:49:37 GMT")
+            assert alice.request(200, "GET", "digits", *fields).body == b"0123456789"
+        date = alice.request(200, "HEAD", "digits").headers["last-modified"]
+        alice.request(304, "GET", "digits", f"If-None-Match: {tag}")
+        alice.request(304, "GET", "digits", f"If-Modified-Since: {date}")
+        alice.request(200, "GET", "digits", f"If-Unmodified-Since: {date}")
+        alice.request(412, "GET", "digits", "If-Unmodified-Since: Sun, 06 Nov 1994 08:49:37 GMT")
         alice.put(412, "digits", BYTES, "If-None-Match: *")
         with closing(alice.begin("digits", 4, f"If-Match: {tag}", "Expect: 100-continue")) as late:
             assert late.read().status == 100
             alice.put(201, "digits", b"first", f"If-Match: {tag}")
             late.send(b"late")
             assert late.read().status == 412
-        alice.ask(412, "DELETE", "digits", f"If-Match: {tag}")
+        alice.request(412, "DELETE", "digits", f"If-Match: {tag}")
         assert alice.get("digits") == b"first"
         alice.put(400, "digits?expires=1", BYTES)
         alice.put(201, "digits?ttl=200ms", b"brief")
         until(lambda: stored(node) == [], "the bytes of an expired file stay")
-        alice.ask(404, "GET", "digits")
+        alice.request(404, "GET", "digits")
 
 
 def test_an_uploaded_page_cannot_run_script_in_the_consoles_origin(home):
@@ -248,12 +248,12 @@ def test_an_uploaded_page_cannot_run_script_in_the_consoles_origin(home):
         for name in ["page.html", "picture.svg"]:
             alice.put(201, name, b"<script>alert(1)</script>")
             for status, fields in [(200, []), (206, ["Range: bytes=0-"])]:
-                headers = alice.ask(status, "GET", name, *fields).headers
+                headers = alice.request(status, "GET", name, *fields).headers
                 assert [headers["content-security-policy"], headers["x-content-type-options"]] == [
                     "sandbox; default-src 'none'",
                     "nosniff",
                 ]
-        assert node.ask("GET", f"/file/alice/page.html?access_token={alice.token}").status == 200
+        assert node.request("GET", f"/file/alice/page.html?access_token={alice.token}").status == 200
 
 
 def test_a_folder_is_listed_in_pages_and_each_name_once(home):
@@ -264,7 +264,7 @@ def test_a_folder_is_listed_in_pages_and_each_name_once(home):
             http.expect(201, "PUT", f"/file/alice/{path}", b"", alice.token)
         found, query = [], "?limit=70"
         while query:
-            page = alice.ask(200, "GET", query).json
+            page = alice.request(200, "GET", query).json
             found += [entry["name"] for entry in page["entries"]]
             query = "cursor" in page and f"?limit=70&cursor={page['cursor']}"
         assert found == ["deep.txt", "deep", *files, "made"]
@@ -276,11 +276,11 @@ def test_a_folder_is_listed_in_pages_and_each_name_once(home):
             ("DELETE", "made/"),
             ("GET", "deep"),
         ]:
-            alice.ask(409, method, path)
-        alice.ask(200, "DELETE", "made/x")
+            alice.request(409, method, path)
+        alice.request(200, "DELETE", "made/x")
         assert alice.names("made/") == []
-        alice.ask(200, "DELETE", "made/")
-        alice.ask(404, "GET", "made/")
+        alice.request(200, "DELETE", "made/")
+        alice.request(404, "GET", "made/")
 
 
 def test_a_path_cannot_leave_its_folder(home):
@@ -303,7 +303,7 @@ def test_a_path_cannot_leave_its_folder(home):
             "/%66ile/alice/x",
         ]:
             alice.put(400, path, b"x")
-            alice.ask(400, "GET", path)
+            alice.request(400, "GET", path)
         assert User(node, "admin").names("/file/") == []
 
 
@@ -315,12 +315,12 @@ def test_another_users_folder_opens_only_by_a_token_or_a_rule(home):
         assert alice.get("gift") == b"from the admin"
         for path in ["/file/alice/pics/hers", "/file/alice/absent", "/file/alice/pics/"]:
             for method in ["GET", "PUT", "DELETE"]:
-                other.ask(403, method, path)
-                assert node.ask(method, path).status == 401
+                other.request(403, method, path)
+                assert node.request(method, path).status == 401
         alice.put(403, "/file/alice2/x", b"x")
         for path in ["/files/key/alice/gift", "/files/subscribe?prefix=alice/", "/files/keys?prefix=alice/"]:
-            other.ask(403, "GET", path)
-        assert [other.names("/file/"), other.ask(200, "GET", "/files/keys").json] == [[], []]
+            other.request(403, "GET", path)
+        assert [other.names("/file/"), other.request(200, "GET", "/files/keys").json] == [[], []]
         camera = User(
             node,
             "alice",
@@ -331,21 +331,21 @@ def test_another_users_folder_opens_only_by_a_token_or_a_rule(home):
         )
         camera.put(201, "pics/new", b"x")
         camera.put(403, "new", b"x")
-        camera.ask(403, "GET", "pics/hers")
+        camera.request(403, "GET", "pics/hers")
         assert alice.names("pics/") == ["hers", "new"]
-        admin.ask(200, "PUT", "/files", body={"read": "public"})
-        assert node.ask("GET", "/file/alice/pics/hers").body == b"secret"
+        admin.request(200, "PUT", "/files", body={"read": "public"})
+        assert node.request("GET", "/file/alice/pics/hers").body == b"secret"
         other.put(403, "/file/alice/x", b"x")
-        admin.ask(409, "PUT", "/files", body={"write": "authenticated"})
+        admin.request(409, "PUT", "/files", body={"write": "authenticated"})
 
 
 def test_a_key_that_only_writes_gets_no_checksum_of_what_was_there(home):
     with start(home) as (node, alice):
-        key = alice.ask(201, "POST", "/apikeys", body={"name": "camera", "read": [], "write": ["files/alice/*"]})
+        key = alice.request(201, "POST", "/apikeys", body={"name": "camera", "read": [], "write": ["files/alice/*"]})
         camera = User(node, "alice", key.json["key"])
         assert camera.put(201, "pin", b"1234").json["sha256"] == hashlib.sha256(b"1234").hexdigest()
         assert camera.put(201, "pin", b"x", "Content-Range: bytes 1-1/2").json["sha256"] == ""
-        assert alice.ask(200, "GET", "").json["entries"][0]["sha256"] == hashlib.sha256(b"1x").hexdigest()
+        assert alice.request(200, "GET", "").json["entries"][0]["sha256"] == hashlib.sha256(b"1x").hexdigest()
 
 
 def test_a_node_does_not_start_on_files_without_their_journal(home):
@@ -378,7 +378,7 @@ def test_users_whose_long_names_begin_alike_do_not_share_a_folder(home):
         user("a" * 193).put(201, "hers", b"secret")
         one, two = user("a" * 196 + "1"), user("a" * 196 + "2")
         User(node, "admin").put(201, one.target("hers"), b"secret")
-        two.ask(403, "GET", "hers")
+        two.request(403, "GET", "hers")
 
 
 def test_no_other_way_writes_a_record_that_names_somebodys_bytes(home):
@@ -387,13 +387,13 @@ def test_no_other_way_writes_a_record_that_names_somebodys_bytes(home):
         record = alice.put(201, "hers", b"secret").json
         bob.put(201, "his", b"x")
         for who in [bob, admin]:
-            who.ask(403, "PUT", "/files/key/bob/stolen", body={"value": record})
-            who.ask(403, "PATCH", "/files/key/bob/his", body={"id": record["id"]})
-            who.ask(403, "POST", "/files/store", body={"bob/stolen": record})
-            who.ask(403, "POST", "/files/append/bob/log", body={"value": 1})
+            who.request(403, "PUT", "/files/key/bob/stolen", body={"value": record})
+            who.request(403, "PATCH", "/files/key/bob/his", body={"id": record["id"]})
+            who.request(403, "POST", "/files/store", body={"bob/stolen": record})
+            who.request(403, "POST", "/files/append/bob/log", body={"value": 1})
         redis("AUTH", ADMIN)
         redis("SET", "bob/stolen", json.dumps(record))
-        for words in [
+        for arguments in [
             ("MOVE", "bob/stolen", "files"),
             ("SELECT", "files"),
             ("SET", "bob/stolen", "1"),
@@ -406,13 +406,13 @@ def test_no_other_way_writes_a_record_that_names_somebodys_bytes(home):
             ("MSET", "bob/a", "1", "bob/b", "2"),
         ]:
             try:
-                reply = redis(*words)
+                reply = redis(*arguments)
             except Refusal as refusal:
                 reply = refusal
-            assert (words[0], str(reply)[:6] in ["NOPERM", "ERR va"]) == (words[0], words[0] != "SELECT")
-        assert admin.ask(200, "GET", "/files/keys").json == ["alice/hers", "bob/his"]
-        bob.ask(403, "DELETE", "/files/key/alice/hers")
-        alice.ask(200, "DELETE", "/files/key/alice/hers")
+            assert (arguments[0], str(reply)[:6] in ["NOPERM", "ERR va"]) == (arguments[0], arguments[0] != "SELECT")
+        assert admin.request(200, "GET", "/files/keys").json == ["alice/hers", "bob/his"]
+        bob.request(403, "DELETE", "/files/key/alice/hers")
+        alice.request(200, "DELETE", "/files/key/alice/hers")
         assert redis("DEL", "bob/his") == 1
         wait_for_sweep(node, lambda: stored(node) == [], "the bytes of deleted records stay")
 
@@ -441,13 +441,13 @@ def test_an_upload_over_a_limit_leaves_nothing_behind(home):
         restart(node)
         alice.put(507, "two", BYTES[:MIB])
         User(node, "bob").put(201, "one", BYTES[:MIB])
-        alice.ask(200, "DELETE", "one")
+        alice.request(200, "DELETE", "one")
         with closing(alice.begin("broken", MIB, "Expect: 100-continue")) as http:
             assert http.read().status == 100
             http.send(BYTES[: MIB - 1])
         until(lambda: alice.offset("broken") == MIB - 1, "the broken-off upload is not kept")
         alice.put(507, "two", BYTES[:MIB])
-        alice.ask(200, "DELETE", "broken")
+        alice.request(200, "DELETE", "broken")
         alice.put(201, "two", BYTES[:MIB])
         for name in "ab":
             User(node, "admin").put(201, name, BYTES[:MIB])
@@ -471,7 +471,7 @@ def test_after_kill_9_the_old_file_is_whole_and_the_upload_resumes_for_an_hour(h
         assert [alice.get("film"), User(node, "admin").offset("/file/alice/film")] == [b"old", 0]
         alice.put(416, "film", BYTES[-2000:], f"Content-Range: bytes {len(BYTES) - 2000}-{len(BYTES) - 1}/{len(BYTES)}")
         alice.resume("film", BYTES)
-        assert alice.ask(200, "GET", "").json["entries"][0]["sha256"] == hashlib.sha256(BYTES).hexdigest()
+        assert alice.request(200, "GET", "").json["entries"][0]["sha256"] == hashlib.sha256(BYTES).hexdigest()
         wait_for_sweep(
             node, lambda: (stored(node), stored(node, "uploads")) == ([len(BYTES)], []), "the sweep leaves files"
         )
@@ -485,8 +485,8 @@ def test_a_full_disk_stops_uploads_before_the_journal(disk):
         alice.put(507, "film", BYTES)
         assert put_in_chunks(alice, "film", BYTES[:MIB]) == 507
         assert alice.get("film") == b"old"
-        alice.ask(201, "PUT", "/t/key/k", body={"value": 1})
-        assert node.ask("GET", "/ready").status == 200
+        alice.request(201, "PUT", "/t/key/k", body={"value": 1})
+        assert node.request("GET", "/ready").status == 200
         disk.free()
         alice.resume("film", BYTES)
 
@@ -497,7 +497,7 @@ def test_a_nearly_full_disk_refuses_its_largest_holder_first_and_the_admin_last(
         return next(count for count in range(99) if put_in_chunks(user, str(count), BYTES[:MIB]) == 507)
 
     def problems():
-        return [problem["name"] for problem in admin.ask(200, "GET", "/admin/problems").json["problems"]]
+        return [problem["name"] for problem in admin.request(200, "GET", "/admin/problems").json["problems"]]
 
     with start(disk.path, shards=1) as (node, alice):
         bob, admin = User(node, "bob"), User(node, "admin")
@@ -537,7 +537,7 @@ def test_uploads_that_began_together_do_not_fill_the_disk_with_replaced_files(ho
 def test_empty_files_do_not_take_the_last_inodes_of_my_disk(disk):
     subprocess.run(["mount", "-o", "remount,nr_inodes=100", disk.path], check=True)
     with start(disk.path, shards=1) as (node, alice):
-        statuses = {node.ask("PUT", f"/file/alice/{number}", token=alice.token).status for number in range(100)}
+        statuses = {node.request("PUT", f"/file/alice/{number}", token=alice.token).status for number in range(100)}
         assert [statuses, os.statvfs(disk.path).f_favail >= 5] == [{201, 507}, True]
 
 
@@ -560,7 +560,7 @@ def test_slow_clients_hold_little_memory_and_a_reader_keeps_its_version(home):
         until(lambda: 5 not in stored(node), "the sweep does not run")
         if (held := metrics(node)["client_memory"]["used_bytes"]) > len(readers) * MIB // 2:
             raise AssertionError(f"stalled readers hold {held} bytes")
-        assert readers[0].take(len(BYTES)) == BYTES
+        assert readers[0].read_exactly(len(BYTES)) == BYTES
         links.close()
         until(lambda: stored(node) == [3], "the old version stays")
         until(lambda: metrics(node)["client_memory"]["used_bytes"] == idle, "ended transfers hold memory")
@@ -583,8 +583,8 @@ class Streams(Link):
         flags = http2.END_HEADERS | http2.END_STREAM * (method != "PUT")
         self.send(http2.head(self.last, method.encode(), self.user.target(path).encode(), fields, flags))
         while True:
-            start = self.take(9)
-            self.take(int.from_bytes(start[:3], "big"))
+            start = self.read_exactly(9)
+            self.read_exactly(int.from_bytes(start[:3], "big"))
             if start[3] == http2.HEADERS and int.from_bytes(start[5:], "big") == self.last:
                 return self.last
 
@@ -616,7 +616,7 @@ def test_slow_downloads_of_replaced_files_do_not_fill_the_disk_or_stop_my_upload
         for _ in range(6):
             alice.put(201, "film", BYTES[:MIB])
             streams.begin("GET", "film")
-        alice.ask(200, "DELETE", "film")
+        alice.request(200, "DELETE", "film")
         # The node ends a stalled download after 30 seconds.
         until(lambda: stored(node) == [MIB], "old versions stay on the disk", seconds=25)
 
@@ -629,17 +629,17 @@ def test_a_download_ends_with_its_login_unless_the_file_is_public(home):
             assert http.head().status == 200
             end()
             try:
-                return http.take(len(BYTES)) == BYTES
+                return http.read_exactly(len(BYTES)) == BYTES
             except ConnectionError:
                 return False
 
     def is_whole_after_revocation():
-        key = alice.ask(201, "POST", "/apikeys", body={"name": "player"}).json
-        return is_whole_after(key["key"], lambda: alice.ask(204, "DELETE", f"/apikeys/{key['id']}"))
+        key = alice.request(201, "POST", "/apikeys", body={"name": "player"}).json
+        return is_whole_after(key["key"], lambda: alice.request(204, "DELETE", f"/apikeys/{key['id']}"))
 
     def expire(token):
         node.advance_clock(20)
-        assert node.ask("GET", "/file/alice/none", token=token).status == 401
+        assert node.request("GET", "/file/alice/none", token=token).status == 401
 
     with start(home) as (node, alice):
         admin = User(node, "admin")
@@ -651,9 +651,9 @@ def test_a_download_ends_with_its_login_unless_the_file_is_public(home):
             text=True,
         ).strip()
         assert is_whole_after(brief, lambda: expire(brief)) is False
-        admin.ask(200, "PUT", "/files", body={"read": "public"})
+        admin.request(200, "PUT", "/files", body={"read": "public"})
         assert is_whole_after_revocation() is True
-        assert is_whole_after(None, lambda: admin.ask(200, "PUT", "/files", body={"read": "owner"})) is False
+        assert is_whole_after(None, lambda: admin.request(200, "PUT", "/files", body={"read": "owner"})) is False
 
 
 def test_a_client_that_sends_a_long_body_before_it_reads_gets_its_refusal(home):
@@ -680,14 +680,14 @@ def test_files_are_not_evicted(home):
 
 
 def test_a_backup_has_the_bytes(home):
-    def run(*words):
-        subprocess.run([binary(), *words], check=True, capture_output=True, env={"ADMIN_PASSWORD": ADMIN})
+    def run(*arguments):
+        subprocess.run([binary(), *arguments], check=True, capture_output=True, env={"ADMIN_PASSWORD": ADMIN})
 
     with start(home) as (node, alice):
         alice.put(201, "film", BYTES[: 3 * MIB])
         alice.put(201, "empty", b"")
         run("backup", f"http://127.0.0.1:{node.port}", f"{home}/live.bak")
-        alice.ask(200, "DELETE", "empty")
+        alice.request(200, "DELETE", "empty")
         wait_for_sweep(node, lambda: len(stored(node)) == 1, "the sweep does not go on after a backup")
         node.drain()
         run("backup", node.directory, f"{home}/stopped.bak")
@@ -702,8 +702,8 @@ def test_a_backup_has_the_bytes(home):
 
 
 @contextmanager
-def members(home, *words):
-    nodes = [Member(number, [binary(), "--engine", engine(), *words], home) for number in (1, 2, 3)]
+def members(home, *arguments):
+    nodes = [Member(number, [binary(), "--engine", engine(), *arguments], home) for number in (1, 2, 3)]
     try:
         nodes[0].start().wait_ready()
         nodes[1].start(nodes[0]).wait_ready()
@@ -734,7 +734,7 @@ def delays_ms(alice, other, count):
 
 @pytest.mark.all
 @pytest.mark.measure
-def test_a_file_is_heard_and_served_on_every_node_and_survives_its_first(home):
+def test_a_file_is_announced_and_served_on_every_node_and_survives_its_first(home):
     with members(home) as ((first, second, third), alice):
         alice.put(201, "before-the-join", BYTES[: 3 * MIB])
         third.start(first).wait_ready()
@@ -745,14 +745,14 @@ def test_a_file_is_heard_and_served_on_every_node_and_survives_its_first(home):
         third.kill()
         alice.put(201, "while-away", BYTES[: 5 * MIB])
         wait_for_bytes(second, 8 * MIB + 9 * 200_000)
-        eventually(lambda: first.hears() == 2, "the loss is not noticed")
+        eventually(lambda: first.alive_count() == 2, "the loss is not noticed")
         third.start().wait_ready()
         wait_for_bytes(third, 8 * MIB + 9 * 200_000)
         first.kill()
         for node in [second, third]:
             assert alice.at(node).get("before-the-join") == BYTES[: 3 * MIB]
             assert alice.at(node).get("while-away") == BYTES[: 5 * MIB]
-        assert alice.at(second).ask(200, "DELETE", "/files/keys?prefix=alice/").json == {"deleted": 11}
+        assert alice.at(second).request(200, "DELETE", "/files/keys?prefix=alice/").json == {"deleted": 11}
         eventually(lambda: stored(second) == [], "deleted files stay on the disk")
 
 
@@ -764,9 +764,9 @@ def test_damaged_bytes_are_not_copied_and_a_file_that_nobody_has_is_503(home):
         os.remove(f"{second.directory}/files/{name}")
         with open(f"{first.directory}/files/{name}", "r+b") as file:
             file.write(b"rot")
-        alice.at(second).ask(503, "GET", "film")
+        alice.at(second).request(503, "GET", "film")
         assert [metrics(second)["files"]["missing_bytes"], stored(second)] == [MIB, []]
-        assert first.ask("POST", "/cluster/file", f"{name} 0".encode() * 2).status == 403
+        assert first.request("POST", "/cluster/file", f"{name} 0".encode() * 2).status == 403
         with open(f"{first.directory}/files/{name}", "r+b") as file:
             file.write(BYTES[:3])
         wait_for_bytes(second, MIB)
@@ -781,14 +781,15 @@ def test_a_strong_table_of_files_and_preconditions_work_on_any_node(home):
         for consistency in ["eventual", "strong"]:
             eventually(
                 lambda: (
-                    first.ask("PUT", "/files", {"consistency": consistency}, User(first, "admin").token).status == 200
+                    first.request("PUT", "/files", {"consistency": consistency}, User(first, "admin").token).status
+                    == 200
                 ),
                 "the consistency does not change",
             )
             tag = alice.at(second).put(201, "lock", b"mine", "If-None-Match: *").headers["etag"]
             alice.at(third).put(412, "lock", b"yours", "If-None-Match: *")
             assert alice.at(third).get("lock") == b"mine"
-            alice.at(third).ask(200, "DELETE", "lock", f"If-Match: {tag}")
+            alice.at(third).request(200, "DELETE", "lock", f"If-Match: {tag}")
 
 
 @pytest.mark.manual
@@ -800,7 +801,7 @@ def test_rates_memory_and_the_delay_of_an_event(home, pytestconfig):
         os.fsync(file.fileno())
     for fsync in ["everysec", "no"]:
         with start(home, "--fsync", fsync, "--file-quota", "64GB", name=fsync) as (node, alice):
-            words = [
+            arguments = [
                 "-H",
                 f"Authorization: Bearer {alice.token}",
                 "-o",
@@ -811,8 +812,8 @@ def test_rates_memory_and_the_delay_of_an_event(home, pytestconfig):
                 peak.write("5")
             before = resident_kib(node)
             up, down = (
-                curl("-T", f"{home}/big", "-w", "%{speed_upload}", *words),
-                curl("-w", "%{speed_download}", *words),
+                curl("-T", f"{home}/big", "-w", "%{speed_upload}", *arguments),
+                curl("-w", "%{speed_download}", *arguments),
             )
             print(
                 f"--fsync {fsync}: up {float(up) / MIB:.0f} MiB/s, down {float(down) / MIB:.0f} MiB/s,",

@@ -18,9 +18,9 @@ import pytest
 from harness import MEASURING, SEED, TIMEOUT_S, until
 from harness.ftp import OPTIONS, connect, fetch, make_certificate, port_of, store
 from harness.http1 import Connection
-from harness.listeners import Stream
 from harness.node import Node, binary
 from harness.ports import free_port, free_ports
+from harness.subscribers import Stream
 
 SECRET = "open sesame"
 #: Longer than every buffer on the way, and no multiple of their sizes.
@@ -83,16 +83,16 @@ class Site(Node):
             raise
 
     def token(self, user):
-        return self.ask("POST", f"/auth/{user}", {"secret": SECRET}).json["token"]
+        return self.request("POST", f"/auth/{user}", {"secret": SECRET}).json["token"]
 
     def client(self, is_secure=False, user="alice", secret=SECRET):
         return connect(self, user, secret, self.tls if is_secure else None)
 
     def metric(self, name):
-        text = self.ask("GET", "/metrics", None, self.token("admin"), ["Accept: text/plain"]).body.decode()
+        text = self.request("GET", "/metrics", None, self.token("admin"), ["Accept: text/plain"]).body.decode()
         return sum(int(value) for value in re.findall(rf"^needletail_{name}(?:_total)?{{.*}} (\d+)", text, re.M))
 
-    def curl(self, path, *words):
+    def curl(self, path, *arguments):
         return subprocess.run(
             [
                 "curl",
@@ -101,7 +101,7 @@ class Site(Node):
                 self.home + "/ca.pem",
                 "-u",
                 f"alice:{SECRET}",
-                *words,
+                *arguments,
                 f"ftp://127.0.0.1:{port_of(self)}/{path}",
             ],
             check=True,
@@ -182,7 +182,7 @@ def test_curl_uploads_lists_resumes_renames_and_deletes_plain_and_with_tls(home)
             assert node.curl("", *way, "-Q", "DELE in/b.bin", "-Q", "RMD in") == b""
 
 
-def test_a_subscriber_hears_of_an_upload_and_downloads_it_over_http(home):
+def test_a_subscriber_learns_of_an_upload_and_downloads_it_over_http(home):
     with (
         Site(home) as node,
         node.client() as client,
@@ -196,7 +196,7 @@ def test_a_subscriber_hears_of_an_upload_and_downloads_it_over_http(home):
             "image/jpeg",
             hashlib.sha256(CONTENT).hexdigest(),
         )
-        assert node.ask("GET", "/file/alice/cat.jpg", None, node.alice).body == CONTENT
+        assert node.request("GET", "/file/alice/cat.jpg", None, node.alice).body == CONTENT
 
 
 def test_commands_that_are_sent_at_once_are_answered_in_order(home):
@@ -381,7 +381,7 @@ def test_api_keys_and_tokens_log_in_with_their_rights_and_nobody_else_does(home)
     with Site(home) as node:
 
         def key(**rights):
-            return node.ask("POST", "/apikeys", {"name": "camera", **rights}, node.alice).json["key"]
+            return node.request("POST", "/apikeys", {"name": "camera", **rights}, node.alice).json["key"]
 
         with node.client(
             user="anything", secret=key(write=["files/alice/door/*"], read=["files/alice/door/*"])
@@ -404,20 +404,20 @@ def test_api_keys_and_tokens_log_in_with_their_rights_and_nobody_else_does(home)
 def test_a_session_ends_with_its_credential_even_during_an_upload(home):
     with Site(home) as node:
         admin = node.token("admin")
-        key = node.ask("POST", "/apikeys", {"name": "camera"}, node.alice).json
+        key = node.request("POST", "/apikeys", {"name": "camera"}, node.alice).json
         node.token("bob")
         token = subprocess.check_output(
             [binary(), "token", "--sub", "7", "--for", "4s", "--dir", node.directory], text=True
         ).strip()
         for user, secret, end in [
             ("app", token, lambda: None),
-            ("alice", key["key"], lambda: node.ask("DELETE", f"/apikeys/{key['id']}", None, node.alice)),
-            ("bob", SECRET, lambda: node.ask("PATCH", "/admin/users/bob", {"is_active": False}, admin)),
+            ("alice", key["key"], lambda: node.request("DELETE", f"/apikeys/{key['id']}", None, node.alice)),
+            ("bob", SECRET, lambda: node.request("PATCH", "/admin/users/bob", {"is_active": False}, admin)),
         ]:
             with closing(node.client(user=user, secret=secret)) as client, uploading(client, "a", b"part") as data:
                 end()
                 assert (code(client.getresp), rest_of(data), rest_of(client.sock)) == (421, b"", b"")
-        assert node.ask("GET", "/file/alice/a", None, admin).status == 404
+        assert node.request("GET", "/file/alice/a", None, admin).status == 404
 
 
 def test_the_admin_sees_a_session_and_ends_it(home):
@@ -425,12 +425,12 @@ def test_the_admin_sees_a_session_and_ends_it(home):
         admin = node.token("admin")
 
         def rows():
-            found = node.ask("GET", "/admin/connections", None, admin).json["connections"]
+            found = node.request("GET", "/admin/connections", None, admin).json["connections"]
             found = {row["protocol"]: row for row in found if row["user"] == "alice"}
             return len(found) == 2 and found
 
         assert sorted(until(rows, "the two connections are not listed")) == ["ftp", "ftp-data"]
-        assert node.ask("DELETE", "/admin/connections/" + rows()["ftp"]["address"], None, admin).status == 200
+        assert node.request("DELETE", "/admin/connections/" + rows()["ftp"]["address"], None, admin).status == 200
         assert (rest_of(client.sock), rest_of(data)) == (b"", b"")
 
 
@@ -533,7 +533,7 @@ def test_a_stranger_on_a_passive_port_gets_nothing_and_the_client_gets_its_file(
         assert node.metric("ftp_strangers") == 20
 
 
-def test_commands_before_the_tls_handshake_are_never_carried_out(home):
+def test_commands_before_the_tls_handshake_are_never_executed(home):
     with Site(home) as node:
         injected = f"USER alice\r\nPASS {SECRET}\r\nMKD injected\r\n".encode()
         with closing(connect(node)) as client:
@@ -643,7 +643,7 @@ def test_transfers_that_never_begin_use_only_their_users_share_of_memory(home):
                     226,
                 )
             until(
-                lambda: node.ask("GET", "/metrics").json["client_memory"]["used_bytes"] < 100_000,
+                lambda: node.request("GET", "/metrics").json["client_memory"]["used_bytes"] < 100_000,
                 "ended sessions hold memory",
             )
 

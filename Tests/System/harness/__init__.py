@@ -1,6 +1,6 @@
 """What the tests and the benchmarks share. Benchmarks run without pytest, so they can't use `machine` or its importers.
 
-`node` starts servers, and `members` and `spread` start clusters. `http1`, `resp` and `listeners` talk to them, and
+`node` starts servers, and `members` and `spread` start clusters. `http1`, `resp` and `subscribers` talk to them, and
 `receiver` takes their hooks. `ports` finds free ports. `limits` confines a node, `scarcity` makes its pools tiny, and
 `slow_link` makes it look far away. `bystander` is the honest client beside an attack. `browser` drives Chromium, and
 `postgres` starts PostgreSQL.
@@ -24,9 +24,9 @@ def until(condition, what, node=None, seconds=TIMEOUT_S, pause=0.002):
     __tracebackhide__ = True
     end = time.monotonic() + seconds
     while True:
-        answer = condition()
-        if answer:
-            return answer
+        result = condition()
+        if result:
+            return result
         if time.monotonic() > end:
             raise AssertionError(what + (f"; its log:\n{node.log()}" if node else ""))
         time.sleep(pause)

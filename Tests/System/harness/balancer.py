@@ -7,29 +7,29 @@ import threading
 from contextlib import closing, contextmanager, suppress
 from multiprocessing.managers import BaseManager
 
-from .http1 import request
+from .http1 import encode_request
 
 CHECK_EVERY_S = 0.5
 CHECK_TIMEOUT_S = 2
 
 
 @contextmanager
-def balancer(port, nodes, note):
+def balancer(port, nodes, log):
     """A `Balancer` in a process of its own. Among a test's threads it would wait so long for the interpreter that its checks fail."""
 
     class Process(BaseManager):
         pass
 
-    Process.register("balancer", lambda: Balancer(port, nodes, note))
+    Process.register("balancer", lambda: Balancer(port, nodes, log))
     with Process(ctx=multiprocessing.get_context("fork")) as process:
         yield process.balancer()
 
 
 class Balancer:
-    """It gives each new connection to the next ready node. `note` gets a sentence whenever a check changes its verdict."""
+    """It gives each new connection to the next ready node. `log` gets a sentence whenever a check changes its verdict."""
 
-    def __init__(self, port, nodes, note):
-        self.note = note
+    def __init__(self, port, nodes, log):
+        self.log = log
         self.ready = set(nodes)
         self.turns = itertools.cycle(nodes)
         #: For each client's connection: its node, and the path of its first request.
@@ -63,10 +63,10 @@ class Balancer:
         while True:
             is_ready = False
             with suppress(OSError, asyncio.TimeoutError):
-                is_ready = await asyncio.wait_for(says_ready(node), CHECK_TIMEOUT_S)
+                is_ready = await asyncio.wait_for(probe_ready(node), CHECK_TIMEOUT_S)
             if is_ready != (node in self.ready):
                 self.ready = self.ready ^ {node}
-                self.note(f"{node.name} is {'ready' if is_ready else 'not ready'}")
+                self.log(f"{node.name} is {'ready' if is_ready else 'not ready'}")
             await asyncio.sleep(CHECK_EVERY_S)
 
     async def _serve(self, from_client, client):
@@ -85,10 +85,10 @@ class Balancer:
             self.links.pop(client, None)
 
 
-async def says_ready(node):
+async def probe_ready(node):
     reader, writer = await asyncio.open_connection(node.host, node.port)
     with closing(writer):
-        writer.write(request("GET", "/ready"))
+        writer.write(encode_request("GET", "/ready"))
         return b" 200 " in await reader.readline()
 
 

@@ -51,16 +51,16 @@ class Browser:
         return self
 
     async def connect(self):
-        place = pathlib.Path(self.directory) / "DevToolsActivePort"
+        port_file = pathlib.Path(self.directory) / "DevToolsActivePort"
         for _ in range(600):
-            if place.exists() and len(place.read_text().split()) == 2:
+            if port_file.exists() and len(port_file.read_text().split()) == 2:
                 break
             await asyncio.sleep(0.05)
-        port, path = place.read_text().split()
+        port, path = port_file.read_text().split()
         self.socket = await websockets.connect(f"ws://127.0.0.1:{port}{path}", max_size=None)
         self.ids = itertools.count(1)
         self.waiting = {}
-        #: What pages said by themselves: errors, and lines on their consoles.
+        #: What pages reported by themselves: errors, and lines on their consoles.
         self.events = []
         self.reader = asyncio.create_task(self.read())
 
@@ -80,9 +80,9 @@ class Browser:
             message["sessionId"] = session
         self.waiting[number] = asyncio.get_running_loop().create_future()
         await self.socket.send(json.dumps(message))
-        answer = await asyncio.wait_for(self.waiting[number], LIMIT)
-        assert "error" not in answer, answer
-        return answer["result"]
+        reply = await asyncio.wait_for(self.waiting[number], LIMIT)
+        assert "error" not in reply, reply
+        return reply["result"]
 
     async def open(self, url, is_private=True, first=()):
         """A page in a window that shares nothing with the others, or in another tab of the first window.
@@ -106,12 +106,12 @@ class Browser:
         for event in self.events:
             if page and event.get("sessionId") != page.session:
                 continue
-            said = event.get("params", {})
+            parameters = event.get("params", {})
             if event["method"] == "Runtime.exceptionThrown":
-                details = said["exceptionDetails"]
+                details = parameters["exceptionDetails"]
                 yield details.get("exception", {}).get("description", details["text"])
-            elif event["method"] == "Log.entryAdded" and said["entry"]["level"] == "error":
-                yield f"{said['entry']['text']} {said['entry'].get('url', '')}"
+            elif event["method"] == "Log.entryAdded" and parameters["entry"]["level"] == "error":
+                yield f"{parameters['entry']['text']} {parameters['entry'].get('url', '')}"
 
     def stop(self):
         self.reader.cancel()

@@ -3,7 +3,7 @@
     with Node(binary(), folder, env=bystander.SETTINGS).wait_ready() as node, Bystander(node):
         attack(node)
 
-It works in rounds, and each step waits for its answer. So a busy machine makes the rounds fewer, and fails none.
+It works in rounds, and each step waits for its reply. So a busy machine makes the rounds fewer, and fails none.
 """
 
 import itertools
@@ -12,8 +12,8 @@ from contextlib import ExitStack, closing, contextmanager
 
 from . import channels, until
 from .http1 import Connection, Origin
-from .listeners import SIGNING_KEY, Stream, granted
 from .receiver import Receiver
+from .subscribers import SIGNING_KEY, Stream, make_token
 
 #: The variables that the node needs.
 SETTINGS = {"JWT_SECRET": SIGNING_KEY, **channels.APP}
@@ -38,10 +38,10 @@ class Bystander:
 
     def __init__(self, node, tls=None):
         self.backend, self.user, self.member = (Origin(node, f"127.9.0.{host}", tls) for host in (1, 2, 3))
-        self.admin_token = granted("bystander-admin", TOKEN_S, needletail="admin")
+        self.admin_token = make_token("bystander-admin", TOKEN_S, needletail="admin")
         topics = ["bystander/*", "files/app:bystander-backend/*"]
-        self.backend_token = granted("bystander-backend", TOKEN_S, needletail="backend", read=topics, write=topics)
-        self.user_token = granted("bystander", TOKEN_S, read=["bystander/*"])
+        self.backend_token = make_token("bystander-backend", TOKEN_S, needletail="backend", read=topics, write=topics)
+        self.user_token = make_token("bystander", TOKEN_S, read=["bystander/*"])
         #: A test holds it to keep the bystander between two rounds.
         self.pause = threading.RLock()
         self.failure, self.rounds = None, 0
@@ -65,7 +65,7 @@ class Bystander:
         if not error:
             self.raise_failure()
             with self._step("admin can't delete its webhook"):
-                assert self.backend.ask("DELETE", "/hooks/bystander", token=self.admin_token).status == 204
+                assert self.backend.request("DELETE", "/hooks/bystander", token=self.admin_token).status == 204
         elif self.failure and error is not self.failure:
             error.add_note(f"Besides, {self.failure}")
 
@@ -118,7 +118,9 @@ class Bystander:
             stream = Stream(self.user, "/bystander/subscribe/news", self.user_token)
             self.stream = stack.enter_context(closing(stream))
             until(
-                lambda: self.backend.ask("GET", "/bystander/subscribers/news", token=self.backend_token).json["count"],
+                lambda: self.backend.request("GET", "/bystander/subscribers/news", token=self.backend_token).json[
+                    "count"
+                ],
                 "the stream is not counted",
             )
         with self._step("Pusher member can't join"):
@@ -136,7 +138,7 @@ class Bystander:
             assert user.expect(200, "GET", "/bystander/key/state", token=self.user_token).json["value"] == text
         with self._step("Pusher member misses an event"):
             assert self.socket.next() == ("news", ROOM, text)
-            assert self.socket.heard() == []
+            assert self.socket.drain_events() == []
         with self._step("webhook misses an entry"):
             posts = self.receiver.posts
             until(lambda: any(text.encode() in post.body for post in posts[:]), "it does not arrive", pause=0.01)

@@ -5,7 +5,7 @@ import hmac
 import json
 import time
 
-from .listeners import Socket
+from .subscribers import Socket
 from .websocket import frame
 
 ID, KEY, SECRET = "7", "app-key", "the-secret-of-the-app"
@@ -43,7 +43,7 @@ def call(node, path, body=None):
         body = json.dumps(body).encode()
         query += f"&body_md5={hashlib.md5(body).hexdigest()}"
     signed = signature("\n".join([method, path, query]))
-    return node.ask(method, f"{path}?{query}&auth_signature={signed}", body)
+    return node.request(method, f"{path}?{query}&auth_signature={signed}", body)
 
 
 def trigger(node, channel, name="news", data="", **more):
@@ -60,7 +60,7 @@ class Client(Socket):
         assert event == "pusher:connection_established"
         self.id = data["socket_id"]
 
-    def say(self, event, data=None, **more):
+    def send_event(self, event, data=None, **more):
         self.send(message(event, data, **more))
 
     def next(self):
@@ -82,18 +82,18 @@ class Client(Socket):
         return event, channel, data
 
     def join(self, channel, user=None, info=None):
-        self.say("pusher:subscribe", subscription(self.id, channel, user, info))
+        self.send_event("pusher:subscribe", subscription(self.id, channel, user, info))
         assert self.next()[:2] == (SUCCEEDED, channel)
         return self
 
     def sign_in(self, user, **more):
-        self.say("pusher:signin", data := signin(self.id, user, **more))
+        self.send_event("pusher:signin", data := signin(self.id, user, **more))
         assert self.next() == ("pusher:signin_success", None, {"user_data": data["user_data"]})
         return self
 
-    def heard(self):
+    def drain_events(self):
         """All that the node sends before it answers a ping."""
-        self.say("pusher:ping")
+        self.send_event("pusher:ping")
         return list(iter(self.next, ("pusher:pong", None, {})))
 
     def error(self):
@@ -103,7 +103,7 @@ class Client(Socket):
 
     def refusal(self, data):
         """The status with which a subscription is refused."""
-        self.say("pusher:subscribe", data)
+        self.send_event("pusher:subscribe", data)
         assert self.error()[0] is None
         event, channel, said = self.next()
         assert (event, channel) == ("pusher:subscription_error", data["channel"])

@@ -26,9 +26,9 @@ class Origin:
         plain.connect((self.node.host, self.node.port))
         return self.tls.wrap_socket(plain, server_hostname="localhost") if self.tls else plain
 
-    def ask(self, *request, **more):
+    def request(self, *arguments, **more):
         with closing(Connection(self)) as connection:
-            return connection.ask(*request, **more)
+            return connection.request(*arguments, **more)
 
 
 class Link:
@@ -53,12 +53,12 @@ class Link:
         del self.unread[: end + 2]
         return line
 
-    def take(self, count):
+    def read_exactly(self, count):
         while len(self.unread) < count:
             self._more()
-        taken = bytes(self.unread[:count])
+        data = bytes(self.unread[:count])
         del self.unread[:count]
-        return taken
+        return data
 
     def close(self):
         self.socket.close()
@@ -70,7 +70,7 @@ class Link:
         self.unread += piece
 
 
-class Answer:
+class Reply:
     def __init__(self, status, headers, body):
         self.status = status
         self.headers = headers
@@ -84,7 +84,7 @@ class Answer:
         return f"{self.status} {self.body[:200]!r}"
 
 
-def request(method, path, body=None, token=None, headers=()):
+def encode_request(method, path, body=None, token=None, headers=()):
     """The bytes of a request; a body that is not bytes becomes JSON."""
     if body is not None and not isinstance(body, bytes):
         body = json.dumps(body, separators=(",", ":")).encode()
@@ -101,16 +101,16 @@ class Connection(Link):
     """Requests may be pipelined: `send` any number, `read` as many."""
 
     def read(self):
-        """The next answer."""
-        answer = self.head()
-        if answer.headers.get("transfer-encoding") == "chunked":
-            answer.body = b"".join(self._chunks())
+        """The next reply."""
+        reply = self.head()
+        if reply.headers.get("transfer-encoding") == "chunked":
+            reply.body = b"".join(self._chunks())
         else:
-            answer.body = self.take(int(answer.headers.get("content-length", 0)))
-        return answer
+            reply.body = self.read_exactly(int(reply.headers.get("content-length", 0)))
+        return reply
 
     def head(self):
-        """The next answer without its body."""
+        """The next reply without its body."""
         while (end := self.unread.find(b"\r\n\r\n")) < 0:
             self._more()
         lines = self.unread[:end].decode().split("\r\n")
@@ -119,7 +119,7 @@ class Connection(Link):
             name, _, value = line.partition(":")
             headers[name.lower()] = value.strip()
         del self.unread[: end + 4]
-        return Answer(int(lines[0].split(" ")[1]), headers, b"")
+        return Reply(int(lines[0].split(" ")[1]), headers, b"")
 
     def lines(self, head):
         """The lines of an endless body."""
@@ -129,15 +129,15 @@ class Connection(Link):
             *lines, rest = (rest + piece).split(b"\n")
             yield from lines
 
-    def ask(self, method, path, body=None, token=None, headers=()):
-        self.send(request(method, path, body, token, headers))
+    def request(self, method, path, body=None, token=None, headers=()):
+        self.send(encode_request(method, path, body, token, headers))
         return self.read()
 
     def expect(self, status, method, path, body=None, token=None, headers=()):
-        answer = self.ask(method, path, body, token, headers)
-        if answer.status != status:
-            raise AssertionError(f"{method} {path} was answered {answer}, not {status}")
-        return answer
+        reply = self.request(method, path, body, token, headers)
+        if reply.status != status:
+            raise AssertionError(f"{method} {path} was answered {reply}, not {status}")
+        return reply
 
     def token(self, user, secret):
         return self.expect(200, "POST", f"/auth/{user}", {"secret": secret}).json["token"]
@@ -146,13 +146,13 @@ class Connection(Link):
         while True:
             if not self.unread:
                 self._more()
-            yield self.take(len(self.unread))
+            yield self.read_exactly(len(self.unread))
 
     def _chunks(self):
         while True:
             count = int(self.line(), 16)
-            piece = self.take(count)
-            self.take(2)
+            piece = self.read_exactly(count)
+            self.read_exactly(2)
             if count == 0:
                 return
             yield piece

@@ -17,7 +17,7 @@ from .small_disk import Mount
 
 ADMIN = "the operator's secret"
 # An election takes up to 9 s, and TCP needs as long to notice that a partition has ended.
-PATIENCE_S = 120
+LONG_TIMEOUT_S = 120
 DISK_MB = 2000
 # A node does not free its memory when it ends. A sanitizer would report that as a leak.
 ENVIRONMENT = {
@@ -38,7 +38,7 @@ def end_process(process):
         process.kill()
 
 
-def together(work, things):
+def parallel_map(work, things):
     with ThreadPoolExecutor(len(things)) as pool:
         return list(pool.map(work, things))
 
@@ -48,13 +48,13 @@ def eventually(condition, what):
         with suppress(OSError):
             return condition()
 
-    return until(holds, what, seconds=PATIENCE_S, pause=0.05)
+    return until(holds, what, seconds=LONG_TIMEOUT_S, pause=0.05)
 
 
 class Member(Server):
     """It runs from `start` on. Its log has all runs, and the last one begins at `run_start`."""
 
-    timeout_s = PATIENCE_S
+    timeout_s = LONG_TIMEOUT_S
 
     def __init__(self, number, command, folder, has_network=False, disk_kind=None, shards=None):
         self.name = f"node{number}"
@@ -110,15 +110,15 @@ class Member(Server):
         def is_ready():
             if not self.is_running:
                 raise AssertionError(f"{self.name} ended with {self.process.returncode}")
-            return self.ask("GET", "/ready").status == 200
+            return self.request("GET", "/ready").status == 200
 
         eventually(is_ready, f"{self.name} does not become ready")
         return self
 
-    def ends_with(self, words):
-        """This run ends with code 1, and its log has these words."""
-        if (code := self.process.wait(PATIENCE_S)) != 1 or words not in self.log()[self.run_start :]:
-            raise AssertionError(f"{self.name} ended with {code}, and should end with 1 and say: {words}")
+    def expect_exit(self, text):
+        """This run ends with code 1, and its log contains `text`."""
+        if (code := self.process.wait(LONG_TIMEOUT_S)) != 1 or text not in self.log()[self.run_start :]:
+            raise AssertionError(f"{self.name} ended with {code}, and should end with 1 and say: {text}")
 
     def signal(self, number):
         """Sends a signal to the node and its engine, as if it hit their machine. Returns the engine's pid."""
@@ -202,22 +202,22 @@ class Member(Server):
                 f" && {other.inside} ip route {verb} blackhole {self.host}"
             )
 
-    def expect(self, status, *request, **more):
-        answer = self.ask(*request, **more)
-        if answer.status != status:
-            raise AssertionError(f"{self.name} answered {request[:2]} with {answer}, not {status}")
-        return answer
+    def expect(self, status, *arguments, **more):
+        reply = self.request(*arguments, **more)
+        if reply.status != status:
+            raise AssertionError(f"{self.name} answered {arguments[:2]} with {reply}, not {status}")
+        return reply
 
     def connect(self):
         """The admin's connection."""
         return Redis(self)
 
-    def redis(self, *words):
+    def redis(self, *arguments):
         with closing(self.connect()) as redis:
-            return redis(*words)
+            return redis(*arguments)
 
-    def hears(self):
-        return self.ask("GET", "/stats").json["cluster"]["alive"]
+    def alive_count(self):
+        return self.request("GET", "/stats").json["cluster"]["alive"]
 
     def peak_mib(self):
         """The most memory that the node has had since the last call."""
@@ -230,9 +230,9 @@ class Member(Server):
         return peak
 
     def map(self):
-        return self.ask("GET", "/membership?map=1").json
+        return self.request("GET", "/membership?map=1").json
 
-    def status(self, timeout_s=PATIENCE_S):
+    def status(self, timeout_s=LONG_TIMEOUT_S):
         """What `needletail status` prints."""
         return subprocess.run(
             [self.command[0], "status", f"http://{self.address}"], capture_output=True, text=True, timeout=timeout_s
@@ -251,13 +251,13 @@ class Member(Server):
         )
 
     def metric(self, name):
-        lines = self.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode().splitlines()
+        lines = self.request("GET", "/metrics", headers=["Accept: text/plain"]).body.decode().splitlines()
         return sum(float(line.split()[-1]) for line in lines if line.split()[0].split("{")[0] == "needletail_" + name)
 
 
 class Redis(resp.Redis):
     def __init__(self, node):
-        super().__init__(node, PATIENCE_S)
+        super().__init__(node, LONG_TIMEOUT_S)
         self("AUTH", ADMIN)
 
 
@@ -265,10 +265,10 @@ def log_in(node, name, secret="a secret"):
     return node.expect(200, "POST", f"/auth/{name}", {"secret": secret}).json["token"]
 
 
-def settle(nodes):
-    """Waits until every node hears all others and has applied their changes."""
+def await_replication(nodes):
+    """Waits until every node sees all others and has applied their changes."""
     for node in nodes:
         eventually(
-            lambda: node.hears() == len(nodes) == node.redis("WAIT", len(nodes) - 1, 1000) + 1,
+            lambda: node.alive_count() == len(nodes) == node.redis("WAIT", len(nodes) - 1, 1000) + 1,
             f"the changes of {node.name} do not reach all others",
         )

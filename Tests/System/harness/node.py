@@ -53,18 +53,18 @@ class Server:
     log_start = 0
     timeout_s = TIMEOUT_S
 
-    def __init__(self, words, log_path, port=None, env=None, cwd=None):
-        self.words, self.log_path, self.port, self.env, self.cwd = words, log_path, port, env, cwd
+    def __init__(self, argv, log_path, port=None, env=None, cwd=None):
+        self.argv, self.log_path, self.port, self.env, self.cwd = argv, log_path, port, env, cwd
         self.start()
 
     def start(self):
         """Starts it, or starts it again. `log` then begins here."""
         self.log_start = os.path.getsize(self.log_path) if os.path.exists(self.log_path) else 0
-        self.launch(self.words, self.env, self.cwd)
+        self.launch(self.argv, self.env, self.cwd)
 
-    def launch(self, words, env=None, cwd=None):
+    def launch(self, argv, env=None, cwd=None):
         with open(self.log_path, "ab") as log:
-            self.process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=env, cwd=cwd)
+            self.process = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=env, cwd=cwd)
         if self not in launched:
             launched.append(self)
 
@@ -87,13 +87,13 @@ class Server:
     def wait_ready(self):
         """Waits until the files are read and /ready answers 200."""
         with closing(Connection(self.wait_listening())) as connection:
-            until(lambda: connection.ask("GET", "/ready").status == 200, "the node is not ready", self)
+            until(lambda: connection.request("GET", "/ready").status == 200, "the node is not ready", self)
         return self
 
-    def ask(self, *request, **more):
+    def request(self, *arguments, **more):
         """One request on a connection of its own."""
         with closing(Connection(self, self.timeout_s)) as connection:
-            return connection.ask(*request, **more)
+            return connection.request(*arguments, **more)
 
     def freeze(self):
         freeze(self.process.pid)
@@ -111,13 +111,13 @@ class Server:
             raise AssertionError(f"SIGTERM did not end the node:\n{self.log()}") from None
         if code != 0:
             raise AssertionError(f"SIGTERM ended the node with {code}:\n{self.log()}")
-        self.refuse_lines(r" error not at rest |\"event\":\"not at rest\"", "the node did not come to rest")
+        self.forbid_log_lines(r" error not at rest |\"event\":\"not at rest\"", "the node did not come to rest")
 
-    def check_books(self):
+    def assert_self_checks(self):
         """The node has found no memory that it can't explain, and no slow turn but the admin's."""
-        self.refuse_lines(r" warn slow turn |unexplained.memory", "the node's own checks have failed")
+        self.forbid_log_lines(r" warn slow turn |unexplained.memory", "the node's own checks have failed")
 
-    def refuse_lines(self, pattern, what):
+    def forbid_log_lines(self, pattern, what):
         if found := [line for line in self.log().splitlines() if re.search(pattern, line)]:
             raise AssertionError(f"{what}:\n" + "\n".join(found[:10]))
 
@@ -161,7 +161,7 @@ class Node(Server):
     def advance_clock(self, seconds):
         """Moves the node's deadlines and its date, also for later starts. A node that runs needs --test-routes."""
         if self.process.poll() is None:
-            self.ask_test_route(f"clock?ms={round(seconds * 1000)}")
+            self.request_test_route(f"clock?ms={round(seconds * 1000)}")
         self.ahead_s += seconds
         self.env["NEEDLETAIL_TEST_CLOCK"] = f"{round(self.ahead_s * 1000)}ms"
 
@@ -171,9 +171,9 @@ class Node(Server):
 
     def test_counts(self):
         """It needs --test-routes."""
-        return self.ask_test_route("counts")
+        return self.request_test_route("counts")
 
-    def ask_test_route(self, route):
+    def request_test_route(self, route):
         with closing(Connection(self, self.timeout_s)) as connection:
             return connection.expect(200, "GET", "/_test/" + route).json
 

@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 from functools import partial
 
 from .http1 import Connection
-from .members import PATIENCE_S, Member, eventually, settle
+from .members import LONG_TIMEOUT_S, Member, await_replication, eventually
 from .producers import Log, Producer
 from .raft import RaftGroup
 from .resp import Refusal
@@ -26,9 +26,9 @@ class Writers:
 
     serials = itertools.count()
 
-    def __init__(self, servers, write, rest_s=0.01):
+    def __init__(self, servers, write, interval_s=0.01):
         self.write = write
-        self.rest_s = rest_s
+        self.interval_s = interval_s
         self.prefix = f"run{next(self.serials)}-"
         self.acknowledged = set()
         self.pauses_s = {server: [] for server in servers}
@@ -78,7 +78,7 @@ class Writers:
                 self.acknowledged.add(key)
                 self.pauses_s[server].append(now - last)
                 last = now
-            time.sleep(self.rest_s)
+            time.sleep(self.interval_s)
 
     def _is_acknowledged(self, server, key):
         try:
@@ -119,33 +119,33 @@ class StrongCluster:
         self.admin = make_strong(nodes[0])
         self.raft = RaftGroup(nodes)
 
-    def settle(self):
+    def await_stable(self):
         """Waits until all nodes and all engines are current. Returns the members, the leader of the strong log first."""
         for node in self.nodes:
             node.wait_ready()
-        settle(self.nodes)
+        await_replication(self.nodes)
         await_majority(self.nodes)
-        return self.raft.settle()
+        return self.raft.await_stable()
 
     def put(self, node, key):
         """The status of a strong write."""
-        return node.ask("PUT", f"/db9/key/{key}", {"value": 1}, self.admin).status
+        return node.request("PUT", f"/db9/key/{key}", {"value": 1}, self.admin).status
 
     def writers(self, nodes, **more):
         return Writers(nodes, lambda node, key: self.put(node, key) in (200, 201), **more)
 
     def check_nothing_lost(self, writers):
         def listing(node):
-            answer = node.ask("GET", f"/db9/keys?prefix={writers.prefix}")
-            return answer if answer.status == 200 else None
+            reply = node.request("GET", f"/db9/keys?prefix={writers.prefix}")
+            return reply if reply.status == 200 else None
 
         for node in self.nodes:
-            answer = eventually(partial(listing, node), f"{node.name} lists no strong keys")
-            writers.check_stored(answer.json, node.name)
+            reply = eventually(partial(listing, node), f"{node.name} lists no strong keys")
+            writers.check_stored(reply.json, node.name)
 
     def fail_over(self, fault):
         """One of FAULTS hits the leader while the others write. Then the member returns, and no write may be lost."""
-        leader, *survivors = self.settle()
+        leader, *survivors = self.await_stable()
         term = self.raft.term()
         with self.writers(survivors) as strong:
             strong.await_more()
@@ -157,10 +157,10 @@ class StrongCluster:
                 eventually(lambda: self.raft.has_leader_after(term, survivors), "the engines elect no leader")
                 strong.await_more()
         self.repair(leader, fault)
-        self.settle()
+        self.await_stable()
         self.check_nothing_lost(strong)
         for node in self.nodes:
-            with closing(Connection(node, PATIENCE_S)) as http:
+            with closing(Connection(node, LONG_TIMEOUT_S)) as http:
                 log.check(http)
         return Pauses(strong.longest_pause_s(), appends.longest_pause_s())
 
@@ -176,7 +176,7 @@ class StrongCluster:
         """An eventual log whose write leader is this node. That is the worst case: appends must wait for its lease."""
         log = Log(f"/appends/log/{name}", self.admin)
         producer = Producer(log, node.name)
-        with closing(Connection(node, PATIENCE_S)) as http:
+        with closing(Connection(node, LONG_TIMEOUT_S)) as http:
             eventually(lambda: log.create(http), f"{log.path} cannot be created")
             entry = eventually(lambda: producer.append(http), f"{log.path} takes no entry")
         eventually(lambda: node.redis("WAIT", 2, 1000) == 2, "the first entry is not confirmed")

@@ -78,20 +78,20 @@ class Postgres:
         self.run("initdb", "-D", "data", "-U", "tests", "-E", "UTF8", "-A", "trust", "--no-sync")
         self.start()
 
-    def command(self, program, *words):
+    def command(self, program, *arguments):
         return {
-            "args": ["setpriv", *self.user, "--pdeathsig=QUIT", f"{self.programs}/{program}", *words],
+            "args": ["setpriv", *self.user, "--pdeathsig=QUIT", f"{self.programs}/{program}", *arguments],
             "cwd": self.home,
             "env": {"PATH": os.environ["PATH"], "LANG": "C"},
         }
 
-    def run(self, *words):
-        ran = subprocess.run(**self.command(*words), capture_output=True, text=True)
+    def run(self, *arguments):
+        ran = subprocess.run(**self.command(*arguments), capture_output=True, text=True)
         if ran.returncode:
-            raise AssertionError(f"{words[0]}: {ran.stderr}")
+            raise AssertionError(f"{arguments[0]}: {ran.stderr}")
 
     def start(self):
-        def answers():
+        def accepts_sessions():
             with suppress(SQLError), closing(Session(self.url("postgres"))):
                 return True
 
@@ -101,7 +101,7 @@ class Postgres:
                 stderr=log,
                 **self.command("postgres", "-D", "data", "-k", self.home, "-h", "", "-c", f"fsync={self.syncs}"),
             )
-        until(answers, "PostgreSQL does not start", seconds=120, pause=0.05)
+        until(accepts_sessions, "PostgreSQL does not start", seconds=120, pause=0.05)
 
     def stop(self, how=signal.SIGQUIT):
         """SIGQUIT ends it as a crash would, SIGINT in order."""

@@ -6,7 +6,7 @@ START = "0" * 16 + "_" + "0" * 16
 
 
 class Producer:
-    """Appends numbered entries, and repeats an append until it has an answer."""
+    """Appends numbered entries, and repeats an append until it has a reply."""
 
     def __init__(self, log, name):
         self.log, self.name, self.random = log, name, random.Random(name)
@@ -19,26 +19,26 @@ class Producer:
             "name": f"{self.name} {self.number}",
             "pad": "x" * self.random.choice([0, 0, 200, 200, 3000, 20_000]),
         }
-        answer = connection.ask(
+        reply = connection.request(
             "POST",
             self.log.path,
             self.entry,
             self.log.token,
             [f"Producer-Id: {self.name}", f"Producer-Epoch: {self.epoch}", f"Producer-Seq: {self.sequence}"],
         )
-        if answer.status == 503:
+        if reply.status == 503:
             return None
         name, self.entry = self.entry["name"], None
         self.number += 1
-        if answer.status in (400, 409) and self.log.may_lose:
+        if reply.status in (400, 409) and self.log.may_lose:
             # Earlier appends were lost with their home, so the log expects an earlier number.
             self.epoch, self.sequence = self.epoch + 1, 0
             return None
-        if answer.status not in (200, 204):
-            raise AssertionError(f"{self.log.path}: {name} was answered {answer}")
+        if reply.status not in (200, 204):
+            raise AssertionError(f"{self.log.path}: {name} was answered {reply}")
         self.sequence += 1
-        if answer.status == 200:
-            offset = answer.headers["stream-next-offset"]
+        if reply.status == 200:
+            offset = reply.headers["stream-next-offset"]
             if self.log.offsets.setdefault(offset, name) != name:
                 raise AssertionError(f"{self.log.path}: {offset} was given to {name} and to {self.log.offsets[offset]}")
         return name
@@ -52,21 +52,21 @@ class Log:
         self.offsets, self.safe = {}, set()
 
     def create(self, connection):
-        answer = connection.ask("PUT", self.path, b"", self.token)
-        return answer.status in (200, 201)
+        reply = connection.request("PUT", self.path, b"", self.token)
+        return reply.status in (200, 201)
 
     def read(self, connection, offset):
-        return connection.ask("GET", f"{self.path}?offset={offset}", None, self.token)
+        return connection.request("GET", f"{self.path}?offset={offset}", None, self.token)
 
     def names(self, connection):
         found, offset = [], START
         while True:
-            answer = self.read(connection, offset)
-            if answer.status != 200:
-                raise AssertionError(f"{self.path}: a read after {len(found)} entries was answered {answer}")
-            found += [entry["name"] for entry in answer.json]
-            offset = answer.headers["stream-next-offset"]
-            if "stream-up-to-date" in answer.headers:
+            reply = self.read(connection, offset)
+            if reply.status != 200:
+                raise AssertionError(f"{self.path}: a read after {len(found)} entries was answered {reply}")
+            found += [entry["name"] for entry in reply.json]
+            offset = reply.headers["stream-next-offset"]
+            if "stream-up-to-date" in reply.headers:
                 return found
 
     def check(self, connection):
@@ -76,21 +76,21 @@ class Log:
             if int(number) <= last.get(producer, -1):
                 raise AssertionError(f"{self.path}: {producer} {number} comes after {last[producer]}")
             last[producer] = int(number)
-        places = {name: place for place, name in enumerate(names)}
-        if lost := self.safe - places.keys():
+        indices = {name: index for index, name in enumerate(names)}
+        if lost := self.safe - indices.keys():
             raise AssertionError(f"{self.path} lacks {len(lost)} confirmed entries: {sorted(lost)[:10]}")
         for number, (offset, name) in enumerate(reversed(self.offsets.items())):
-            if name in places and number > 10 and number % (len(self.offsets) // 10):
+            if name in indices and number > 10 and number % (len(self.offsets) // 10):
                 continue
-            answer = self.read(connection, offset)
-            if name not in places:
-                is_right = answer.status in (400, 410)
+            reply = self.read(connection, offset)
+            if name not in indices:
+                is_right = reply.status in (400, 410)
             else:
-                is_right = answer.status == 200 and (
-                    [entry["name"] for entry in answer.json[:1]] == names[places[name] + 1 :][:1]
+                is_right = reply.status == 200 and (
+                    [entry["name"] for entry in reply.json[:1]] == names[indices[name] + 1 :][:1]
                 )
             if not is_right:
-                raise AssertionError(f"{self.path}: {offset}, the offset of {name}, now gives {answer}")
+                raise AssertionError(f"{self.path}: {offset}, the offset of {name}, now gives {reply}")
         return names
 
 
@@ -98,10 +98,10 @@ def read_entries(node, topic, token):
     """All entries of a log on this node. None if the key holds no log, or the node lacks a part of it."""
     found, offset = [], -1
     while True:
-        answer = node.ask("GET", "/" + topic.replace("/", "/log/") + f"?offset={offset}", None, token)
-        if answer.status != 200:
+        reply = node.request("GET", "/" + topic.replace("/", "/log/") + f"?offset={offset}", None, token)
+        if reply.status != 200:
             return None
-        found += answer.json
-        offset = answer.headers["stream-next-offset"]
-        if "stream-up-to-date" in answer.headers:
+        found += reply.json
+        offset = reply.headers["stream-next-offset"]
+        if "stream-up-to-date" in reply.headers:
             return found

@@ -3,8 +3,8 @@
 import multiprocessing
 import time
 
-from .http1 import Connection, Origin, request
-from .listeners import Stream
+from .http1 import Connection, Origin, encode_request
+from .subscribers import Stream
 
 PAUSE_S = 0.005
 
@@ -33,12 +33,12 @@ class QuietClient:
 
     def _measure(self):
         origin = Origin(self.node, "127.0.0.2")
-        http, listener = Connection(origin), Stream(origin, "/quiet/subscribe/k")
+        http, subscriber = Connection(origin), Stream(origin, "/quiet/subscribe/k")
         topic_ms, get_ms = [], []
         while not self.is_over.wait(PAUSE_S):
             began = time.monotonic()
-            http.send(request("POST", "/quiet/publish/k", {"value": 1}, self.token))
-            listener.message()
+            http.send(encode_request("POST", "/quiet/publish/k", {"value": 1}, self.token))
+            subscriber.message()
             topic_ms.append(1000 * (time.monotonic() - began))
             assert http.read().status == 202
             began = time.monotonic()

@@ -58,9 +58,9 @@ class EngineClient(Link):
             if line == b"PING":
                 self.send(b"PONG\r\n")
         length = int(line.split()[-1])
-        return self.take(length + 2)[:length]
+        return self.read_exactly(length + 2)[:length]
 
-    def ask(self, subject, **fields):
+    def request(self, subject, **fields):
         self.publish(subject, json.dumps(fields).encode())
         return json.loads(self.reply())
 
@@ -76,9 +76,9 @@ class RaftGroup:
     def state(self, node):
         """What RAFTZ says on this member's engine: `id`, `state`, `term`, `leader`, `pindex`, `peers` and more."""
         with closing(EngineClient(node)) as client:
-            answer = client.ask(f"$SYS.REQ.SERVER.{client.server_id}.RAFTZ", account=ACCOUNT)
+            reply = client.request(f"$SYS.REQ.SERVER.{client.server_id}.RAFTZ", account=ACCOUNT)
         with suppress(KeyError):
-            return answer["data"][ACCOUNT][self.name]
+            return reply["data"][ACCOUNT][self.name]
         raise ConnectionError(f"the engine of {node.name} does not run the group")
 
     def term(self):
@@ -88,17 +88,19 @@ class RaftGroup:
         """Whether one of these members knows a leader of a later term."""
         return any(state["term"] > term and "leader" in state for state in map(self.state, nodes))
 
-    def settle(self):
+    def await_stable(self):
         """Waits until all engines follow one leader and have its log. Returns the members, the leader first."""
-        leader = eventually(self._settled_leader, "the engines do not follow one leader")
+        leader = eventually(self._stable_leader, "the engines do not follow one leader")
         return [leader, *(node for node in self.nodes if node is not leader)]
 
     def make_leader(self, node):
         def leads():
-            if self.settle()[0] is node:
+            if self.await_stable()[0] is node:
                 return True
             with closing(EngineClient(node, "needletail")) as client:
-                client.ask(f"$JS.API.STREAM.LEADER.STEPDOWN.{self.stream}", placement={"preferred": client.server_name})
+                client.request(
+                    f"$JS.API.STREAM.LEADER.STEPDOWN.{self.stream}", placement={"preferred": client.server_name}
+                )
             return False
 
         eventually(leads, f"{node.name} does not become the leader")
@@ -114,16 +116,16 @@ class RaftGroup:
     def _find_stream(self):
         """Its full name begins with the cluster's id."""
         with closing(EngineClient(self.nodes[0], "needletail")) as client:
-            names = client.ask("$JS.API.STREAM.NAMES").get("streams") or []
+            names = client.request("$JS.API.STREAM.NAMES").get("streams") or []
         return next((name for name in names if name.endswith("_S")), None)
 
     def _find_name(self):
         with closing(EngineClient(self.nodes[0], "needletail")) as client:
-            cluster = client.ask(f"$JS.API.STREAM.INFO.{self.stream}").get("cluster", {})
+            cluster = client.request(f"$JS.API.STREAM.INFO.{self.stream}").get("cluster", {})
         followers = [replica for replica in cluster.get("replicas", []) if replica["current"]]
         return cluster["raft_group"] if len(followers) == len(self.nodes) - 1 else None
 
-    def _settled_leader(self):
+    def _stable_leader(self):
         leader = next((node for node in self.nodes if self.state(node)["state"] == "LEADER"), None)
         if not leader:
             return None

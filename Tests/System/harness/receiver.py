@@ -33,7 +33,7 @@ class Post:
 
 
 class Receiver(http.server.ThreadingHTTPServer):
-    """`answers[path]` is a status, or a function of the post that gives a status, header fields and perhaps a body. The default is 204."""
+    """`replies[path]` is a status, or a function of the post that gives a status, header fields and perhaps a body. The default is 204."""
 
     request_queue_size = 1024
 
@@ -45,7 +45,7 @@ class Receiver(http.server.ThreadingHTTPServer):
             self.socket = context.wrap_socket(self.socket, server_side=True)
         self.port = self.server_address[1]
         self.url = f"http{'s' * bool(certificate)}://{host}:{self.port}"
-        self.posts, self.answers, self.ended = [], {}, threading.Event()
+        self.posts, self.replies, self.ended = [], {}, threading.Event()
         threading.Thread(target=self.serve_forever, args=[0.05], daemon=True).start()
 
     def server_bind(self):
@@ -86,8 +86,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
         post = Post(self.path, {name.lower(): value for name, value in self.headers.items()}, body, time.time())
         post.port = self.client_address[1]
         self.server.posts.append(post)
-        answer = self.server.answers.get(self.path, 204)
-        post.status, fields, *reply = answer(post) if callable(answer) else (answer, {})
+        rule = self.server.replies.get(self.path, 204)
+        post.status, fields, *reply = rule(post) if callable(rule) else (rule, {})
         reply = b"".join(reply)
         self.send_response(post.status)
         for name, value in {"Content-Length": str(len(reply)), **fields}.items():

@@ -36,7 +36,7 @@ ENDINGS = ["end", "loop", "allocate", "fail"]
 
 
 def change(random, key, have):
-    """The words of a command that succeeds, and the value afterwards. Some make a value so large that it has pages."""
+    """The arguments of a command that succeeds, and the value afterwards. Some make a value so large that it has pages."""
     names = [f"m{number}" for number in random.sample(range(400), random.choice([1, 1, 2, 5, 150]))]
     number = random.randrange(1 << 30)
     kind = key.rsplit(":", 1)[1]
@@ -46,7 +46,7 @@ def change(random, key, have):
     if kind == "set":
         return ["SADD", key, *names], {**have, **dict.fromkeys(names)}
     if kind == "ranking":
-        return ["ZADD", key, *(word for name in names for word in (number, name))], {
+        return ["ZADD", key, *(argument for name in names for argument in (number, name))], {
             **have,
             **dict.fromkeys(names, number),
         }
@@ -58,15 +58,15 @@ def change(random, key, have):
         head = ["HPEXPIREAT", key, end] if choice == 1 else ["HPERSIST", key]
         return [*head, "FIELDS", len(names), *names], {**have, **{n: (have[n][0], end) for n in names if n in have}}
     value = str(number) * (80 if len(names) == 2 else 1)
-    return ["HSET", key, *(word for name in names for word in (name, value))], {
+    return ["HSET", key, *(argument for name in names for argument in (name, value))], {
         **have,
         **dict.fromkeys(names, (value, NEVER)),
     }
 
 
-def read(ask, key):
-    """`ask` takes words and answers with text, numbers and lists."""
-    found = ask("EVAL", READ, 1, key)
+def read(execute, key):
+    """`execute` takes a command's arguments and returns text, numbers and lists."""
+    found = execute("EVAL", READ, 1, key)
     if key.endswith("hash"):
         return {name: (value, end) for name, value, end in found}
     return dict.fromkeys(found) if key.endswith("set") else dict(zip(found[::2], map(int, found[1::2])))

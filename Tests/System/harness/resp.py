@@ -7,13 +7,13 @@ class Refusal(AssertionError):
     """An error reply."""
 
 
-def encoded(*words):
-    """The bytes of a command. A word is bytes, or is sent as its text."""
-    parts = [b"*%d\r\n" % len(words)]
-    for word in words:
-        if not isinstance(word, bytes):
-            word = str(word).encode()
-        parts.append(b"$%d\r\n%b\r\n" % (len(word), word))
+def encoded(*arguments):
+    """The bytes of a command. An argument is bytes, or is sent as its text."""
+    parts = [b"*%d\r\n" % len(arguments)]
+    for argument in arguments:
+        if not isinstance(argument, bytes):
+            argument = str(argument).encode()
+        parts.append(b"$%d\r\n%b\r\n" % (len(argument), argument))
     return b"".join(parts)
 
 
@@ -24,15 +24,15 @@ class Redis(Link):
     kinds = b"+-:$*"
     RESP3 = b"+-:$*_=~>%,#("
 
-    def __call__(self, *words):
-        self.send(encoded(*words))
+    def __call__(self, *arguments):
+        self.send(encoded(*arguments))
         return self.reply()
 
-    def post(self, *commands):
-        self.send(b"".join([encoded(*words) for words in commands]))
+    def send_only(self, *commands):
+        self.send(b"".join([encoded(*arguments) for arguments in commands]))
 
     def pipeline(self, *commands):
-        self.post(*commands)
+        self.send_only(*commands)
         return [self.reply() for _ in commands]
 
     def reply(self):
@@ -47,7 +47,7 @@ class Redis(Link):
         if line in (b"$-1", b"*-1", b"_"):
             return None
         if line[0] in b"$=":
-            return self.string(self.take(int(rest) + 2)[4 if kind == b"=" else 0 : -2])
+            return self.string(self.read_exactly(int(rest) + 2)[4 if kind == b"=" else 0 : -2])
         return self.aggregate(kind, [self.reply() for _ in range(int(rest) * (2 if kind == b"%" else 1))])
 
     def simple(self, kind, text):

@@ -29,21 +29,21 @@ def options(value_bytes_max=VALUE_BYTES_MAX, bandwidth="200Mbit"):
     ]
 
 
-def insist(client, method, path, *more, **named):
-    """Repeats a request while it is refused for lack of capacity, and returns the first other answer."""
+def request_with_retries(client, method, path, *more, **named):
+    """Repeats a request while it is refused for lack of capacity, and returns the first other reply."""
 
     def attempt():
-        answer = client.ask(method, path, *more, **named)
-        return answer.status not in (429, 503) and answer
+        reply = client.request(method, path, *more, **named)
+        return reply.status not in (429, 503) and reply
 
     return until(attempt, f"{method} {path} is always refused", pause=0.01)
 
 
 def metric(node, name):
     """The sum over all labels."""
-    answer = insist(node, "GET", "/metrics", headers=["Accept: text/plain"])
+    reply = request_with_retries(node, "GET", "/metrics", headers=["Accept: text/plain"])
     starts = (f"needletail_{name} ", f"needletail_{name}{{")
-    values = [float(line.split()[-1]) for line in answer.body.decode().splitlines() if line.startswith(starts)]
+    values = [float(line.split()[-1]) for line in reply.body.decode().splitlines() if line.startswith(starts)]
     if not values:
-        raise AssertionError(f"there is no metric {name}: {answer}")
+        raise AssertionError(f"there is no metric {name}: {reply}")
     return int(sum(values))

@@ -8,8 +8,8 @@ from .machine import engine
 from .members import ADMIN, ENVIRONMENT, Member
 
 # An election of the engine takes up to 9 s, and a busy machine more.
-PATIENCE_S = 90
-WORD = (1 << 64) - 1
+LONG_TIMEOUT_S = 90
+MASK_64 = (1 << 64) - 1
 
 
 def group_of(key, table="default"):
@@ -20,12 +20,12 @@ def group_of(key, table="default"):
     if table != "default":
         offset = 0xCBF29CE484222325
         for byte in bytes(8) + table.encode():
-            offset = (offset ^ byte) * 0x100000001B3 & WORD
-        offset = ((offset ^ offset >> 32) * 0xD6E8FEB86659FD93 & WORD) >> 40
+            offset = (offset ^ byte) * 0x100000001B3 & MASK_64
+        offset = ((offset ^ offset >> 32) * 0xD6E8FEB86659FD93 & MASK_64) >> 40
     return (binascii.crc_hqx(tag[0] if tag[0] and tag[1] else key, 0) + offset) % 16384 // 128
 
 
-def settled_map(nodes):
+def stable_map(nodes):
     """The map, if all these nodes have the same one, in which nothing moves, they have even shares, and each is a primary."""
     maps = [node.map() for node in nodes]
     held = [sum(node.address in group for group in maps[0]["groups"]) for node in nodes]
@@ -49,11 +49,11 @@ class Spread:
             self.add(*(["--replicas", str(replicas)] if replicas else []))
             for _ in range(count - 1):
                 self.add()
-            self.token = self.nodes[0].ask("POST", "/auth/admin", {"secret": ADMIN}).json["token"]
+            self.token = self.nodes[0].request("POST", "/auth/admin", {"secret": ADMIN}).json["token"]
             # A cluster without a map looks settled too.
             if count > {None: 3, "all": count}.get(replicas, replicas):
-                until(lambda: self.nodes[0].map()["number"], "no map is made", self.nodes[0], PATIENCE_S, 0.05)
-            self.settle()
+                until(lambda: self.nodes[0].map()["number"], "no map is made", self.nodes[0], LONG_TIMEOUT_S, 0.05)
+            self.await_stable()
         except BaseException:
             self.close()
             raise
@@ -65,15 +65,15 @@ class Spread:
     def add(self, *options):
         """Starts one more node, and waits until it is ready. Its groups come later."""
         node = Member(len(self.nodes) + 1, [self.binary, *self.options, *options], self.folder, shards=self.shards)
-        node.seeds, node.environment, node.timeout_s = self.living[:1], dict(self.env), PATIENCE_S
+        node.seeds, node.environment, node.timeout_s = self.living[:1], dict(self.env), LONG_TIMEOUT_S
         self.nodes.append(node.start())
         return node.wait_ready()
 
-    def settle(self, seconds=PATIENCE_S):
-        self.map = until(lambda: settled_map(self.living), "the map does not settle", self.living[0], seconds, 0.2)
+    def await_stable(self, seconds=LONG_TIMEOUT_S):
+        self.map = until(lambda: stable_map(self.living), "the map does not settle", self.living[0], seconds, 0.2)
 
     def holders(self, key, table="default"):
-        """The nodes that hold a key of a spread table, the primary first, as of the last `settle`."""
+        """The nodes that hold a key of a spread table, the primary first, as of the last `await_stable`."""
         return [
             node
             for address in self.map["groups"][group_of(key, table)]
@@ -81,7 +81,7 @@ class Spread:
             if node.address == address
         ]
 
-    def strangers(self, key, table="default"):
+    def non_holders(self, key, table="default"):
         return [node for node in self.living if node not in self.holders(key, table)]
 
     def close(self):

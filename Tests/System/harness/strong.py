@@ -10,13 +10,13 @@ def make_strong(node):
     """Makes database 9 a strong table, and returns the admin's token."""
     admin = log_in(node, "admin", ADMIN)
     rules = {"consistency": "strong", "read": "public"}
-    eventually(lambda: node.ask("PUT", "/db9", rules, admin).status == 200, "the table does not become strong")
+    eventually(lambda: node.request("PUT", "/db9", rules, admin).status == 200, "the table does not become strong")
     return admin
 
 
 def await_majority(nodes):
     for node in nodes:
-        eventually(lambda: node.ask("GET", "/db9/key/none").status == 404, f"{node.name} finds no majority")
+        eventually(lambda: node.request("GET", "/db9/key/none").status == 404, f"{node.name} finds no majority")
 
 
 class Strong(Redis):

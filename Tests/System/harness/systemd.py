@@ -25,13 +25,13 @@ class Service(Node):
         self.notices = []
         super().__init__(binary, directory, *options, **more)
 
-    def launch(self, words, env=None, cwd=None):
+    def launch(self, argv, env=None, cwd=None):
         self.read_notices()
         self.notices = []
         self.drop_hung_up()
         names = [name for name, _ in self.store.values()]
         fds = [fd for _, fd in self.store.values()]
-        moves = " ".join(f"{place}<&{fd}-" for place, fd in enumerate(fds, 3))
+        moves = " ".join(f"{target}<&{fd}-" for target, fd in enumerate(fds, 3))
         env = {
             **env,
             "NOTIFY_SOCKET": self.inbox.getsockname(),
@@ -40,7 +40,7 @@ class Service(Node):
         }
         with open(self.log_path, "ab") as log:
             self.process = subprocess.Popen(
-                ["bash", "-c", f'exec {moves}; LISTEN_PID=$$ exec "$@"', "bash", *words],
+                ["bash", "-c", f'exec {moves}; LISTEN_PID=$$ exec "$@"', "bash", *argv],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -5,26 +5,26 @@ from contextlib import ExitStack, closing
 from urllib.parse import quote
 
 from harness import until
-from harness.http1 import Connection, request
-from harness.listeners import SIGNING_KEY, Stream, granted
-from harness.members import ADMIN, PATIENCE_S, Redis
+from harness.http1 import Connection, encode_request
+from harness.members import ADMIN, LONG_TIMEOUT_S, Redis
 from harness.node import Node, binary
 from harness.ports import free_port
+from harness.subscribers import SIGNING_KEY, Stream, make_token
 
 QUOTA_BYTES = 1 << 20
 OPTIONS = ["--table-read", "granted", "--table-write", "granted", "--quota-bytes", str(QUOTA_BYTES)]
 SECRETS = {"ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY}
 #: A test may move its node's clock by weeks.
 TOKEN_S = 365 * 86400
-BACKEND = granted("backend", TOKEN_S, needletail="backend", read=["*"], write=["*"])
-ROOT = granted("admin", TOKEN_S, needletail="admin")
+BACKEND = make_token("backend", TOKEN_S, needletail="backend", read=["*"], write=["*"])
+ROOT = make_token("admin", TOKEN_S, needletail="admin")
 #: Enough keys to meet every shard, and every holder of a spread table.
 KEY_COUNT = 12
 PAGE_ENTRIES_MAX = 1000
 
 
 def user(name, read=(), write=()):
-    return granted(name, TOKEN_S, read=read, write=write)
+    return make_token(name, TOKEN_S, read=read, write=write)
 
 
 class Site(ExitStack):
@@ -44,7 +44,7 @@ class Site(ExitStack):
         """If the table is spread, the node holds none of them."""
         names = (f"u{number}" for number in itertools.count())
         if self.cluster:
-            names = (name for name in names if self.node in self.cluster.strangers(name, self.table))
+            names = (name for name in names if self.node in self.cluster.non_holders(name, self.table))
         return list(itertools.islice(names, count))
 
     def key(self):
@@ -53,37 +53,39 @@ class Site(ExitStack):
     def path(self, route, key):
         return f"/{self.table}/{route}/{quote(key, safe='')}"
 
-    def ask(self, status, method, path, body=None, token=BACKEND, headers=()):
+    def request(self, status, method, path, body=None, token=BACKEND, headers=()):
         if method == "GET":
             headers = [*headers, *self.last_write]
-        with closing(Connection(self.node, PATIENCE_S)) as http:
+        with closing(Connection(self.node, LONG_TIMEOUT_S)) as http:
             answer = http.expect(status, method, path, body, token, headers)
         if position := answer.headers.get("x-needletail-token"):
             self.last_write = [f"X-Needletail-Token: {position}"]
         return answer
 
     def set_rules(self, status=200, **rules):
-        return self.ask(status, "PUT", f"/{self.table}", rules, ROOT).json
+        return self.request(status, "PUT", f"/{self.table}", rules, ROOT).json
 
     def append(self, key, value, query="", status=201, **more):
-        return self.ask(status, "POST", self.path("append", key) + query, {"value": value}, **more).json.get("offset")
+        return self.request(status, "POST", self.path("append", key) + query, {"value": value}, **more).json.get(
+            "offset"
+        )
 
     def batch(self, keys, value, query="", status=200, **more):
-        return self.ask(status, "POST", f"/{self.table}/append{query}", {"keys": keys, "value": value}, **more).json
+        return self.request(status, "POST", f"/{self.table}/append{query}", {"keys": keys, "value": value}, **more).json
 
     def fill(self, key, values):
         """Makes a log with one request."""
-        self.ask(201, "PUT", self.path("log", key), list(values))
+        self.request(201, "PUT", self.path("log", key), list(values))
 
     def append_bytes(self, key, data):
         """The harness would send a body as JSON."""
         headers = ["Content-Type: application/octet-stream", f"Content-Length: {len(data)}"]
-        with closing(Connection(self.node, PATIENCE_S)) as http:
-            http.send(request("POST", self.path("log", key), None, BACKEND, headers) + data)
+        with closing(Connection(self.node, LONG_TIMEOUT_S)) as http:
+            http.send(encode_request("POST", self.path("log", key), None, BACKEND, headers) + data)
             assert http.read().status == 204
 
     def page(self, key, query="", status=200, **more):
-        return self.ask(status, "GET", self.path("entries", key) + query, **more).json
+        return self.request(status, "GET", self.path("entries", key) + query, **more).json
 
     def pages(self, key, limit=PAGE_ENTRIES_MAX):
         pages = [self.page(key, f"?limit={limit}")]
@@ -100,19 +102,23 @@ class Site(ExitStack):
         return [entry["value"] for entry in self.entries(key)]
 
     def delete_entry(self, key, offset, status=200, **more):
-        return self.ask(status, "DELETE", self.path("entries", key) + f"?offset={offset}", **more).json
+        return self.request(status, "DELETE", self.path("entries", key) + f"?offset={offset}", **more).json
 
     def summary(self, key):
-        return self.ask(200, "GET", self.path("key", key)).json["value"]
+        return self.request(200, "GET", self.path("key", key)).json["value"]
 
     def count(self, key):
         """None if there is no log."""
-        answer = self.node.ask("GET", self.path("key", key), None, BACKEND, self.last_write)
+        answer = self.node.request("GET", self.path("key", key), None, BACKEND, self.last_write)
         return None if answer.status == 404 else answer.json["value"]["count"]
 
     def await_count(self, key, count):
         until(
-            lambda: self.count(key) == count, f"the count of {key} does not become {count}", self.node, PATIENCE_S, 0.02
+            lambda: self.count(key) == count,
+            f"the count of {key} does not become {count}",
+            self.node,
+            LONG_TIMEOUT_S,
+            0.02,
         )
 
     def follow(self, key):

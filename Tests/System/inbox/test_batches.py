@@ -5,8 +5,8 @@ from contextlib import closing
 
 from harness import until
 from harness.faults import HANG, Faults
-from harness.http1 import Connection, request
-from harness.members import PATIENCE_S
+from harness.http1 import Connection, encode_request
+from harness.members import LONG_TIMEOUT_S
 from harness.node import Node, binary
 from harness.receiver import Receiver
 
@@ -50,7 +50,7 @@ class Batches:
         for number in range(3):
             site.batch(keys, number, "?keep=2&keep_bytes=1000&keep_for=1d&ttl=1h")
         for key in keys:
-            record = site.ask(200, "GET", site.path("key", key)).json
+            record = site.request(200, "GET", site.path("key", key)).json
             assert [record["value"][name] for name in ("keep", "keep_bytes", "keep_for_ms")] == [2, 1000, 86_400_000]
             assert ["expires_at" in record, site.values(key)] == [True, [1, 2]]
 
@@ -81,8 +81,8 @@ class Batches:
 
     def test_a_log_that_refuses_does_not_stop_the_others(self, site):
         record, closed, over_quota, *others = keys = site.keys()
-        site.ask(201, "PUT", site.path("key", record), {"value": "no log"})
-        site.ask(201, "PUT", site.path("log", closed), [], headers=["Stream-Closed: true"])
+        site.request(201, "PUT", site.path("key", record), {"value": "no log"})
+        site.request(201, "PUT", site.path("log", closed), [], headers=["Stream-Closed: true"])
         value = "x" * (QUOTA_BYTES * 2 // 3)
         site.append(over_quota, value, token=user(f"owner in {site.table}", write=["*"]))
         result = site.batch(keys, value)
@@ -91,7 +91,7 @@ class Batches:
             sorted(others),
         ]
         assert [site.count(key) for key in keys[1:]] == [0, 1] + [1] * len(others)
-        assert site.ask(200, "GET", site.path("key", record)).json["value"] == "no log"
+        assert site.request(200, "GET", site.path("key", record)).json["value"] == "no log"
 
     def test_if_none_match_holds_for_each_log(self, site):
         old, *new = keys = site.keys()
@@ -116,10 +116,10 @@ class Batches:
     def test_subscribers_and_webhooks_get_each_entry_of_a_batch_once(self, site):
         keys = site.keys()
         receiver = site.enter_context(Receiver())
-        site.ask(
+        site.request(
             201, "PUT", f"/hooks/{site.table}", {"topics": [f"{site.table}/*"], "url": receiver.url + "/hook"}, ROOT
         )
-        site.callback(site.ask, 204, "DELETE", f"/hooks/{site.table}", token=ROOT)
+        site.callback(site.request, 204, "DELETE", f"/hooks/{site.table}", token=ROOT)
         site.batch(keys, "before")
         streams = {key: site.follow(key) for key in keys}
         notice = site.batch(keys, "notice", headers=ONCE)["offsets"]
@@ -151,12 +151,12 @@ def test_a_malformed_batch_stores_nothing(site):
         b'{"keys":["a","\\u0061"],"value":1}',
         b'{"keys":["a"],"value":',
     ]:
-        site.ask(400, "POST", path, body)
+        site.request(400, "POST", path, body)
     for query in ["?keep=many", "?keep_for=soon", "?unknown=1"]:
         site.batch(["a"], 1, query, status=400)
     site.batch(["a"], 1, status=400, headers=['If-Match: "1"'])
     assert site.batch([], 1) == {"offsets": {}, "errors": {}}
-    assert site.ask(200, "GET", f"/{site.table}/count").json == {"count": 0}
+    assert site.request(200, "GET", f"/{site.table}/count").json == {"count": 0}
 
 
 def test_a_batch_has_at_most_10000_keys_and_16_MiB(site):
@@ -164,10 +164,10 @@ def test_a_batch_has_at_most_10000_keys_and_16_MiB(site):
     # The quotes count too.
     largest = "x" * (BYTES_MAX // 16 - 2)
     site.batch(site.keys(16), largest + "x", status=413)
-    assert site.ask(200, "GET", f"/{site.table}/count").json == {"count": 0}
+    assert site.request(200, "GET", f"/{site.table}/count").json == {"count": 0}
     assert len(site.batch(site.keys(16), largest)["offsets"]) == 16
     assert len(site.batch(site.keys(KEYS_MAX), 1)["offsets"]) == KEYS_MAX
-    assert site.ask(200, "GET", f"/{site.table}/count").json == {"count": KEYS_MAX}
+    assert site.request(200, "GET", f"/{site.table}/count").json == {"count": KEYS_MAX}
 
 
 def test_a_batch_outlasts_a_kill_and_its_idempotency_key_lasts_five_minutes(site):
@@ -213,7 +213,7 @@ def test_a_full_node_names_the_logs_that_it_refused_and_a_repeat_completes_them(
     assert set(statuses(result).values()) == {507}
     counts = {key: site.count(key) for key in keys}
     assert counts == {key: number + (key in result["offsets"]) for key in keys}
-    site.node.words[site.node.words.index("48MiB")] = "256MiB"
+    site.node.argv[site.node.argv.index("48MiB")] = "256MiB"
     site.restart()
     assert site.batch(keys, value, headers=headers)["errors"] == {}
     assert {site.count(key) for key in keys} == {number + 1}
@@ -226,20 +226,20 @@ def test_batches_that_wait_for_the_disk_leave_reply_slots_to_other_clients(home)
         Site(node.wait_ready()) as site,
     ):
         # A shard has 16,384 slots, and each batch would like 512.
-        connections = [site.enter_context(closing(Connection(node, PATIENCE_S))) for _ in range(40)]
+        connections = [site.enter_context(closing(Connection(node, LONG_TIMEOUT_S))) for _ in range(40)]
         faults.arm("sync", HANG)
         site.callback(faults.disarm, "sync")
         for number, connection in enumerate(connections):
             body = {"keys": [f"{number}/{key}" for key in range(600)], "value": 1}
-            connection.send(request("POST", f"/{site.table}/append", body, BACKEND, ["X-Consistency: strong"]))
+            connection.send(encode_request("POST", f"/{site.table}/append", body, BACKEND, ["X-Consistency: strong"]))
 
         key_counts = [0]
 
         def have_stopped():
-            key_counts.append(site.ask(200, "GET", "/stats", token=ROOT).json["total_keys"])
+            key_counts.append(site.request(200, "GET", "/stats", token=ROOT).json["total_keys"])
             return key_counts[-1] == key_counts[-2] > 4000
 
-        until(have_stopped, "the batches do not wait", node, PATIENCE_S, 0.1)
+        until(have_stopped, "the batches do not wait", node, LONG_TIMEOUT_S, 0.1)
         site.append("bystander", 1)
         faults.disarm("sync")
         assert {len(connection.read().json["offsets"]) for connection in connections} == {600}

@@ -31,7 +31,7 @@ def log_with_deleted_run(site, count):
     key, redis = site.key(), site.redis()
     site.fill(key, ["oldest", "old"])
     for first in range(0, count, FILL_ENTRIES_MAX):
-        site.ask(204, "POST", site.path("log", key), [0] * min(FILL_ENTRIES_MAX, count - first))
+        site.request(204, "POST", site.path("log", key), [0] * min(FILL_ENTRIES_MAX, count - first))
     site.append(key, "new")
     site.await_count(key, count + 3)
     ids = [name for name, _ in redis("XRANGE", key, "-", "+")][2:-1]
@@ -81,7 +81,7 @@ class Entries:
         entries = site.entries(key)
         for index in [0, 75, 198]:
             assert (
-                site.ask(200, "GET", site.path("log", key) + "?offset=" + entries[index]["offset"]).json
+                site.request(200, "GET", site.path("log", key) + "?offset=" + entries[index]["offset"]).json
                 == values[index + 1 :]
             )
 
@@ -102,7 +102,7 @@ class Entries:
         site.await_count(stream, 1)
         assert site.values(stream) == [{"title": 'a "quote"', "n": "1"}]
         data = bytes(range(256))
-        site.ask(
+        site.request(
             201,
             "PUT",
             site.path("log", binary),
@@ -156,9 +156,9 @@ class Entries:
         assert site.entries(key) == kept
         assert [len(page) for page in site.pages(key, len(kept))] == [len(kept)]
         assert values_of(site.page(key, f"?limit=1&before={entries[76]['offset']}")) == ([values[73]], True)
-        record = site.ask(200, "GET", site.path("key", key) + "?after=" + entries[75]["offset"]).json
+        record = site.request(200, "GET", site.path("key", key) + "?after=" + entries[75]["offset"]).json
         assert [record["value"]["count"], record["after"]] == [len(kept), 121]
-        assert site.ask(200, "GET", site.path("log", key) + "?offset=-1").json == [entry["value"] for entry in kept]
+        assert site.request(200, "GET", site.path("log", key) + "?offset=-1").json == [entry["value"] for entry in kept]
         site.append(key, "next")
         assert follower.event()["value"] == "next"
 
@@ -193,7 +193,7 @@ def test_a_malformed_request_gets_400_and_deletes_nothing(site):
     for query in ["?limit=0", "?limit=1001", "?limit=-1", "?limit=x", "?before=7", "?before=", "?unknown=1"]:
         site.page(key, query, status=400)
     for query in ["", "?offset=", "?offset=7", "?offset=-1", f"?before={offset}", f"?offset={offset}&limit=1"]:
-        site.ask(400, "DELETE", site.path("entries", key) + query)
+        site.request(400, "DELETE", site.path("entries", key) + query)
     assert site.values(key) == [1]
 
 

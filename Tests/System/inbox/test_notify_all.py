@@ -7,12 +7,12 @@ from contextlib import closing
 import pytest
 
 from harness.balancer import balancer
-from harness.listeners import Stream
-from harness.members import PATIENCE_S, eventually
+from harness.members import LONG_TIMEOUT_S, eventually
 from harness.node import Node, binary
 from harness.ports import free_port
 from harness.quiet import QuietClient
 from harness.spread import Spread
+from harness.subscribers import Stream
 from needletail import Client
 
 from .sites import BACKEND, OPTIONS, SECRETS
@@ -33,7 +33,7 @@ def user_ids(count):
 
 def inboxes(node, table, keys):
     """The number of entries and the last offset of each inbox that the node has."""
-    answer = node.ask("POST", f"/{table}/keys", keys, BACKEND)
+    answer = node.request("POST", f"/{table}/keys", keys, BACKEND)
     records = answer.json if answer.status == 200 else {}
     return {key: (record["value"]["count"], record["value"]["last"]) for key, record in records.items()}
 
@@ -50,8 +50,8 @@ def notify_and_kill(nodes, victim, table, keys):
     port = free_port()
     with (
         balancer(port, nodes, lambda _: None),
-        Client(f"http://127.0.0.1:{port}", BACKEND, retry_for=PATIENCE_S) as backend,
-        closing(Stream(nodes[-1], f"/{table}/subscribe", BACKEND, timeout=PATIENCE_S)) as stream,
+        Client(f"http://127.0.0.1:{port}", BACKEND, retry_for=LONG_TIMEOUT_S) as backend,
+        closing(Stream(nodes[-1], f"/{table}/subscribe", BACKEND, timeout=LONG_TIMEOUT_S)) as stream,
         ThreadPoolExecutor(1) as thread,
     ):
         batch = thread.submit(backend.append_many, table, keys, NOTICE, keep=50)

@@ -3,17 +3,17 @@
 import subprocess
 
 from harness import until
-from harness.listeners import granted
 from harness.node import binary
 from harness.receiver import PUSH_KEYS, Receiver
 from harness.stored_bytes import stored_bytes
+from harness.subscribers import make_token
 from needletail import Client
 
 from .sites import ROOT, TOKEN_S, user
 
 PUSH = ["--push-contact", "mailto:ops@example.org", "--push-allow", "127.0.0.0/8"]
 #: It has only the rights that the guide gives to the backend.
-GUIDES_BACKEND = granted(
+GUIDES_BACKEND = make_token(
     "backend", TOKEN_S, needletail="backend", read=["read/*"], write=["inbox/*", "read/*", "dismissed/*"]
 )
 ALICE, BOB = "id-of-alice", "id-of-bob"
@@ -47,7 +47,7 @@ def test_an_email_goes_only_for_an_entry_that_is_unread_after_the_wait(site):
     backend, receiver = connect(site), site.enter_context(Receiver())
     # The guide's ten seconds could pass on a busy machine before the test has read anything.
     hook = {"topics": ["inbox/*"], "url": receiver.url + "/unseen", "wait": "1h", "parallel": 32}
-    site.ask(201, "PUT", "/hooks/unseen", hook, ROOT)
+    site.request(201, "PUT", "/hooks/unseen", hook, ROOT)
     seen = backend.append("inbox", ALICE, {"title": "seen"})
     dismissed = backend.append("inbox", ALICE, {"title": "dismissed"})
     backend.append_many("inbox", [ALICE, BOB], {"title": "new terms", "silent": True})
@@ -70,15 +70,15 @@ def test_an_email_goes_only_for_an_entry_that_is_unread_after_the_wait(site):
 
 
 def use_inbox(site, backend, receiver, user_id):
-    """Leaves a text of the user in each place that holds one. Returns these texts."""
+    """Leaves a text of the user in each location that holds one. Returns these texts."""
     texts = {
-        place: f"{place} of {user_id[::-1]}"
-        for place in ["oldest", "dismissed", "paged", "newest", "batched", "pending"]
+        location: f"{location} of {user_id[::-1]}"
+        for location in ["oldest", "dismissed", "paged", "newest", "batched", "pending"]
     }
     page = connect(site, page_token(user_id))
     backend.append("inbox", user_id, texts["oldest"])
     dismissed = backend.append("inbox", user_id, texts["dismissed"])
-    site.ask(
+    site.request(
         204, "POST", f"/inbox/log/{user_id}", [{"title": texts["paged"], "body": "Your order has shipped. " * 8}] * 2000
     )
     backend.append_many("inbox", [user_id], texts["batched"])
@@ -97,13 +97,13 @@ def use_inbox(site, backend, receiver, user_id):
 
 def found_in(directory, texts):
     data = stored_bytes(directory)
-    return {place for place, text in texts.items() if text.encode() in data}
+    return {location for location, text in texts.items() if text.encode() in data}
 
 
 def restore_new_backup(site, name):
     """A restore moves the backup's files into place as they are."""
     directory = f"{site.node.directory}-{name}"
-    backup = site.ask(200, "GET", "/admin/backup", token=ROOT).body
+    backup = site.request(200, "GET", "/admin/backup", token=ROOT).body
     subprocess.run([binary(), "restore", "-", directory], input=backup, check=True, capture_output=True)
     return directory
 
@@ -130,7 +130,7 @@ def test_after_the_recipe_and_a_snapshot_her_text_is_neither_in_the_data_folder_
     site = start_site(*PUSH)
     backend, hers, his = prepare_erasure(site)
     erase(backend, ALICE)
-    site.ask(200, "POST", "/admin/snapshot", token=ROOT)
+    site.request(200, "POST", "/admin/snapshot", token=ROOT)
     check_erased(site.node.directory, hers, his)
     check_erased(restore_new_backup(site, "after"), hers, his)
 

@@ -15,7 +15,7 @@ def limits(rules):
 
 
 def shown_limits(site):
-    return limits(site.ask(200, "GET", f"/{site.table}").json)
+    return limits(site.request(200, "GET", f"/{site.table}").json)
 
 
 class Retention:
@@ -29,7 +29,7 @@ class Retention:
         for number in range(4):
             site.append(single, number)
             site.batch([batched], number)
-            site.ask(204, "POST", site.path("log", durable), [number])
+            site.request(204, "POST", site.path("log", durable), [number])
         for key in single, batched, durable:
             assert site.values(key) == [2, 3]
         for number in range(4):
@@ -63,13 +63,13 @@ class Retention:
         short, long, record = site.keys(3)
         site.append(short, 1)
         site.fill(long, padded(300))
-        site.ask(201, "PUT", site.path("key", record), {"value": "no log"})
+        site.request(201, "PUT", site.path("key", record), {"value": "no log"})
         followers = [site.follow(short), site.follow(long)]
         site.set_rules(keep_for="1s")
         assert [follower.next() for follower in followers] == [("Deleted", short), ("Deleted", long)]
         site.await_count(short, None)
         site.await_count(long, None)
-        assert site.ask(200, "GET", site.path("key", record)).json["value"] == "no log"
+        assert site.request(200, "GET", site.path("key", record)).json["value"] == "no log"
 
 
 def test_the_stricter_keep_for_drops_only_old_entries(site):
@@ -91,16 +91,16 @@ def test_the_stricter_keep_for_drops_only_old_entries(site):
 
 def test_retention_leaves_other_tables_alone_and_ends_with_its_rule(site):
     key = site.key()
-    site.ask(201, "POST", f"/other/append/{key}", {"value": 1})
+    site.request(201, "POST", f"/other/append/{key}", {"value": 1})
     site.set_rules(keep_for="1d")
     site.append(key, "dropped")
     site.node.advance_clock(2 * DAY_S)
     site.await_count(key, None)
-    assert site.ask(200, "GET", f"/other/key/{key}").json["value"]["count"] == 1
+    assert site.request(200, "GET", f"/other/key/{key}").json["value"]["count"] == 1
 
     site.append(key, "kept")
     assert limits(site.set_rules(keep_for=0)) == {}
-    site.ask(200, "PUT", "/other", {"keep_for": "1d"}, ROOT)
+    site.request(200, "PUT", "/other", {"keep_for": "1d"}, ROOT)
     site.node.advance_clock(2 * DAY_S)
     site.append(key, "new")
     assert site.values(key) == ["kept", "new"]
@@ -109,7 +109,7 @@ def test_retention_leaves_other_tables_alone_and_ends_with_its_rule(site):
 def test_only_the_admin_sets_retention_and_other_rules_leave_it(site):
     assert shown_limits(site) == {}
     for token in BACKEND, user("writer", ["*"], ["*"]):
-        site.ask(403, "PUT", f"/{site.table}", {"keep": 1}, token)
+        site.request(403, "PUT", f"/{site.table}", {"keep": 1}, token)
     for rules in [
         {"keep": -1},
         {"keep": 1.5},
@@ -146,7 +146,7 @@ def test_retention_goes_on_after_a_kill(site):
 def test_retention_goes_on_in_a_restored_backup(site):
     site.set_rules(keep=2, keep_for="1d")
     site.append("idle", "old")
-    backup = site.ask(200, "GET", "/admin/backup", token=ROOT).body
+    backup = site.request(200, "GET", "/admin/backup", token=ROOT).body
     restored = site.node.directory + "-restored"
     subprocess.run([binary(), "restore", "-", restored], input=backup, check=True, capture_output=True)
     site.node = site.enter_context(start_node(restored)).wait_ready()

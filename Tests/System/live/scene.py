@@ -5,11 +5,11 @@ from contextlib import ExitStack
 
 from harness import until
 from harness.http1 import Connection
-from harness.listeners import SIGNING_KEY, Socket, Stream
 from harness.machine import engine
 from harness.members import ADMIN, Member
 from harness.node import Node, binary
 from harness.resp import Redis, Refusal
+from harness.subscribers import SIGNING_KEY, Socket, Stream
 
 #: Enough to reach every shard.
 KEYS = [f"k{number}" for number in range(8)]
@@ -45,7 +45,7 @@ class Scene(ExitStack):
             self.callback(node.kill)
             node.start(None if node is self.nodes[0] else self.nodes[0]).wait_ready()
         for node in self.nodes:
-            until(lambda: node.hears() == 3, "a node does not hear the others", node, pause=0.05)
+            until(lambda: node.alive_count() == 3, "a node does not hear the others", node, pause=0.05)
             node.wait_ready()
         self.node = self.nodes[0]
         self.log_in()
@@ -58,13 +58,13 @@ class Scene(ExitStack):
 
     def status(self, method, path, value=None, token=None, node=None):
         body = None if value is None else {"value": value}
-        return (node or self.node).ask(method, path, body, token or self.alice).status
+        return (node or self.node).request(method, path, body, token or self.alice).status
 
     def put(self, path, value, token=None, node=None):
         assert self.status("PUT", path, value, token, node) == 201
 
     def rules(self, table, **rules):
-        assert self.node.ask("PUT", f"/{table}", rules, self.admin).status == 200
+        assert self.node.request("PUT", f"/{table}", rules, self.admin).status == 200
 
     def is_quiet(self, stream, table, node=None, seconds=0):
         """No event comes before a write that is made after so many seconds."""
@@ -78,9 +78,9 @@ class Scene(ExitStack):
         return redis
 
 
-def refusal(redis, *words):
+def refusal(redis, *arguments):
     try:
-        return redis(*words)
+        return redis(*arguments)
     except Refusal as error:
         return str(error).split()[0]
 
@@ -90,7 +90,7 @@ def texts(reply):
 
 
 def listening(node, path, count=1):
-    until(lambda: node.ask("GET", path).json == {"count": count}, f"{path} does not count {count}")
+    until(lambda: node.request("GET", path).json == {"count": count}, f"{path} does not count {count}")
 
 
 def messages_cross_protocols(scene, sender, receiver):
@@ -114,5 +114,5 @@ def messages_cross_protocols(scene, sender, receiver):
                     "value": {"value": value, "owner": "alice"},
                 }
             assert texts(redis.reply()) == ["pmessage", "__topic__:t/*", f"__topic__:t/{key}", text]
-    assert receiver.ask("GET", "/t/count").json == {"count": 0}
+    assert receiver.request("GET", "/t/count").json == {"count": 0}
     scene.is_quiet(stream, "t", sender)

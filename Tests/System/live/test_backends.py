@@ -10,25 +10,25 @@ from contextlib import ExitStack, closing
 import pytest
 
 from harness import ftp, until
-from harness.http1 import Connection, request
-from harness.listeners import SIGNING_KEY, Socket, Stream, granted
+from harness.http1 import Connection, encode_request
 from harness.members import ADMIN
 from harness.node import Node, binary
 from harness.ports import free_port
 from harness.receiver import PUSH_KEYS, Receiver
 from harness.spread import Spread
+from harness.subscribers import SIGNING_KEY, Socket, Stream, make_token
 
 SECRETS = {"ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY}
 CLOSED = ["--table-read", "granted", "--table-write", "granted"]
 PUSH = ["--push-contact", "mailto:ops@example.org", "--push-allow", "127.0.0.0/8"]
 PRODUCTION = [*CLOSED, *PUSH, "--quota-bytes", "16MiB", "--rate", "100/s,200", "--max-memory", "300MiB"]
-BACKEND = granted("backend", needletail="backend", read=["*"], write=["*"])
-ROOT = granted("admin", needletail="admin")
+BACKEND = make_token("backend", needletail="backend", read=["*"], write=["*"])
+ROOT = make_token("admin", needletail="admin")
 
 
 def user(name, **claims):
     lists = {"read": [f"inbox/{name}", "online/*"], "write": [f"online/{name}"]}
-    return granted(name, **{"iat": int(time.time()), **lists, **claims})
+    return make_token(name, **{"iat": int(time.time()), **lists, **claims})
 
 
 def ask(node, status, method, path, body=None, token=BACKEND):
@@ -41,7 +41,7 @@ def revoke(node, sub, **more):
 
 
 def is_accepted(node, token):
-    return {200: True, 401: False}[node.ask("GET", "/hooks", None, token).status]
+    return {200: True, 401: False}[node.request("GET", "/hooks", None, token).status]
 
 
 def statuses(node, requests):
@@ -61,8 +61,8 @@ class Scene(ExitStack):
         super().__init__()
         self.home, self.receiver = home, self.enter_context(Receiver())
 
-    def start(self, *words, name="data", shards=3):
-        node = Node(binary(), f"{self.home}/{name}", *words, env=SECRETS, shards=shards, port=free_port())
+    def start(self, *arguments, name="data", shards=3):
+        node = Node(binary(), f"{self.home}/{name}", *arguments, env=SECRETS, shards=shards, port=free_port())
         return self.enter_context(node).wait_ready()
 
     def cluster(self, count, replicas):
@@ -219,7 +219,7 @@ def test_only_a_backend_or_the_admin_revokes_and_only_the_tokens_that_it_names(s
     tokens = {
         "plain": user("ann"),
         "long": user("ann", roles="r" * 2000),
-        "timeless": granted("ann"),
+        "timeless": make_token("ann"),
         "number": user(7),
         "issued": user("ann", iss="https://id.example"),
         "other": user("anna"),
@@ -232,11 +232,11 @@ def test_only_a_backend_or_the_admin_revokes_and_only_the_tokens_that_it_names(s
     assert refused() == []
     revoke(node, "ann")
     assert refused() == ["plain", "long", "timeless"]
-    assert "add the claim iat" in ask(node, 401, "GET", "/hooks", token=granted("ann")).json["error"]
+    assert "add the claim iat" in ask(node, 401, "GET", "/hooks", token=make_token("ann")).json["error"]
     assert statuses(
         node,
         [
-            request("POST", "/token/revoke", body, ROOT)
+            encode_request("POST", "/token/revoke", body, ROOT)
             for body in [{"sub": "7"}, {"sub": "ann", "iss": "https://id.example"}, {"sub": "ann", "keep": "1s"}]
         ],
     ) == {200: 3}
@@ -250,7 +250,14 @@ def test_only_a_backend_or_the_admin_revokes_and_only_the_tokens_that_it_names(s
 
 def a_backend_revokes_only_users(scene, nodes):
     first, last = nodes[0], nodes[-1]
-    ask(first, 403, "POST", "/token/revoke", {"sub": "ann"}, granted("report", needletail="backend", read=["stats/a"]))
+    ask(
+        first,
+        403,
+        "POST",
+        "/token/revoke",
+        {"sub": "ann"},
+        make_token("report", needletail="backend", read=["stats/a"]),
+    )
     tokens = [
         user("ann", sid="a"),
         user("ann", sid="a", needletail="backend"),
@@ -285,24 +292,24 @@ def test_a_backend_revokes_no_backend_and_no_admin_on_three_nodes(scene):
 
 
 def test_a_revocation_ends_a_session_of_ftp_and_is_in_a_backup(scene):
-    node, token = scene.start(*ftp.OPTIONS), granted("camera", sid="door")
+    node, token = scene.start(*ftp.OPTIONS), make_token("camera", sid="door")
     client = ftp.connect(node, "camera", token)
     revoke(node, "camera", sid="door")
     assert client.getline()[:3] == "421"
-    for words in [["backup", f"http://127.0.0.1:{node.port}", "backup"], ["restore", "backup", "restored"]]:
-        subprocess.run([binary(), *words], cwd=scene.home, env=SECRETS, check=True, capture_output=True)
+    for arguments in [["backup", f"http://127.0.0.1:{node.port}", "backup"], ["restore", "backup", "restored"]]:
+        subprocess.run([binary(), *arguments], cwd=scene.home, env=SECRETS, check=True, capture_output=True)
     restored = scene.start(name="restored")
-    assert [is_accepted(restored, token), is_accepted(restored, granted("camera"))] == [False, True]
+    assert [is_accepted(restored, token), is_accepted(restored, make_token("camera"))] == [False, True]
 
 
 def test_a_push_subscription_belongs_to_the_last_user_who_knows_its_secret(scene):
     node = scene.start(*PUSH)
     for name in "inbox", "chat":
-        scene.push(node, granted("alice"), "shared", "t/*", name=name)
-    scene.push(node, granted("alice"), "phone", "t/*")
-    scene.push(node, granted("mallory"), "shared", "t/*", auth="A" * 22)
+        scene.push(node, make_token("alice"), "shared", "t/*", name=name)
+    scene.push(node, make_token("alice"), "phone", "t/*")
+    scene.push(node, make_token("mallory"), "shared", "t/*", auth="A" * 22)
     assert len(hooks(node)) == 4
-    scene.push(node, granted("bob"), "shared", "t/*")
+    scene.push(node, make_token("bob"), "shared", "t/*")
     rest = [("app:alice", "phone"), ("app:bob", "shared"), ("app:mallory", "shared")]
     until(lambda: hooks(node) == rest, "alice keeps her hooks in bob's browser")
     for owner, name in rest:
@@ -327,8 +334,8 @@ def test_no_hook_that_is_put_during_a_revocation_outlives_it(scene):
         body = {"topics": ["t/*"], "push": {"endpoint": f"{scene.receiver.url}/{name}", "keys": PUSH_KEYS}}
         backends.append(scene.enter_context(closing(Connection(node))))
         with closing(Connection(node)) as http:
-            http.send(request("PUT", "/hooks/h", body, user(name)) * 40)
-            backends[-1].send(request("POST", "/token/revoke", {"sub": name}, BACKEND))
+            http.send(encode_request("PUT", "/hooks/h", body, user(name)) * 40)
+            backends[-1].send(encode_request("POST", "/token/revoke", {"sub": name}, BACKEND))
             assert {http.read().status for _ in range(40)} <= {200, 201, 401}
     assert {backend.read().status for backend in backends} == {200}
     assert hooks(node) == []
@@ -336,12 +343,14 @@ def test_no_hook_that_is_put_during_a_revocation_outlives_it(scene):
 
 def test_a_full_node_revokes_and_says_when_it_can_store_no_more(scene):
     node, token = scene.start("--test-routes", "--max-memory", "4MiB", shards=1), user("ann")
-    assert 507 in statuses(node, [request("PUT", f"/t/key/{n}", {"value": "x" * 5000}, BACKEND) for n in range(1000)])
+    assert 507 in statuses(
+        node, [encode_request("PUT", f"/t/key/{n}", {"value": "x" * 5000}, BACKEND) for n in range(1000)]
+    )
     revoke(node, "ann")
 
     def revoke_more():
         for backend in backends:
-            backend.send(request("POST", "/token/revoke", {"sub": next(names)}, BACKEND))
+            backend.send(encode_request("POST", "/token/revoke", {"sub": next(names)}, BACKEND))
         # A revocation is answered in the next second.
         node.advance_clock(1)
         return {backend.read().status for backend in backends} - {200}
@@ -353,24 +362,28 @@ def test_a_full_node_revokes_and_says_when_it_can_store_no_more(scene):
 
 
 def test_a_backend_still_writes_when_users_have_filled_the_memory(scene):
-    node, ann, entry = scene.start("--max-memory", "4MiB", shards=1), granted("ann"), {"value": "x" * 5000}
-    assert 507 in statuses(node, [request("PUT", f"/t/key/{n}", entry, ann) for n in range(1000)])
-    assert statuses(node, [request("POST", f"/inbox/append/{n}", entry, BACKEND) for n in range(15)]) == {201: 15}
+    node, ann, entry = scene.start("--max-memory", "4MiB", shards=1), make_token("ann"), {"value": "x" * 5000}
+    assert 507 in statuses(node, [encode_request("PUT", f"/t/key/{n}", entry, ann) for n in range(1000)])
+    assert statuses(node, [encode_request("POST", f"/inbox/append/{n}", entry, BACKEND) for n in range(15)]) == {
+        201: 15
+    }
     ask(node, 507, "PUT", "/t/key/more", entry, ann)
     ask(node, 200, "DELETE", "/t/key/0", token=ann)
 
 
 def test_users_who_have_gone_count_against_the_memory_limit(scene):
-    def room_after(users):
+    def free_bytes_after(users):
         node = scene.start("--max-memory", "4MiB", name=str(users), shards=1)
         for first in range(0, users, 100):
-            statuses(node, [request("GET", "/hooks", None, granted(n)) for n in range(first, first + 100)])
+            statuses(node, [encode_request("GET", "/hooks", None, make_token(n)) for n in range(first, first + 100)])
         return (
             5000
-            * statuses(node, [request("PUT", f"/t/key/{n}", {"value": "x" * 5000}, BACKEND) for n in range(1000)])[201]
+            * statuses(
+                node, [encode_request("PUT", f"/t/key/{n}", {"value": "x" * 5000}, BACKEND) for n in range(1000)]
+            )[201]
         )
 
-    bytes_of_user = (room_after(0) - room_after(2000)) // 2000
+    bytes_of_user = (free_bytes_after(0) - free_bytes_after(2000)) // 2000
     assert 180 < bytes_of_user < 300, bytes_of_user
 
 
@@ -383,11 +396,11 @@ def test_the_rate_binds_users_but_no_backend_and_no_admin(scene):
     key = ask(node, 201, "POST", "/apikeys", wanted, admin).json["key"]
     made = subprocess.check_output([binary(), "token", "--backend"], env=SECRETS, text=True).strip()
     for token in made, key, admin, ROOT:
-        assert statuses(node, [request("POST", "/t/publish/k", {"value": 1}, token)] * 50) == {202: 50}
-        assert statuses(node, [request("GET", "/v1/kv/k", None, token)] * 50) == {404: 50}
+        assert statuses(node, [encode_request("POST", "/t/publish/k", {"value": 1}, token)] * 50) == {202: 50}
+        assert statuses(node, [encode_request("GET", "/v1/kv/k", None, token)] * 50) == {404: 50}
         socket_ = Socket(node, token)
         assert {socket_("get", table="t", key="k") for _ in range(30)} == {404}
-    assert statuses(node, [request("POST", "/t/publish/k", {"value": 1}, granted("backend"))] * 50) == {
+    assert statuses(node, [encode_request("POST", "/t/publish/k", {"value": 1}, make_token("backend"))] * 50) == {
         202: 20,
         429: 30,
     }
@@ -399,23 +412,23 @@ def test_the_rate_binds_users_but_no_backend_and_no_admin(scene):
 
 def test_quotas_bind_users_and_name_them_but_bind_no_backend(scene):
     node = scene.start(*CLOSED, *PUSH, "--quota-bytes", "16KiB", "--quota-keys", "20", "--file-quota", "1KiB")
-    ann, entry = granted("ann", write=["rooms/*"]), {"value": "x" * 1000}
-    assert statuses(node, [request("POST", f"/t{n}/append/k", entry, BACKEND) for n in range(50)]) == {201: 50}
+    ann, entry = make_token("ann", write=["rooms/*"]), {"value": "x" * 1000}
+    assert statuses(node, [encode_request("POST", f"/t{n}/append/k", entry, BACKEND) for n in range(50)]) == {201: 50}
     assert "quota-bytes-limit" not in ask(node, 201, "POST", "/rooms/append/all", entry).headers
     ask(node, 201, "PUT", "/file/app:backend/big", b"x" * 5000)
     for number in range(40):
         scene.push(node, BACKEND, f"h{number}", "rooms/*")
-    assert 507 in statuses(node, [request("POST", "/rooms/append/ann", entry, ann)] * 30)
+    assert 507 in statuses(node, [encode_request("POST", "/rooms/append/ann", entry, ann)] * 30)
     assert "'app:ann'" in ask(node, 507, "POST", "/rooms/append/ann", entry, ann).json["error"]
     assert "'app:ann'" in ask(node, 507, "PUT", "/rooms/key/more", {"value": "x" * 20_000}, ann).json["error"]
     until(lambda: "user over quota user=app:ann" in node.log(), "the log does not name the owner", node)
-    metrics = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
+    metrics = node.request("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
     assert [
         int(line.split()[1]) > 2
         for line in metrics.splitlines()
         if line.startswith("needletail_writes_refused_for_quota")
     ] == [True]
-    ask(node, 507, "PUT", "/rooms/key/named", entry, granted("backend", write=["rooms/*"]))
+    ask(node, 507, "PUT", "/rooms/key/named", entry, make_token("backend", write=["rooms/*"]))
     ask(node, 507, "POST", "/rooms/append/all", entry, ann)
     ask(node, 201, "POST", "/rooms/append/all?keep_bytes=100000", entry)
     # The backend owns this log, and more than a quota.
@@ -425,7 +438,7 @@ def test_quotas_bind_users_and_name_them_but_bind_no_backend(scene):
 
 
 def test_a_user_cannot_loosen_the_retention_of_anothers_log(scene):
-    node, ann, entry = scene.start(*CLOSED), granted("ann", read=["*"], write=["*"]), {"value": 1}
+    node, ann, entry = scene.start(*CLOSED), make_token("ann", read=["*"], write=["*"]), {"value": 1}
     ask(node, 200, "PUT", "/strong", {"consistency": "strong"}, ROOT)
     for table in "chat", "strong":
         ask(node, 201, "POST", f"/{table}/append/7?keep=100&keep_bytes=9000&keep_for=1h", entry)
@@ -433,7 +446,7 @@ def test_a_user_cannot_loosen_the_retention_of_anothers_log(scene):
             for way in "append", "log":
                 ask(node, 403, "POST", f"/{table}/{way}/7?{query}", entry, ann)
         assert Socket(node, ann)("append", table=table, key="7", value=1, keep=0) == 403
-        for keep, token in (100, ann), (50, ann), (0, granted("other", needletail="backend", write=["*"])):
+        for keep, token in (100, ann), (50, ann), (0, make_token("other", needletail="backend", write=["*"])):
             ask(node, 201, "POST", f"/{table}/append/7?keep={keep}", entry, token)
         for keep in 5, 0:
             ask(node, 201, "POST", f"/{table}/append/hers?keep={keep}", entry, ann)
@@ -441,34 +454,37 @@ def test_a_user_cannot_loosen_the_retention_of_anothers_log(scene):
 
 def test_what_a_user_appends_to_anothers_logs_counts_against_that_users_quota(scene):
     node, entry = scene.start(*CLOSED, "--quota-bytes", "100KiB"), {"value": "x" * 20_000}
-    ann, bob = (granted(name, write=["chat/*"]) for name in ["ann", "bob"])
+    ann, bob = (make_token(name, write=["chat/*"]) for name in ["ann", "bob"])
     for path in "7", "8?keep=1000", "9?keep_bytes=300000":
         ask(node, 201, "POST", f"/chat/append/{path}", {"value": "welcome"})
-    assert statuses(node, [request("POST", "/chat/append/7?keep_bytes=99999999", entry, ann)] * 20) == {201: 5, 507: 15}
+    assert statuses(node, [encode_request("POST", "/chat/append/7?keep_bytes=99999999", entry, ann)] * 20) == {
+        201: 5,
+        507: 15,
+    }
     restart(node)
     for path in "append/7", "append/8", "log/8":
         assert "'app:ann'" in ask(node, 507, "POST", f"/chat/{path}", entry, ann).json["error"]
         ask(node, 201 if "append" in path else 204, "POST", f"/chat/{path}", entry, bob)
-    assert statuses(node, [request("POST", "/chat/append/9", entry, ann)] * 20) == {201: 20}
+    assert statuses(node, [encode_request("POST", "/chat/append/9", entry, ann)] * 20) == {201: 20}
     ask(node, 201, "POST", "/chat/append/7?keep=1", entry)
     ask(node, 201, "POST", "/chat/append/8", entry, ann)
 
 
 def test_a_user_cannot_make_another_pay_for_her_entries(scene):
     node = scene.start(*CLOSED, "--quota-bytes", "1MiB")
-    mallory, bob = (granted(name, write=["chat/7"]) for name in ["mallory", "bob"])
+    mallory, bob = (make_token(name, write=["chat/7"]) for name in ["mallory", "bob"])
     ask(node, 201, "POST", "/chat/append/7", {"value": "welcome"})
     for _ in range(100):
-        last = node.ask("POST", "/chat/append/7", {"value": "x" * 15_800}, mallory)
+        last = node.request("POST", "/chat/append/7", {"value": "x" * 15_800}, mallory)
         ask(node, 201, "POST", "/chat/append/7", {"value": "x" * 600}, bob)
     assert last.status == 507
 
 
 def test_a_user_pays_for_the_entries_that_she_appends_and_deletes_under_anothers_byte_limit(scene):
-    node, mallory = scene.start(*CLOSED, "--quota-bytes", "1MiB"), granted("mallory", write=["chat/7"])
+    node, mallory = scene.start(*CLOSED, "--quota-bytes", "1MiB"), make_token("mallory", write=["chat/7"])
     ask(node, 201, "POST", "/chat/append/7?keep_bytes=100000", {"value": "welcome"})
     for _ in range(30):
-        last = node.ask("POST", "/chat/append/7", {"value": "x" * 90_000}, mallory)
+        last = node.request("POST", "/chat/append/7", {"value": "x" * 90_000}, mallory)
         if last.status != 201:
             break
         ask(node, 200, "DELETE", f"/chat/entries/7?offset={last.json['offset']}", None, mallory)
@@ -477,10 +493,10 @@ def test_a_user_pays_for_the_entries_that_she_appends_and_deletes_under_anothers
 
 
 def test_the_producers_that_a_user_adds_to_a_backends_log_end_at_the_quota(scene):
-    node, ann = scene.start(*CLOSED, "--quota-bytes", "16KiB"), granted("ann", write=["chat/7"])
+    node, ann = scene.start(*CLOSED, "--quota-bytes", "16KiB"), make_token("ann", write=["chat/7"])
     ask(node, 201, "POST", "/chat/append/7?keep_bytes=100", {"value": 1})
     appends = [
-        request(
+        encode_request(
             "POST", "/chat/log/7", {"n": n}, ann, [f"Producer-Id: {n:0200}", "Producer-Epoch: 0", "Producer-Seq: 0"]
         )
         for n in range(100)
@@ -505,7 +521,7 @@ def test_a_log_counts_the_entries_after_an_offset(scene):
 
 
 def test_uploads_that_name_no_ttl_get_that_of_the_node(scene):
-    node, token = scene.start(*ftp.OPTIONS, "--file-ttl", "1s"), granted("camera")
+    node, token = scene.start(*ftp.OPTIONS, "--file-ttl", "1s"), make_token("camera")
     ask(node, 201, "PUT", "/file/app:camera/kept?ttl=1h", b"picture", token)
     ask(node, 201, "PUT", "/file/app:camera/http", b"picture", token)
     client = ftp.connect(node, "camera", token)
@@ -524,14 +540,15 @@ def test_a_backend_notifies_and_streams_answers_while_a_user_floods(scene):
     def flood():
         found, token = Counter(), user("mallory")
         while not is_over.wait(0.02):
-            found += statuses(node, [request("PUT", "/online/key/mallory", {"value": 1}, token)] * 50)
+            found += statuses(node, [encode_request("PUT", "/online/key/mallory", {"value": 1}, token)] * 50)
         return found
 
     def notify():
         return sum(
             (
                 statuses(
-                    node, [request("POST", f"/inbox/append/{n}", {"value": "n" * 253}, BACKEND) for n in range(users)]
+                    node,
+                    [encode_request("POST", f"/inbox/append/{n}", {"value": "n" * 253}, BACKEND) for n in range(users)],
                 )
                 for _ in range(each)
             ),
@@ -540,7 +557,7 @@ def test_a_backend_notifies_and_streams_answers_while_a_user_floods(scene):
 
     def answer(number):
         reader = Stream(
-            node, f"/answers/subscribe/{number}?from=start", granted(f"reader{number}", read=[f"answers/{number}"])
+            node, f"/answers/subscribe/{number}?from=start", make_token(f"reader{number}", read=[f"answers/{number}"])
         )
         began = time.monotonic()
         with closing(Connection(node)) as http:
@@ -564,4 +581,4 @@ def test_a_backend_notifies_and_streams_answers_while_a_user_floods(scene):
     print(
         f"{users * each} notifications and 20 answers at {min(rates):.0f} tokens/s, no refusal; the flood got {dict(flooded.result())}"
     )
-    node.check_books()
+    node.assert_self_checks()

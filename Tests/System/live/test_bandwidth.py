@@ -11,13 +11,13 @@ from contextlib import closing
 import pytest
 
 from harness import until
-from harness.http1 import Connection, Origin, request
+from harness.http1 import Connection, Origin, encode_request
 from harness.http2 import DATA, head, preface
-from harness.listeners import Socket, Stream, granted
+from harness.subscribers import Socket, Stream, make_token
 from live.scene import listening, texts
 
 SLOWEST = ("--bandwidth", "1Mbit")
-SHOP = granted("shop", needletail="backend", write=["t/*"])
+SHOP = make_token("shop", needletail="backend", write=["t/*"])
 
 
 def text(length):
@@ -26,20 +26,20 @@ def text(length):
 
 
 def metrics(scene, node=None):
-    return (node or scene.node).ask("GET", "/metrics", token=scene.admin).json
+    return (node or scene.node).request("GET", "/metrics", token=scene.admin).json
 
 
-def listeners(scene, key, count):
+def subscribers(scene, key, count):
     path = f"/t/subscribe/{key}"
     scene.put(f"/t/key/{key}", "first")
     all_ = [Socket(scene.node, path=path) if number % 2 else Stream(scene.node, path) for number in range(count)]
-    for listener in all_:
-        assert value(listener) == "first"
+    for subscriber in all_:
+        assert value(subscriber) == "first"
     return all_
 
 
-def value(listener):
-    event = listener.event()
+def value(subscriber):
+    event = subscriber.event()
     return event["value"]["value"] if "value" in event else event
 
 
@@ -50,14 +50,14 @@ def publish(scene, key, message, token=None):
 def put_long(scene, content):
     """It does not wait for the reply's body, which has the value."""
     with closing(Connection(scene.node)) as connection:
-        connection.send(request("PUT", "/t/key/long", {"value": content}, scene.alice))
+        connection.send(encode_request("PUT", "/t/key/long", {"value": content}, scene.alice))
         assert connection.head().status == 201
 
 
 def downloads(origin, count):
     all_ = [Connection(origin) for _ in range(count)]
     for connection in all_:
-        connection.send(request("GET", "/t/key/long"))
+        connection.send(encode_request("GET", "/t/key/long"))
     return all_
 
 
@@ -74,7 +74,7 @@ def test_all_shards_together_keep_the_rate(scene, length, count, options):
     scene.put("/t/key/k", content)
 
     def read(connection):
-        return all(connection.ask("GET", "/t/key/k").json["value"] == content for _ in range(count))
+        return all(connection.request("GET", "/t/key/k").json["value"] == content for _ in range(count))
 
     before = metrics(scene)
     with ThreadPoolExecutor(6) as pool:
@@ -87,14 +87,14 @@ def test_all_shards_together_keep_the_rate(scene, length, count, options):
 
 def test_short_replies_and_quiet_topics_pass_the_downloads_and_the_busy_topic_of_their_own_client(scene):
     node = scene.start(*SLOWEST)
-    quiet, crowd = listeners(scene, "quiet", 2), listeners(scene, "busy", 100)
+    quiet, crowd = subscribers(scene, "quiet", 2), subscribers(scene, "busy", 100)
     put_long(scene, text(1_000_000))
     crowd += downloads(node, 100)
     publish(scene, "busy", text(60_000))
     for number in range(20):
         scene.put("/t/key/quiet", number)
-        assert [value(listener) for listener in quiet] == [number] * 2
-        assert node.ask("GET", "/t/key/quiet").json["value"] == number
+        assert [value(subscriber) for subscriber in quiet] == [number] * 2
+        assert node.request("GET", "/t/key/quiet").json["value"] == number
     for connection in crowd:
         connection.close()
     node.drain()
@@ -116,38 +116,40 @@ def test_a_short_reply_passes_the_downloads_on_its_own_http2_connection(scene):
 
 
 def frame(link):
-    front = link.take(9)
-    return front[3], link.take(int.from_bytes(front[:3], "big"))
+    front = link.read_exactly(9)
+    return front[3], link.read_exactly(int.from_bytes(front[:3], "big"))
 
 
 @pytest.mark.parametrize("length", [1000, 20_000])
 def test_a_publisher_waits_for_the_link_and_all_its_messages_arrive(scene, length):
     scene.start("--bandwidth", "8Mbit", shards=1)
-    crowd = listeners(scene, "busy", 8)
+    crowd = subscribers(scene, "busy", 8)
     messages = [f"{number} {text(length)}" for number in range(160_000 // length)]
     for message in messages:
         publish(scene, "busy", message)
     assert metrics(scene)["bandwidth"]["sent_bytes"] >= len(crowd) * 50_000
-    for listener in crowd:
-        assert [value(listener) for _ in messages] == messages
+    for subscriber in crowd:
+        assert [value(subscriber) for _ in messages] == messages
 
 
-def test_no_publisher_waits_for_a_listener_that_does_not_read(scene):
+def test_no_publisher_waits_for_a_subscriber_that_does_not_read(scene):
     node = scene.start("--bandwidth", "8Mbit")
     stuck = Stream(Origin(node, "127.0.0.2", is_slow=True), "/t/subscribe/busy")
     listening(node, "/t/subscribers/busy")
     for _ in range(100):
         publish(scene, "busy", text(20_000))
-    assert node.ask("GET", "/t/subscribers/busy").json == {"count": 1}
+    assert node.request("GET", "/t/subscribers/busy").json == {"count": 1}
     stuck.close()
 
 
 def test_a_busy_record_is_conflated(scene):
     node = scene.start(*SLOWEST)
-    crowd, writer, pad = listeners(scene, "busy", 8), Connection(node), text(1000)
-    writer.send(b"".join(request("PUT", "/t/key/busy", {"value": [number, pad]}, scene.alice) for number in range(200)))
-    for listener in crowd:
-        assert len(list(iter(lambda: value(listener), [199, pad]))) <= 100
+    crowd, writer, pad = subscribers(scene, "busy", 8), Connection(node), text(1000)
+    writer.send(
+        b"".join(encode_request("PUT", "/t/key/busy", {"value": [number, pad]}, scene.alice) for number in range(200))
+    )
+    for subscriber in crowd:
+        assert len(list(iter(lambda: value(subscriber), [199, pad]))) <= 100
 
 
 def test_a_busy_log_reaches_each_reader_whole(scene):
@@ -157,7 +159,7 @@ def test_a_busy_log_reaches_each_reader_whole(scene):
     readers = [Stream(node, "/t/subscribe/log") for _ in range(8)]
     for reader in readers:
         assert reader.event()["event"] == "following"
-    writer.send(b"".join(request("POST", "/t/append/log", {"value": entry}, scene.alice) for entry in entries))
+    writer.send(b"".join(encode_request("POST", "/t/append/log", {"value": entry}, scene.alice) for entry in entries))
     for reader in readers:
         assert [reader.event().get("value") for _ in entries] == entries
 
@@ -170,17 +172,17 @@ def test_a_client_that_waits_for_the_link_is_not_taken_for_a_slow_one(scene):
     node.advance_clock(40)
     assert {value(stream) for stream in streams} == {content}
     for connection, answer in zip(replies, heads):
-        assert content.encode() in connection.take(int(answer.headers["content-length"]))
+        assert content.encode() in connection.read_exactly(int(answer.headers["content-length"]))
 
 
 def test_a_drain_sends_the_messages_that_the_link_has_time_for_and_reports_the_others(scene):
     node = scene.start(*SLOWEST, "--drain-timeout", "10s")
-    crowd, whole = listeners(scene, "busy", 60), 0
+    crowd, whole = subscribers(scene, "busy", 60), 0
     for _ in range(20):
         publish(scene, "busy", text(2000))
     node.process.terminate()
-    for listener in crowd:
-        events = list(iter(listener.event, {"event": "bye"}))
+    for subscriber in crowd:
+        events = list(iter(subscriber.event, {"event": "bye"}))
         assert sum(event.get("skipped", 1) for event in events) == 20
         whole += events[-1]["event"] == "Published"
     assert whole >= 10
@@ -195,7 +197,8 @@ def busy_topics(scene, tokens):
         with closing(Connection(scene.node)) as writer:
             writer.send(
                 b"".join(
-                    request("POST", f"/t/publish/busy{number}", {"value": text(size)}, token) for size in (1000, 60_000)
+                    encode_request("POST", f"/t/publish/busy{number}", {"value": text(size)}, token)
+                    for size in (1000, 60_000)
                 )
             )
             assert [writer.read().status, writer.read().status] == [202, 202]
@@ -207,11 +210,11 @@ def passes_most_of_the_busy_topics(scene, tokens, token, sizes):
     few = [Stream(scene.node, "/t/subscribe/few") for _ in range(5)]
     crowd, writer = busy_topics(scene, tokens), Connection(scene.node)
     before = metrics(scene)["bandwidth"]["sent_bytes"]
-    writer.send(b"".join(request("POST", "/t/publish/few", {"value": text(size)}, token) for size in sizes))
-    assert [len(value(listener)) for listener in few for _ in sizes] == sizes * len(few)
+    writer.send(b"".join(encode_request("POST", "/t/publish/few", {"value": text(size)}, token) for size in sizes))
+    assert [len(value(subscriber)) for subscriber in few for _ in sizes] == sizes * len(few)
     assert metrics(scene)["bandwidth"]["sent_bytes"] - before <= 15 * len(few) * sum(sizes)
-    for listener in crowd:
-        listener.close()
+    for subscriber in crowd:
+        subscriber.close()
 
 
 def test_a_lone_event_passes_the_busy_topics_of_its_own_writer(scene):
@@ -221,7 +224,7 @@ def test_a_lone_event_passes_the_busy_topics_of_its_own_writer(scene):
 
 def test_a_busy_topic_of_a_backend_passes_those_of_users(scene):
     scene.start("--bandwidth", "4Mbit", shards=1)
-    users = [granted(f"user{number}", write=["t/*"]) for number in range(30)]
+    users = [make_token(f"user{number}", write=["t/*"]) for number in range(30)]
     passes_most_of_the_busy_topics(scene, users, SHOP, [1000, 40_000])
 
 
@@ -234,15 +237,17 @@ def streams_of(scene, token, count, path="/t/subscribe/busy"):
 def publish_at_once(scene, messages, token=SHOP):
     """Returns those that were accepted. On a busy machine, the last ones may wait too long."""
     with closing(Connection(scene.node)) as writer:
-        writer.send(b"".join(request("POST", "/t/publish/busy", {"value": message}, token) for message in messages))
+        writer.send(
+            b"".join(encode_request("POST", "/t/publish/busy", {"value": message}, token) for message in messages)
+        )
         return [message for message in messages if writer.read().status == 202]
 
 
-def count_delivered(listener, messages):
+def count_delivered(subscriber, messages):
     """Each of the others must be counted by `lagged`, in its place."""
     index, count = 0, 0
     while index < len(messages):
-        event = listener.event()
+        event = subscriber.event()
         if event["event"] != "lagged":
             assert event["value"]["value"] == messages[index]
             count += 1
@@ -252,7 +257,7 @@ def count_delivered(listener, messages):
 
 
 def is_pool_full(scene):
-    return "pool_full" in str(scene.node.ask("GET", "/admin/problems", None, scene.admin).json)
+    return "pool_full" in str(scene.node.request("GET", "/admin/problems", None, scene.admin).json)
 
 
 @pytest.mark.parametrize("path", ["/t/subscribe/busy", "/t/subscribe?prefix=bu"], ids=["key", "own-prefix"])
@@ -263,7 +268,7 @@ def test_the_many_streams_of_one_user_lose_the_messages_of_a_late_topic(scene, p
     listening(node, "/t/subscribers/busy", 201)
     messages = publish_at_once(scene, [f"{number} {text(5000)}" for number in range(20)])
     assert [value(other) for _ in messages] == messages
-    assert sum(count_delivered(listener, messages) for listener in many) <= len(many) * len(messages) // 3
+    assert sum(count_delivered(subscriber, messages) for subscriber in many) <= len(many) * len(messages) // 3
 
 
 def test_the_many_http2_streams_of_one_address_lose_the_messages_of_a_late_topic(scene):
@@ -287,12 +292,12 @@ def test_the_many_streams_of_one_user_get_a_late_record_after_lagged(scene):
     node, content = scene.start("--bandwidth", "16Mbit", shards=1), text(12_000)
     scene.put("/t/key/busy", "first")
     many, other = streams_of(scene, scene.bob, 100), Stream(node, "/t/subscribe/busy", scene.alice)
-    assert {value(listener) for listener in (*many, other)} == {"first"}
+    assert {value(subscriber) for subscriber in (*many, other)} == {"first"}
     scene.put("/t/key/busy", content)
     assert value(other) == content
-    lagging = [listener for listener in many if value(listener) != content]
+    lagging = [subscriber for subscriber in many if value(subscriber) != content]
     assert len(lagging) >= 30
-    assert {value(listener) for listener in lagging} == {content}
+    assert {value(subscriber) for subscriber in lagging} == {content}
 
 
 def test_the_many_streams_of_one_user_get_each_entry_of_a_late_log(scene):
@@ -301,11 +306,13 @@ def test_the_many_streams_of_one_user_get_each_entry_of_a_late_log(scene):
     readers = [*streams_of(scene, scene.bob, 100), Stream(node, "/t/subscribe/busy", scene.alice)]
     assert {reader.event()["event"] for reader in readers} == {"following"}
     with closing(Connection(node)) as writer:
-        writer.send(b"".join(request("POST", "/t/append/busy", {"value": entry}, scene.alice) for entry in entries))
+        writer.send(
+            b"".join(encode_request("POST", "/t/append/busy", {"value": entry}, scene.alice) for entry in entries)
+        )
         assert {writer.read().status for _ in entries} == {201}
     for reader in readers:
         assert [reader.event().get("value") for _ in entries] == entries
-    samples = node.ask("GET", "/metrics", None, scene.admin, ["Accept: text/plain"]).body
+    samples = node.request("GET", "/metrics", None, scene.admin, ["Accept: text/plain"]).body
     assert int(re.search(rb'pool_refusals_total{pool="bandwidth"} (\d+)', samples)[1]) >= 30
 
 
@@ -316,7 +323,7 @@ def test_a_drain_reports_the_messages_that_were_withheld(scene):
     messages = publish_at_once(scene, [text(20_000)])
     assert [value(other)] == messages
     node.process.terminate()
-    assert sum(count_delivered(listener, messages) for listener in many) <= 30
+    assert sum(count_delivered(subscriber, messages) for subscriber in many) <= 30
 
 
 def test_a_user_who_listens_alone_loses_nothing_and_causes_no_problem(scene):
@@ -324,7 +331,7 @@ def test_a_user_who_listens_alone_loses_nothing_and_causes_no_problem(scene):
     many = streams_of(scene, scene.bob, 100)
     listening(node, "/t/subscribers/busy", 100)
     messages = publish_at_once(scene, [text(8000)] * 2)
-    assert {count_delivered(listener, messages) for listener in many} == {2}
+    assert {count_delivered(subscriber, messages) for subscriber in many} == {2}
     assert is_pool_full(scene) is False
 
 
@@ -333,18 +340,20 @@ def test_a_user_loses_nothing_because_the_admin_watches(scene):
     many = [*streams_of(scene, scene.bob, 100), Stream(node, "/t/subscribe/busy", scene.admin)]
     listening(node, "/t/subscribers/busy", 101)
     messages = publish_at_once(scene, [text(8000)] * 2)
-    assert {count_delivered(listener, messages) for listener in many} == {2}
+    assert {count_delivered(subscriber, messages) for subscriber in many} == {2}
 
 
 def test_a_crowd_loses_nothing_and_its_late_topic_is_a_problem_unless_a_user_floods_it(scene):
     node = scene.start("--bandwidth", "8Mbit")
     crowd = [
-        listener for number in range(15) for listener in streams_of(scene, granted(f"user{number}", read=["t/*"]), 6)
+        subscriber
+        for number in range(15)
+        for subscriber in streams_of(scene, make_token(f"user{number}", read=["t/*"]), 6)
     ]
     listening(node, "/t/subscribers/busy", len(crowd))
     for token in scene.alice, SHOP:
         messages = publish_at_once(scene, [text(16_000)], token)
-        assert {count_delivered(listener, messages) for listener in crowd} == {1}
+        assert {count_delivered(subscriber, messages) for subscriber in crowd} == {1}
         assert is_pool_full(scene) == (token == SHOP)
 
 
@@ -397,7 +406,7 @@ def test_a_half_closed_publisher_keeps_the_commands_that_wait(scene):
     scene.start("--bandwidth", "8Mbit", shards=1)
     subscriber, publisher = scene.redis(), scene.redis("alice")
     subscriber("SUBSCRIBE", "__topic__:t/busy")
-    publisher.post(*[("PUBLISH", "__topic__:t/busy", text(1000))] * 90)
+    publisher.send_only(*[("PUBLISH", "__topic__:t/busy", text(1000))] * 90)
     publisher.socket.shutdown(socket.SHUT_WR)
     assert [publisher.reply() for _ in range(90)] == [1] * 90
 
@@ -405,7 +414,7 @@ def test_a_half_closed_publisher_keeps_the_commands_that_wait(scene):
 def test_a_publisher_goes_on_as_soon_as_its_pause_ends(scene):
     """If only the time limit woke a message, those behind it would be refused."""
     node = scene.start("--bandwidth", "32Mbit", shards=1)
-    publication = request("POST", "/t/publish/busy", {"value": text(40_000)}, scene.alice)
+    publication = encode_request("POST", "/t/publish/busy", {"value": text(40_000)}, scene.alice)
 
     def all_are_accepted():
         with closing(scene.redis()) as redis, closing(Connection(node)) as publisher:
@@ -423,11 +432,13 @@ def test_a_topic_that_overflows_counts_the_messages_that_it_drops(scene):
     assert stream.next() == ("Updated", "first")
 
     def store(numbers):
-        return request("POST", "/t/store", {f"k{number}": 1 for number in numbers}, scene.alice)
+        return encode_request("POST", "/t/store", {f"k{number}": 1 for number in numbers}, scene.alice)
 
     # The messages wait for the link behind the first records, until the others overflow the queue.
     writer.send(
-        store(range(200)) + request("POST", "/t/publish/m", {"value": 1}, scene.alice) * 5 + store(range(200, 2000))
+        store(range(200))
+        + encode_request("POST", "/t/publish/m", {"value": 1}, scene.alice) * 5
+        + store(range(200, 2000))
     )
     assert [writer.read().status for _ in range(7)] == [200] + [202] * 5 + [200]
     count = 0
@@ -439,7 +450,7 @@ def test_a_topic_that_overflows_counts_the_messages_that_it_drops(scene):
 def test_prometheus_sees_the_link(scene):
     lines = (
         scene.start(*SLOWEST)
-        .ask("GET", "/metrics", None, scene.admin, ["Accept: text/plain"])
+        .request("GET", "/metrics", None, scene.admin, ["Accept: text/plain"])
         .body.decode()
         .splitlines()
     )
@@ -451,7 +462,7 @@ def test_prometheus_sees_the_link(scene):
 @pytest.mark.all
 def test_files_go_to_other_nodes_at_full_speed(scene):
     first, *others = scene.start_three(*SLOWEST)
-    assert first.ask("PUT", "/file/alice/film", bytes(30 << 20), scene.alice).status == 201
+    assert first.request("PUT", "/file/alice/film", bytes(30 << 20), scene.alice).status == 201
 
     def has_it(node):
         files = metrics(scene, node)["files"]

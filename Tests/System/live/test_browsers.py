@@ -1,4 +1,4 @@
-"""Listeners as browsers come: each on a socket of its own, with TLS and HTTP/2."""
+"""Subscribers as browsers come: each on a socket of its own, with TLS and HTTP/2."""
 
 import os
 import ssl
@@ -44,11 +44,11 @@ class Browser(Link):
         fields = b"".join(b"\x40" + literal(name.encode()) + literal(value.encode()) for name, value in FIELDS.items())
         self.send(preface() + frame(SETTINGS, 0, 0, settings) + frame(HEADERS, END_HEADERS | END_STREAM, 1, fields))
 
-    def hears(self, text):
+    def receives(self, text):
         """False: the stream has ended first."""
         while True:
-            head = self.take(9)
-            payload = self.take(int.from_bytes(head[:3], "big"))
+            head = self.read_exactly(9)
+            payload = self.read_exactly(int.from_bytes(head[:3], "big"))
             if head[3:5] == bytes([SETTINGS, 0]):
                 self.received_settings += [payload[start : start + 6] for start in range(0, len(payload), 6)]
                 self.send(frame(SETTINGS, 1, 0))
@@ -80,16 +80,16 @@ class Scene(ExitStack):
         self.write("first")
 
     def write(self, value):
-        assert self.node.ask("PUT", "/default/key/k", {"value": value}, self.token()).status == 201
+        assert self.node.request("PUT", "/default/key/k", {"value": value}, self.token()).status == 201
 
     def token(self):
-        return self.node.ask("POST", "/auth/alice", {"secret": "the secret of alice"}).json["token"]
+        return self.node.request("POST", "/auth/alice", {"secret": "the secret of alice"}).json["token"]
 
     def listen(self):
         """A browser that listens; None if the node refuses it."""
         browser = Browser(self.node, self.context)
         self.callback(browser.close)
-        return browser if browser.hears(b"first") else None
+        return browser if browser.receives(b"first") else None
 
     def anonymous_bytes(self):
         with open(f"/proc/{self.node.process.pid}/status") as status:
@@ -102,12 +102,12 @@ def test_a_browser_gives_up_its_header_table_and_a_proxy_in_go_keeps_it(home):
         assert NO_TABLE in s.listen().received_settings
         proxy = Browser(s.node, s.context, settings=b"")
         s.callback(proxy.close)
-        assert proxy.hears(b"first") is True
+        assert proxy.receives(b"first") is True
         # The newest entry of the dynamic table has the index 62.
         indexed_fields = bytes(0x80 | index for index in reversed(range(62, 62 + len(FIELDS))))
         for stream in 3, 5:
             proxy.send(frame(HEADERS, END_HEADERS | END_STREAM, stream, indexed_fields))
-            assert proxy.hears(b"first") is True
+            assert proxy.receives(b"first") is True
 
 
 @pytest.mark.gate
@@ -149,13 +149,13 @@ def test_browsers_that_do_not_fit_are_refused_and_give_way_to_records(home):
         writer.socket = ssl.create_default_context(cafile=home + "/ca.pem").wrap_socket(
             writer.socket, server_hostname="localhost"
         )
-        assert writer.ask("PUT", "/default/key/k", {"value": "second"}, s.token()).status == 201
-        assert all(browser.hears(b"second") for browser in browsers)
+        assert writer.request("PUT", "/default/key/k", {"value": "second"}, s.token()).status == 201
+        assert all(browser.receives(b"second") for browser in browsers)
 
         for number in range(700):
             s.redis("SET", f"filler{number}", "x" * 50_000)
         until(lambda: s.redis("PING") and "listeners closed" in s.node.log(), "no listener gives way", s.node)
         s.write("third")
-        assert browsers[0].hears(b"third") is True
+        assert browsers[0].receives(b"third") is True
         most = (84 if MEASURING else 96) * MIB
         until(lambda: s.redis("PING") and s.anonymous_bytes() < most, "their memory is not given back", s.node)

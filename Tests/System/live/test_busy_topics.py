@@ -10,12 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from harness import until
-from harness.http1 import Connection, request
-from harness.listeners import Socket, Stream, granted
+from harness.http1 import Connection, encode_request
+from harness.subscribers import Socket, Stream, make_token
 from live.scene import listening, refusal
 
-#: With this, no listener lags, however long the machine keeps it from reading.
-ROOMY = ("--stream-buffer", "64MiB")
+#: With this, no subscriber lags, however long the machine keeps it from reading.
+LARGE_BUFFER = ("--stream-buffer", "64MiB")
 PAD = "x" * 200
 
 
@@ -23,7 +23,7 @@ def write(scene, method, path, values, token=None, node=None):
     """Sends the values 64 at a time, and returns those that the node has accepted."""
     http, accepted, values = Connection(node or scene.node), [], iter(values)
     while some := list(itertools.islice(values, 64)):
-        http.send(b"".join(request(method, path, {"value": value}, token or scene.alice) for value in some))
+        http.send(b"".join(encode_request(method, path, {"value": value}, token or scene.alice) for value in some))
         for value in some:
             answer = http.read()
             if answer.status == 429 and "/publish/" in path:
@@ -34,7 +34,7 @@ def write(scene, method, path, values, token=None, node=None):
     return accepted
 
 
-def listeners(node, key):
+def subscribers(node, key):
     """Some that share their bytes, and some that have ids of their own."""
     path = f"/t/subscribe/{key}"
     all_ = [
@@ -48,15 +48,15 @@ def listeners(node, key):
 
 
 def begin(scene, all_, key):
-    """A listener is live once it has heard of a record."""
+    """A subscriber is live once it has received a record."""
     scene.put(f"/t/key/{key}", "first")
-    for listener in all_:
-        assert listener.event()["value"]["value"] == "first"
+    for subscriber in all_:
+        assert subscriber.event()["value"]["value"] == "first"
 
 
 def every_accepted_message_arrives(scene, shards):
-    node = scene.start(*ROOMY, shards=shards)
-    all_, quiet = listeners(node, "busy"), Stream(node, "/t/subscribe/quiet")
+    node = scene.start(*LARGE_BUFFER, shards=shards)
+    all_, quiet = subscribers(node, "busy"), Stream(node, "/t/subscribe/quiet")
     both = Stream(node, "/subscribe?topic=t/busy&topic=t/quiet&topic=t/*")
     begin(scene, [*all_, both], "busy")
     begin(scene, [quiet, both], "quiet")
@@ -77,8 +77,8 @@ def every_accepted_message_arrives(scene, shards):
         few = [value for number in range(20) for value in write(scene, "POST", "/t/publish/quiet", [f"q {number}"])]
         accepted = [flood.result() for flood in floods]
     assert len(few) == 20
-    for listener, due in [*((one, accepted) for one in all_), (quiet, [few]), (both, [*accepted, few])]:
-        got = [listener.event()["value"]["value"] for _ in range(sum(map(len, due)))]
+    for subscriber, due in [*((one, accepted) for one in all_), (quiet, [few]), (both, [*accepted, few])]:
+        got = [subscriber.event()["value"]["value"] for _ in range(sum(map(len, due)))]
         for values in filter(None, due):
             assert [value for value in got if value[0] == values[0][0]] == values
 
@@ -91,17 +91,17 @@ def test_every_accepted_message_arrives_in_order_on_three_shards(scene):
     every_accepted_message_arrives(scene, 3)
 
 
-def test_each_listener_of_a_flooded_record_ends_at_its_last_value_and_knows_what_it_missed(scene):
-    node = scene.start(*ROOMY, shards=1)
-    all_ = listeners(node, "busy")
+def test_each_subscriber_of_a_flooded_record_ends_at_its_last_value_and_knows_what_it_missed(scene):
+    node = scene.start(*LARGE_BUFFER, shards=1)
+    all_ = subscribers(node, "busy")
     crowd = [Stream(node, "/t/subscribe/busy") for _ in range(100)]
     begin(scene, all_ + crowd, "busy")
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda _: write(scene, "PUT", "/t/key/busy", [PAD] * 1000), range(4)))
-    for listener in all_:
+    for subscriber in all_:
         version = 1
         while version < 4001:
-            event = listener.event()
+            event = subscriber.event()
             version += event.get("skipped", 1)
             if event["event"] != "lagged":
                 assert event["value"]["version"] == version
@@ -143,34 +143,34 @@ def test_the_events_of_many_flooded_prefixes_fit_into_client_memory(scene):
 
 def test_each_reader_of_a_flooded_log_gets_each_entry_once(scene):
     node = scene.start(shards=1)
-    all_ = listeners(node, "log")
+    all_ = subscribers(node, "log")
     crowd = [Stream(node, "/t/subscribe/log") for _ in range(100)]
     listening(node, "/t/subscribers/log", len(all_ + crowd))
     values = write(scene, "POST", "/t/append/log", [f"{number} {PAD}" for number in range(1500)])
-    for listener in all_:
-        entries = (event for event in iter(listener.event, None) if event["event"] not in ("following", "lagged"))
+    for subscriber in all_:
+        entries = (event for event in iter(subscriber.event, None) if event["event"] not in ("following", "lagged"))
         assert [event["value"] for event in itertools.islice(entries, len(values))] == values
 
 
-def test_listeners_share_a_batch_only_if_they_may_read_all_of_it(scene):
-    node = scene.start(*ROOMY, shards=1)
+def test_subscribers_share_a_batch_only_if_they_may_read_all_of_it(scene):
+    node = scene.start(*LARGE_BUFFER, shards=1)
     scene.rules("t", read="owner")
     tokens = (scene.admin, scene.alice, scene.bob)
     streams = [Stream(node, "/t/subscribe", token) for token in tokens * 2]
     for name, token in ("alice", scene.alice), ("bob", scene.bob):
         scene.put(f"/t/key/{name}", 0, token)
-    heard = [("alice", "bob"), ("alice",), ("bob",)] * 2
-    for stream, names in zip(streams, heard):
+    expected = [("alice", "bob"), ("alice",), ("bob",)] * 2
+    for stream, names in zip(streams, expected):
         assert {stream.next()[1] for _ in names} == set(names)
     for name, token in ("alice", scene.alice), ("bob", scene.bob), ("alice", scene.alice):
         write(scene, "POST", f"/t/publish/{name}", range(64), token)
-    for stream, names in zip(streams, heard):
+    for stream, names in zip(streams, expected):
         due = [name for name in ("alice", "bob", "alice") if name in names for _ in range(64)]
         assert [stream.next()[1] for _ in due] == due
 
 
 def one_publisher_floods(scene, flooder, others):
-    """The listener's topic is the whole table. The clock jumps, so a message that waits at all is refused."""
+    """The subscriber's topic is the whole table. The clock jumps, so a message that waits at all is refused."""
     node = scene.node
     stream, flooded, refused, quiet = Stream(node, "/t/subscribe", scene.admin), [], [], []
     links = [(token, key, Connection(node)) for token in others for key in ("busy", "quiet")]
@@ -187,13 +187,13 @@ def one_publisher_floods(scene, flooder, others):
                 return
 
     with ThreadPoolExecutor(7) as pool:
-        heard = pool.submit(lambda: list(iter(lambda: stream.event()["value"]["value"], "last")))
+        received = pool.submit(lambda: list(iter(lambda: stream.event()["value"]["value"], "last")))
         floods = [pool.submit(flood_until_refused, name) for name in "abcdef"]
         while not all(flood.done() for flood in floods):
             for token, key, http in links:
                 quiet.append(f"q {len(quiet)}")
-                http.send(request("POST", f"/t/publish/{key}", {"value": quiet[-1]}, token))
-            node.ask("GET", "/health")
+                http.send(encode_request("POST", f"/t/publish/{key}", {"value": quiet[-1]}, token))
+            node.request("GET", "/health")
             if flooded and node.ahead_s < 8:
                 node.advance_clock(1)
             statuses.update(http.read().status for _, _, http in links)
@@ -201,22 +201,22 @@ def one_publisher_floods(scene, flooder, others):
             flood.result()
         scene.put("/t/key/busy", "last")
         assert statuses == {202}
-        assert sorted(heard.result()) == sorted(flooded + quiet)
+        assert sorted(received.result()) == sorted(flooded + quiet)
     assert len(refused) > 0
-    assert "pool_full" not in str(node.ask("GET", "/admin/problems", None, scene.admin).json)
+    assert "pool_full" not in str(node.request("GET", "/admin/problems", None, scene.admin).json)
 
 
 def test_a_user_who_floods_is_refused_alone_and_a_refused_message_is_not_sent(scene):
-    scene.start(*ROOMY, "--test-routes", shards=1)
-    one_publisher_floods(scene, scene.alice, [scene.bob, granted("app", needletail="backend")])
+    scene.start(*LARGE_BUFFER, "--test-routes", shards=1)
+    one_publisher_floods(scene, scene.alice, [scene.bob, make_token("app", needletail="backend")])
 
 
 def test_a_backend_that_floods_is_refused_alone_and_that_is_no_problem(scene):
-    scene.start(*ROOMY, "--test-routes", shards=1)
-    one_publisher_floods(scene, granted("app", needletail="backend"), [scene.bob])
+    scene.start(*LARGE_BUFFER, "--test-routes", shards=1)
+    one_publisher_floods(scene, make_token("app", needletail="backend"), [scene.bob])
 
 
-def test_listeners_that_do_not_read_slow_no_publisher_and_leave_memory_to_a_quiet_topic(scene):
+def test_subscribers_that_do_not_read_slow_no_publisher_and_leave_memory_to_a_quiet_topic(scene):
     node, keys = scene.start("--client-memory", "32MiB", shards=1), [f"k{number}" for number in range(100)]
     deaf, quiet = [Stream(node, f"/t/subscribe/{key}") for key in keys], Stream(node, "/t/subscribe/quiet")
     begin(scene, [quiet], "quiet")
@@ -237,7 +237,7 @@ def test_publishers_that_wait_leave_client_memory_to_others(scene):
     # Together they send more than the client memory. The PUT keeps them from piling up as unread input instead.
     publishers, message = (
         [Connection(node) for _ in range(32)],
-        request("POST", "/t/publish/busy", {"value": PAD * 320}, scene.alice),
+        encode_request("POST", "/t/publish/busy", {"value": PAD * 320}, scene.alice),
     )
     for _ in range(24):
         for publisher in publishers:
@@ -246,17 +246,17 @@ def test_publishers_that_wait_leave_client_memory_to_others(scene):
     assert {publisher.read().status for publisher in publishers for _ in range(24)} - {429} == {202}
 
 
-def test_a_listener_that_stops_reading_falls_a_mebibyte_behind_and_then_lags_alone(scene):
+def test_a_subscriber_that_stops_reading_falls_a_mebibyte_behind_and_then_lags_alone(scene):
     node = scene.start(shards=1)
-    all_, stopped = listeners(node, "busy"), Stream(node, "/t/subscribe/busy")
+    all_, stopped = subscribers(node, "busy"), Stream(node, "/t/subscribe/busy")
     begin(scene, [*all_, stopped], "busy")
     count = 0
     for _ in range(30):
         values = [f"{count + number} {PAD * 15}" for number in range(24)]
         assert write(scene, "POST", "/t/publish/busy", values) == values
         count += len(values)
-        for listener in all_:
-            assert [listener.event()["value"]["value"] for _ in values] == values
+        for subscriber in all_:
+            assert [subscriber.event()["value"]["value"] for _ in values] == values
     number, gaps = 0, []
     while number < count:
         event = stopped.event()
@@ -277,14 +277,14 @@ def test_a_stream_of_several_busy_topics_gets_more_messages_at_once_than_its_buf
     for key in keys:
         begin(scene, [stream], key)
     http, due = Connection(node), keys * 8
-    http.send(b"".join(request("POST", f"/t/publish/{key}", {"value": PAD * 30}, scene.alice) for key in due))
+    http.send(b"".join(encode_request("POST", f"/t/publish/{key}", {"value": PAD * 30}, scene.alice) for key in due))
     due = [("Published", key) for key in due if http.read().status == 202]
     for _ in range(len(due)):
         due.remove(stream.next())
 
 
-def test_an_owner_hears_of_a_deletion_although_somebody_else_has_taken_the_key(scene):
-    node = scene.start(*ROOMY, "--test-routes", shards=1)
+def test_an_owner_learns_of_a_deletion_although_somebody_else_has_taken_the_key(scene):
+    node = scene.start(*LARGE_BUFFER, "--test-routes", shards=1)
     scene.rules("t", read="owner")
     stream, crowd = (
         Stream(node, "/t/subscribe", scene.alice),
@@ -293,9 +293,9 @@ def test_an_owner_hears_of_a_deletion_although_somebody_else_has_taken_the_key(s
     begin(scene, [stream, *crowd], "k")
     # Each of these messages takes several turns, and the changes grow old behind them.
     requests = [
-        *[request("POST", "/t/publish/other", {"value": PAD * 21}, scene.admin)] * 14,
-        request("DELETE", "/t/key/k", None, scene.alice),
-        *[request("PUT", "/t/key/k", {"value": PAD * 5}, scene.bob)] * 64,
+        *[encode_request("POST", "/t/publish/other", {"value": PAD * 21}, scene.admin)] * 14,
+        encode_request("DELETE", "/t/key/k", None, scene.alice),
+        *[encode_request("PUT", "/t/key/k", {"value": PAD * 5}, scene.bob)] * 64,
     ]
     http = Connection(node)
     http.send(b"".join(requests))
@@ -306,13 +306,13 @@ def test_an_owner_hears_of_a_deletion_although_somebody_else_has_taken_the_key(s
 
 
 def test_a_drain_sends_the_accepted_messages_before_bye(scene):
-    node = scene.start(*ROOMY, shards=1)
+    node = scene.start(*LARGE_BUFFER, shards=1)
     both = Stream(node, "/t/subscribe/busy"), Socket(node, path="/t/subscribe/busy")
     begin(scene, both, "busy")
     accepted = write(scene, "POST", "/t/publish/busy", [f"{number} {PAD * 20}" for number in range(64)])
     node.process.terminate()
-    for listener in both:
-        events = itertools.takewhile(lambda event: event["event"] != "bye", iter(listener.event, None))
+    for subscriber in both:
+        events = itertools.takewhile(lambda event: event["event"] != "bye", iter(subscriber.event, None))
         assert [event["value"]["value"] for event in events] == accepted
 
 
@@ -335,7 +335,7 @@ def test_a_message_that_another_node_drops_makes_only_its_topic_lag(scene):
 
 
 class Crowd(threading.Thread):
-    """Listeners that only count their messages and those that `lagged` reports, and note the record's last value."""
+    """Subscribers that only count their messages and those that `lagged` reports, and note the record's last value."""
 
     def __init__(self, node, count):
         super().__init__(daemon=True)
@@ -358,7 +358,7 @@ class Crowd(threading.Thread):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("count", [16, 1000, 10_000])
-def test_a_flood_reaches_all_listeners(scene, count, pytestconfig):
+def test_a_flood_reaches_all_subscribers(scene, count, pytestconfig):
     """The node has its usual buffers. --seconds says how long each of the two floods lasts."""
     seconds = pytestconfig.getoption("seconds") or 30
     node = scene.start("--max-connections", "11000", shards=1)

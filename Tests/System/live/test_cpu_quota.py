@@ -15,14 +15,14 @@ from pathlib import Path
 import pytest
 
 from harness import MEASURING, until
-from harness.http1 import Connection, request
+from harness.http1 import Connection, encode_request
 from harness.limits import limited
-from harness.listeners import SIGNING_KEY, Socket, Stream, granted
 from harness.machine import engine, need
 from harness.members import ADMIN, Member, eventually
 from harness.node import Node, binary
 from harness.quiet import QuietClient
 from harness.resp import Redis
+from harness.subscribers import SIGNING_KEY, Socket, Stream, make_token
 
 pytestmark = pytest.mark.root
 
@@ -37,7 +37,7 @@ QUIET_TOPIC_MS_MAX = 5
 GET_MS_MAX = 20
 #: Short bursts of short values cost the node more than the test, which could not use up the quota otherwise.
 BURST = 10
-ALICE, BOB = granted("alice", write=["*"]), granted("bob", write=["*"])
+ALICE, BOB = make_token("alice", write=["*"]), make_token("bob", write=["*"])
 
 
 class Group:
@@ -76,7 +76,7 @@ class Scene(ExitStack):
         self.group = next(Group(folder) for folder in folders if (folder / "cpu.stat").exists())
 
     def start(self, launcher=None):
-        # With this buffer no listener lags, however long the machine keeps it from reading.
+        # With this buffer no subscriber lags, however long the machine keeps it from reading.
         node = Node(
             binary(),
             self.home + "/data",
@@ -110,7 +110,7 @@ class Scene(ExitStack):
         return redis
 
     def metrics(self):
-        return self.node.ask("GET", "/metrics").json
+        return self.node.request("GET", "/metrics").json
 
     def expect_quota(self, cores, at_once=False):
         if cores is None:
@@ -146,14 +146,14 @@ def test_the_metrics_show_the_quota_and_the_pauses_and_follow_a_change(scene):
     assert scene.metrics()["cpu_quota"]["cores"] == CORES
     paused_before = scene.group.count("nr_throttled")
     # The node can't pace a single step.
-    assert node.ask("GET", "/_test/compute?ms=80").status == 200
+    assert node.request("GET", "/_test/compute?ms=80").status == 200
 
     def has_counted():
         quota = scene.metrics()["cpu_quota"]
         return quota["used_seconds"] >= 0.08 and quota["throttled"] >= scene.group.count("nr_throttled")
 
     until(has_counted, "the step is not counted", node, pause=0.05)
-    text = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
+    text = node.request("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
     samples = {name: float(value) for name, value in re.findall(r"^needletail_cpu_(\w+) (\S+)", text, re.M)}
     assert set(samples) == {"quota_cores", "quota_used_seconds_total", "throttled_total", "throttled_seconds_total"}
     assert samples["quota_cores"] == CORES
@@ -167,7 +167,7 @@ def test_the_metrics_show_the_quota_and_the_pauses_and_follow_a_change(scene):
     scene.expect_quota(0.5)
     scene.group.set_quota(None)
     scene.expect_quota(None, at_once=True)
-    assert b"needletail_cpu_" not in node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body
+    assert b"needletail_cpu_" not in node.request("GET", "/metrics", headers=["Accept: text/plain"]).body
 
 
 def test_the_quota_of_a_parent_group_counts(scene):
@@ -245,13 +245,13 @@ def read_through(stream, text):
     pieces = []
     while text not in stream.unread:
         # The text may have begun at the end.
-        pieces.append(stream.take(max(0, len(stream.unread) - len(text))))
+        pieces.append(stream.read_exactly(max(0, len(stream.unread) - len(text))))
         receive_more(stream)
-    pieces.append(stream.take(stream.unread.index(text) + len(text)))
+    pieces.append(stream.read_exactly(stream.unread.index(text) + len(text)))
     return b"".join(pieces)
 
 
-def crowd_of_listeners(scene):
+def crowd_of_subscribers(scene):
     with scene.preparing() as node:
         return [scene.keep(Stream(node, "/t/subscribe/busy")) for _ in range(500)]
 
@@ -260,21 +260,21 @@ def write_burst(http, status, method, path, number, count=BURST):
     """Returns the text that only its last value has."""
     last = f"the end of burst {number}."
     values = [1] * (count - 1) + [last]
-    http.send(b"".join(request(method, path, {"value": value}, ALICE) for value in values))
+    http.send(b"".join(encode_request(method, path, {"value": value}, ALICE) for value in values))
     assert {http.read().status for _ in values} == {status}
     return last.encode()
 
 
 def flood_with_messages(http, crowd, number):
     last = write_burst(http, 202, "POST", "/t/publish/busy", number)
-    for listener in crowd:
-        assert read_through(listener, last).count(b'"Published"') == BURST
+    for subscriber in crowd:
+        assert read_through(subscriber, last).count(b'"Published"') == BURST
 
 
 @pytest.mark.gate
 @pytest.mark.measure
-def test_a_flood_of_messages_reaches_every_listener_and_leaves_the_node_idle(scene):
-    crowd = crowd_of_listeners(scene)
+def test_a_flood_of_messages_reaches_every_subscriber_and_leaves_the_node_idle(scene):
+    crowd = crowd_of_subscribers(scene)
     http = scene.keep(Connection(scene.node))
     stays_below_the_quota(scene, lambda number: flood_with_messages(http, crowd, number))
 
@@ -292,14 +292,14 @@ def test_a_flood_of_messages_reaches_every_listener_and_leaves_the_node_idle(sce
 
 @pytest.mark.gate
 @pytest.mark.measure
-def test_a_flood_of_writes_leaves_every_listener_at_the_last_value(scene):
-    crowd = crowd_of_listeners(scene)
+def test_a_flood_of_writes_leaves_every_subscriber_at_the_last_value(scene):
+    crowd = crowd_of_subscribers(scene)
     http = scene.keep(Connection(scene.node))
 
     def write(number):
         last = write_burst(http, 201, "PUT", "/t/key/busy", number)
-        for listener in crowd:
-            read_through(listener, last)
+        for subscriber in crowd:
+            read_through(subscriber, last)
 
     stays_below_the_quota(scene, write)
 
@@ -322,23 +322,23 @@ def test_readers_catch_up_on_a_whole_log(scene):
 
 @pytest.mark.gate
 @pytest.mark.measure
-def test_new_listeners_get_every_record_of_a_table(scene):
+def test_new_subscribers_get_every_record_of_a_table(scene):
     with scene.preparing() as node:
-        assert node.ask("POST", "/t/store", {f"k{number}": 1 for number in range(10_000)}, ALICE).status == 200
+        assert node.request("POST", "/t/store", {f"k{number}": 1 for number in range(10_000)}, ALICE).status == 200
 
-    def read_records(listener):
+    def read_records(subscriber):
         count = 0
         while True:
-            whole_lines = listener.take(listener.unread.rfind(b"\n") + 1)
+            whole_lines = subscriber.read_exactly(subscriber.unread.rfind(b"\n") + 1)
             count += whole_lines.count(b'"Updated"')
             if count >= 10_000:
                 return count
-            receive_more(listener)
+            receive_more(subscriber)
 
     def catch_up(_):
-        for listener in [Stream(node, "/t/subscribe") for _ in range(3)]:
-            with closing(listener):
-                assert read_records(listener) == 10_000
+        for subscriber in [Stream(node, "/t/subscribe") for _ in range(3)]:
+            with closing(subscriber):
+                assert read_records(subscriber) == 10_000
 
     stays_below_the_quota(scene, catch_up)
 
@@ -346,7 +346,7 @@ def test_new_listeners_get_every_record_of_a_table(scene):
 def store_long_value(scene):
     value = "".join(f"{number:07} " for number in range(250_000))
     with scene.preparing() as node:
-        assert node.ask("PUT", "/t/key/long", {"value": value}, ALICE).status == 201
+        assert node.request("PUT", "/t/key/long", {"value": value}, ALICE).status == 201
     return value
 
 
@@ -360,7 +360,7 @@ def test_long_replies_arrive_whole_over_http(scene):
 
     def download(_):
         for link in links:
-            link.send(request("GET", "/t/key/long"))
+            link.send(encode_request("GET", "/t/key/long"))
         assert [link.read().body == whole.body for link in links] == [True] * len(links)
 
     stays_below_the_quota(scene, download)
@@ -374,11 +374,11 @@ def test_long_replies_arrive_whole_over_websocket(scene):
 
     def download(_):
         for socket in sockets:
-            socket.post("get", table="t", key="long")
+            socket.send_only("get", table="t", key="long")
         for socket in sockets:
             # A long frame has its length in the last eight bytes of its header.
-            length = int.from_bytes(socket.take(10)[2:], "big")
-            reply = socket.take(length)
+            length = int.from_bytes(socket.read_exactly(10)[2:], "big")
+            reply = socket.read_exactly(length)
             assert reply.startswith(value, reply.index(value[:16]))
 
     stays_below_the_quota(scene, download)
@@ -391,7 +391,7 @@ def test_a_snapshot_has_every_record(scene):
     with scene.preparing() as node:
         redis = scene.admin()
         for first in range(0, 100_000, 1000):
-            redis("MSET", *(word for key in range(first, first + 1000) for word in (key, value)))
+            redis("MSET", *(argument for key in range(first, first + 1000) for argument in (key, value)))
 
     def take_snapshot(number):
         taken = scene.metrics()["snapshots"]["taken"]
@@ -407,16 +407,16 @@ def test_a_snapshot_has_every_record(scene):
 
 
 def test_a_drain_in_a_flood_delivers_what_was_accepted(scene):
-    crowd = crowd_of_listeners(scene)
+    crowd = crowd_of_subscribers(scene)
     http = scene.keep(Connection(scene.node))
     # The replies come before the deliveries, which have to wait for the quota.
     for number in range(30):
         last = write_burst(http, 202, "POST", "/t/publish/busy", number)
     scene.node.process.terminate()
-    for listener in crowd:
-        assert read_through(listener, last).count(b'"Published"') == 30 * BURST
-        read_through(listener, b"bye")
-        listener.close()
+    for subscriber in crowd:
+        assert read_through(subscriber, last).count(b'"Published"') == 30 * BURST
+        read_through(subscriber, b"bye")
+        subscriber.close()
     http.close()
     assert scene.node.process.wait(scene.node.timeout_s) == 0
-    scene.node.refuse_lines(" error not at rest ", "the node did not come to rest")
+    scene.node.forbid_log_lines(" error not at rest ", "the node did not come to rest")

@@ -12,7 +12,7 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 
 from harness import TIMEOUT_S, TOP, until
-from harness.http1 import Connection, request
+from harness.http1 import Connection, encode_request
 from harness.machine import engine
 from harness.members import ADMIN, Member
 from harness.node import Node, binary
@@ -52,7 +52,7 @@ class Scene(ExitStack):
             self.callback(node.kill)
             node.start(None if node is self.nodes[0] else self.nodes[0]).wait_ready()
         for node in self.nodes:
-            until(lambda: node.hears() == 3, "a node does not hear the others", node, pause=0.05)
+            until(lambda: node.alive_count() == 3, "a node does not hear the others", node, pause=0.05)
             node.wait_ready()
         self.node = self.nodes[0]
         self.admin = self.token("admin")
@@ -63,41 +63,41 @@ class Scene(ExitStack):
         self.node.wait_ready()
 
     def token(self, user):
-        return self.ask(200, "POST", f"/auth/{user}", {"secret": ADMIN}, "").json["token"]
+        return self.request(200, "POST", f"/auth/{user}", {"secret": ADMIN}, "").json["token"]
 
     def signed(self, name, *options):
         return subprocess.check_output(
             [binary(), "token", "--dir", self.node.directory, "--sub", name, *options], text=True
         ).strip()
 
-    def ask(self, status, method, path, body=None, token=None, node=None):
+    def request(self, status, method, path, body=None, token=None, node=None):
         with closing(Connection(node or self.node)) as http:
             return http.expect(status, method, path, body, self.admin if token is None else token)
 
     def put(self, path, value, **more):
-        self.ask(201, "PUT", path, {"value": value}, **more)
+        self.request(201, "PUT", path, {"value": value}, **more)
 
     def put_many(self, table, keys, value=1):
         for start in range(0, len(keys), 1000):
-            answer = self.node.ask(
+            answer = self.node.request(
                 "POST", f"/{table}/store", dict.fromkeys(keys[start : start + 1000], value), self.admin
             )
             assert answer.status // 100 == 2
 
     def append(self, path, value, **more):
-        return self.ask(201, "POST", path, {"value": value}, **more).json["offset"]
+        return self.request(201, "POST", path, {"value": value}, **more).json["offset"]
 
     def webhook(self, name, *topics, status=201, **more):
         body = {"topics": topics, "url": f"{self.receiver.url}/{name}", **more}
-        return self.ask(status, "PUT", f"/hooks/{name}", body).json
+        return self.request(status, "PUT", f"/hooks/{name}", body).json
 
     def push(self, name, *topics, status=201, token=None, endpoint=None, **more):
         push = {"endpoint": endpoint or f"{self.receiver.url}/{name}", "expirationTime": None, "keys": PUSH_KEYS}
-        return self.ask(status, "PUT", f"/hooks/{name}", {"topics": topics, "push": push, **more}, token).json
+        return self.request(status, "PUT", f"/hooks/{name}", {"topics": topics, "push": push, **more}, token).json
 
     def wait_hook(self, name, condition, **more):
         def holds():
-            hook = self.ask(200, "GET", f"/hooks/{name}", **more).json
+            hook = self.request(200, "GET", f"/hooks/{name}", **more).json
             return condition(hook) and hook
 
         return until(holds, f"the hook {name} does not get there", self.node, pause=0.02)
@@ -112,7 +112,7 @@ class Scene(ExitStack):
         """
         for _ in range(40):
             self.node.advance_clock(0.25)
-            self.ask(200, "GET", "/t/count?prefix=none")
+            self.request(200, "GET", "/t/count?prefix=none")
 
     def events(self, name, count=0):
         return [(post.json["event"], post.json["key"]) for post in self.receiver.wait("/" + name, count, accepted=True)]
@@ -121,7 +121,7 @@ class Scene(ExitStack):
         return [len(post.body) - SEALING for post in self.receiver.wait("/" + name, count)]
 
     def metric(self, name, node=None):
-        text = (node or self.node).ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
+        text = (node or self.node).request("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
         return int(re.search(rf"^needletail_{name} (\d+)", text, re.M)[1])
 
 
@@ -143,12 +143,12 @@ def test_a_webhook_gets_each_later_event_of_its_topics_and_is_signed(scene):
         "event": "Updated",
         "table": "orders",
         "key": "a",
-        "value": scene.ask(200, "GET", "/orders/key/a").json,
+        "value": scene.request(200, "GET", "/orders/key/a").json,
     }
     signed = f"{post.headers['webhook-id']}.{post.headers['webhook-timestamp']}.".encode() + post.body
     code = hmac.digest(base64.b64decode(secret.removeprefix("whsec_")), signed, "sha256")
     assert post.headers["webhook-signature"] == "v1," + base64.b64encode(code).decode()
-    scene.ask(200, "DELETE", "/orders/key/a")
+    scene.request(200, "DELETE", "/orders/key/a")
     scene.events("all", 2)
     scene.put("/users/key/ada?ttl=1m", 1)
     scene.events("all", 3)
@@ -164,8 +164,8 @@ def test_a_webhook_gets_each_later_event_of_its_topics_and_is_signed(scene):
         redis("AUTH", ADMIN)
         redis("HSET", "hash", "field", "1")
     assert scene.events("all", 6)[5:] == [("Updated", "hash")]
-    scene.ask(204, "DELETE", "/hooks/all")
-    scene.ask(404, "GET", "/hooks/all")
+    scene.request(204, "DELETE", "/hooks/all")
+    scene.request(404, "GET", "/hooks/all")
     scene.put("/default/key/unheard", 1)
     scene.webhook("all", "default/*")
     scene.put("/default/key/heard", 1)
@@ -176,7 +176,7 @@ def test_all_credentials_of_the_admin_own_the_same_hooks_also_those_of_an_older_
     """In the backup, a login has put b and twice, `token --admin` a and twice, and an admin with the sub root c."""
 
     def names(token, cursor=""):
-        page = scene.ask(200, "GET", "/hooks?limit=2" + cursor, token=token).json
+        page = scene.request(200, "GET", "/hooks?limit=2" + cursor, token=token).json
         return [hook["name"] for hook in page["hooks"]] + (
             names(token, "&cursor=" + page["next"]) if page["next"] else []
         )
@@ -184,18 +184,18 @@ def test_all_credentials_of_the_admin_own_the_same_hooks_also_those_of_an_older_
     backup = TOP + "/Tests/Support/Fixtures/admin-hooks-1.2.0.backup"
     subprocess.run([binary(), "restore", backup, scene.home + "/data"], check=True, capture_output=True)
     scene.start()
-    key = scene.ask(201, "POST", "/apikeys", {"name": "k", "scopes": ["read", "write", "admin"]}).json["key"]
+    key = scene.request(201, "POST", "/apikeys", {"name": "k", "scopes": ["read", "write", "admin"]}).json["key"]
     admins = [scene.signed("admin", "--admin"), scene.admin, key, scene.signed("root", "--admin")]
     for scene.admin in admins:
         scene.webhook("new", "t/*", status=201 if scene.admin == admins[0] else 200)
         assert [scene.webhook(name, "t/*", status=200)["owner"] for name in "abc"] == ["admin"] * 3
         assert names(scene.admin) == ["a", "b", "c", "new", "twice", "twice"]
-    assert len(scene.ask(200, "GET", "/admin/hooks?owner=admin").json["hooks"]) == 6
+    assert len(scene.request(200, "GET", "/admin/hooks?owner=admin").json["hooks"]) == 6
     assert [names(scene.signed("admin")), names(scene.signed("root", "--admin", "--read", "t/*"))] == [[], []]
     scene.put("/t/key/k", 1)
     assert scene.events("a", 1) == [("Updated", "k")]
     for name in "a", "new", "twice", "twice":
-        scene.ask(204, "DELETE", "/hooks/" + name)
+        scene.request(204, "DELETE", "/hooks/" + name)
     scene.restart()
     assert names(key) == ["b", "c"]
 
@@ -204,7 +204,7 @@ def test_changes_of_a_key_that_wait_are_merged_and_entries_of_a_log_are_not(scen
     scene.start("--fsync", "always")
     gate = threading.Event()
     scene.callback(gate.set)
-    scene.receiver.answers["/w"] = lambda _: (gate.wait(), (204, {}))[1]
+    scene.receiver.replies["/w"] = lambda _: (gate.wait(), (204, {}))[1]
     scene.append("/t/append/log", "before")
     scene.webhook("w", "t/*")
     scene.put("/t/key/k", 0)
@@ -229,7 +229,9 @@ def test_a_webhook_goes_on_at_the_oldest_entry_that_is_kept_and_counts_the_gap(s
     scene.start()
     scene.webhook("w", "t/log", wait="1m")
     with closing(Connection(scene.node)) as http:
-        http.send(b"".join(request("POST", "/t/append/log?keep=3", {"value": n}, scene.admin) for n in range(10)))
+        http.send(
+            b"".join(encode_request("POST", "/t/append/log?keep=3", {"value": n}, scene.admin) for n in range(10))
+        )
         assert {http.read().status for _ in range(10)} == {201}
     scene.wait_hook("w", lambda hook: hook["owed"] == 10)
     scene.node.advance_clock(60)
@@ -240,10 +242,10 @@ def test_a_webhook_goes_on_at_the_oldest_entry_that_is_kept_and_counts_the_gap(s
 
 def test_unless_tells_nothing_of_a_key_that_another_user_owns(scene):
     scene.start(*PUSH)
-    scene.ask(200, "PUT", "/online", {"read": "owner"})
+    scene.request(200, "PUT", "/online", {"read": "owner"})
     scene.push("p", "t/*", unless="online/bob", token=scene.token("ada"))
     with closing(Connection(scene.node)) as page:
-        page.send(request("GET", "/subscribe?hold=online/bob", token=scene.token("bob")))
+        page.send(encode_request("GET", "/subscribe?hold=online/bob", token=scene.token("bob")))
         assert page.head().status == 200
         scene.put("/t/key/k", 1)
         scene.receiver.wait("/p", 1)
@@ -266,7 +268,7 @@ def test_a_failure_is_tried_again_under_the_same_id_and_holds_back_no_other_key(
             has_good.wait(TIMEOUT_S)
         return status, fields
 
-    scene.receiver.answers["/w"] = answer
+    scene.receiver.replies["/w"] = answer
     scene.webhook("w", "t/*")
     scene.put("/t/key/bad", 1)
     assert scene.wait_hook("w", lambda hook: hook["last_error"])["last_error"][:22] == "The receiver answered "
@@ -280,9 +282,11 @@ def test_a_failure_is_tried_again_under_the_same_id_and_holds_back_no_other_key(
     )
     assert [b.at - a.at > least for a, b, least in zip(tries, tries[1:], [0.75, 1.5, 0.95])] == [True] * 3
     assert scene.paid("w")["last_error"] is None
-    scene.receiver.answers["/w"] = 410
+    scene.receiver.replies["/w"] = 410
     scene.put("/t/key/last", 1)
-    until(lambda: scene.node.ask("GET", "/hooks/w", token=scene.admin).status == 404, "410 does not delete the hook")
+    until(
+        lambda: scene.node.request("GET", "/hooks/w", token=scene.admin).status == 404, "410 does not delete the hook"
+    )
 
 
 @pytest.mark.parametrize(
@@ -290,14 +294,14 @@ def test_a_failure_is_tried_again_under_the_same_id_and_holds_back_no_other_key(
 )
 def test_a_receiver_that_never_answers_delays_nobody(scene, awaits_timeout):
     scene.start(*PUSH)
-    scene.receiver.answers["/silent"] = scene.receiver.never
+    scene.receiver.replies["/silent"] = scene.receiver.never
     scene.webhook("silent", "t/*")
     scene.webhook("quick", "t/*")
     scene.put_many("t", [f"k{number}" for number in range(200)])
     scene.events("quick", 200)
     # Its first requests have not timed out yet.
     assert (len(scene.receiver.wait("/silent", 8)), scene.metric("hook_failures_total")) == (8, 0)
-    assert scene.ask(200, "GET", "/hooks/silent").json["owed"] == 200
+    assert scene.request(200, "GET", "/hooks/silent").json["owed"] == 200
     if awaits_timeout:
         assert scene.wait_hook("silent", lambda hook: hook["last_error"])["last_error"] == "Timeout was reached"
 
@@ -314,13 +318,13 @@ def test_parallel_sets_how_many_requests_a_webhook_has_in_flight(scene):
             posts = scene.receiver.at(f"/{name}")
             # After 15 s the first requests time out, and others take their places.
             assert [post for post in posts[count:] if post.at < posts[0].at + 10] == []
-        assert {name: scene.ask(200, "GET", f"/hooks/{name}").json["parallel"] for name in counts} == counts
-        scene.ask(204, "DELETE", "/hooks/quick")
+        assert {name: scene.request(200, "GET", f"/hooks/{name}").json["parallel"] for name in counts} == counts
+        scene.request(204, "DELETE", "/hooks/quick")
 
     scene.start()
     counts = {"one": 1, "many": 64}
     for name, count in counts.items():
-        scene.receiver.answers[f"/{name}"] = scene.receiver.never
+        scene.receiver.replies[f"/{name}"] = scene.receiver.never
         scene.webhook(name, "t/*", parallel=count)
     scene.put_many("t", [f"k{number}" for number in range(100)])
     check(counts)
@@ -338,12 +342,12 @@ def test_parallel_is_only_for_webhooks_and_keeps_the_order_of_each_log(scene):
     scene.webhook("w", "t/*", parallel=64)
     keys = [f"k{number}" for number in range(10)]
     for number in range(10):
-        scene.ask(200, "POST", "/t/append", {"keys": keys, "value": number})
+        scene.request(200, "POST", "/t/append", {"keys": keys, "value": number})
     posts = [post.json for post in scene.receiver.wait("/w", 100)]
     for key in keys:
         assert [post["value"] for post in posts if post["key"] == key] == list(range(10))
     scene.webhook("w", "t/*", status=200)
-    assert "parallel" not in scene.ask(200, "GET", "/hooks/w").json
+    assert "parallel" not in scene.request(200, "GET", "/hooks/w").json
 
 
 def check_all_arrives(scene, name, states, entries, seconds=ARRIVAL_S):
@@ -398,21 +402,21 @@ def test_every_last_state_and_entry_arrives_after_kills_and_a_receiver_that_fail
     scene.webhook("w", "t/*")
     states, entries = {}, []
     write_until_killed(scene, scene.node, states, entries, scene.node.kill)
-    scene.receiver.answers["/w"] = 503
+    scene.receiver.replies["/w"] = 503
     end = time.monotonic() + failure_s
     scene.restart()
     write_until_killed(scene, scene.node, states, entries, scene.node.kill)
     scene.restart()
     time.sleep(max(0, end - time.monotonic()))
-    del scene.receiver.answers["/w"]
+    del scene.receiver.replies["/w"]
     check_all_arrives(scene, "w", states, entries, arrival_s)
 
 
 def test_a_restart_repeats_nothing_old_and_tells_what_expired_meanwhile(scene):
     scene.start()
-    scene.receiver.answers["/failing"] = 500
+    scene.receiver.replies["/failing"] = 500
     scene.put("/t/key/older-than-the-hook?ttl=1ms", 1)
-    until(lambda: scene.node.ask("GET", "/t/key/older-than-the-hook").status == 404, "no expiry")
+    until(lambda: scene.node.request("GET", "/t/key/older-than-the-hook").status == 404, "no expiry")
     scene.webhook("w", "t/*")
     scene.webhook("failing", "t/*")
     scene.put("/t/key/stays", 1)
@@ -439,9 +443,9 @@ def test_only_what_was_missed_is_pushed(scene):
     scene.push("p", "inbox/*", wait="1m", unless="online/ada")
     start = scene.node.now()
     scene.put("/inbox/key/shown", "1")
-    scene.ask(200, "DELETE", "/inbox/key/shown")
+    scene.request(200, "DELETE", "/inbox/key/shown")
     scene.append("/inbox/append/log", "22")
-    scene.ask(204, "POST", "/hooks/p", {"seen": "inbox/log", "offset": scene.append("/inbox/append/log", "333")})
+    scene.request(204, "POST", "/hooks/p", {"seen": "inbox/log", "offset": scene.append("/inbox/append/log", "333")})
     scene.append("/inbox/append/log", "4444")
     scene.put("/inbox/key/missed", "old")
     scene.put("/inbox/key/missed?ttl=1h", "55555")
@@ -454,7 +458,7 @@ def test_only_what_was_missed_is_pushed(scene):
     scene.push("p", "inbox/*", unless="online/ada", status=200)
     scene.webhook("online", "online/*")
     with closing(Connection(scene.node)) as page:
-        page.send(request("GET", "/subscribe?hold=online/ada&linger=1s", token=scene.admin))
+        page.send(encode_request("GET", "/subscribe?hold=online/ada&linger=1s", token=scene.admin))
         assert page.head().status == 200
         scene.events("online", 1)
         scene.webhook("witness", "inbox/*")
@@ -465,9 +469,12 @@ def test_only_what_was_missed_is_pushed(scene):
     assert scene.events("online", 2) == [("Updated", "ada"), ("Expired", "ada")]
     scene.put("/inbox/key/offline", "7777777")
     assert scene.lengths("p", 3)[2:] == [7]
-    scene.receiver.answers["/p"] = 404
+    scene.receiver.replies["/p"] = 404
     scene.put("/inbox/key/last", "1")
-    until(lambda: scene.node.ask("GET", "/hooks/p", token=scene.admin).status == 404, "404 does not delete a push hook")
+    until(
+        lambda: scene.node.request("GET", "/hooks/p", token=scene.admin).status == 404,
+        "404 does not delete a push hook",
+    )
 
 
 def test_a_user_may_see_any_number_of_logs_and_the_node_keeps_only_the_last(scene):
@@ -485,10 +492,12 @@ def test_a_push_hook_owes_100_changes_and_sends_one_a_second_after_ten(scene):
     start = time.time()
     scene.put_many("t", [f"k{number}" for number in range(300)])
     assert scene.receiver.wait("/p", 12)[11].at - start >= 1.99
-    assert 50 < scene.ask(200, "GET", "/hooks/p").json["owed"] <= 100
+    assert 50 < scene.request(200, "GET", "/hooks/p").json["owed"] <= 100
     scene.push("log", "logs/one", wait="1m")
     with closing(Connection(scene.node)) as http:
-        http.send(b"".join(request("POST", "/logs/append/one", {"value": "x" * n}, scene.admin) for n in range(1, 151)))
+        http.send(
+            b"".join(encode_request("POST", "/logs/append/one", {"value": "x" * n}, scene.admin) for n in range(1, 151))
+        )
         assert {http.read().status for _ in range(150)} == {201}
     scene.wait_checkpoint()
     scene.node.advance_clock(60)
@@ -515,7 +524,7 @@ def test_a_push_reaches_no_private_address(scene):
 
 def test_a_push_follows_no_redirect_and_uses_no_proxy_and_no_connection_of_a_webhook(scene):
     scene.start(*PUSH, http_proxy="http://127.0.0.1:1")
-    scene.receiver.answers["/p"] = lambda _: (307, {"Location": scene.receiver.url + "/inside"})
+    scene.receiver.replies["/p"] = lambda _: (307, {"Location": scene.receiver.url + "/inside"})
     scene.push("p", "t/*")
     scene.put("/t/key/k", 1)
     assert scene.wait_hook("p", lambda hook: hook["last_error"])["last_error"] == "The receiver answered 307"
@@ -533,9 +542,9 @@ def test_a_push_follows_no_redirect_and_uses_no_proxy_and_no_connection_of_a_web
 
 def test_a_hook_keeps_to_the_rights_of_its_maker(scene):
     scene.start(*PUSH)
-    scene.ask(200, "PUT", "/inbox", {"read": "granted", "write": "admin"})
+    scene.request(200, "PUT", "/inbox", {"read": "granted", "write": "admin"})
     ada, narrow = scene.signed("ada", "--read", "inbox/ada/*"), scene.signed("ada", "--read", "inbox/other")
-    scene.ask(403, "PUT", "/hooks/w", {"topics": ["open/*"], "url": scene.receiver.url}, ada)
+    scene.request(403, "PUT", "/hooks/w", {"topics": ["open/*"], "url": scene.receiver.url}, ada)
     scene.push("p", "inbox/bob/*", token=ada, status=403)
     scene.push("p", "inbox/ada/*", unless="inbox/bob/online", token=ada, status=403)
     assert scene.push("p", "inbox/*", token=ada)["url"] == scene.receiver.url
@@ -544,24 +553,24 @@ def test_a_hook_keeps_to_the_rights_of_its_maker(scene):
     assert scene.lengths("p", 1) == [2]
     scene.paid("p", token=ada)
     scene.push("p", "inbox/ada/*", wait="1m", token=ada, status=200)
-    assert scene.ask(200, "GET", "/hooks", token=narrow).json == {"hooks": [], "next": None}
-    scene.ask(404, "DELETE", "/hooks/p", token=narrow)
+    assert scene.request(200, "GET", "/hooks", token=narrow).json == {"hooks": [], "next": None}
+    scene.request(404, "DELETE", "/hooks/p", token=narrow)
     scene.push("p", "inbox/other", token=narrow, status=409)
-    scene.ask(404, "GET", "/hooks/p", token=scene.signed("bob"))
+    scene.request(404, "GET", "/hooks/p", token=scene.signed("bob"))
     scene.put("/inbox/key/ada/2", "333")
     scene.wait_hook("p", lambda hook: hook["owed"] == 1, token=ada)
-    scene.ask(200, "PUT", "/inbox", {"read": "admin"})
+    scene.request(200, "PUT", "/inbox", {"read": "admin"})
     scene.node.advance_clock(60)
     scene.paid("p", token=scene.signed("ada"))
     assert scene.lengths("p", 1) == [2]
-    (listed,) = scene.ask(200, "GET", "/admin/hooks").json["hooks"]
+    (listed,) = scene.request(200, "GET", "/admin/hooks").json["hooks"]
     assert (listed["owner"], listed["kind"]) == ("app:ada", "push")
-    scene.ask(204, "DELETE", "/admin/hooks/" + listed["id"])
+    scene.request(204, "DELETE", "/admin/hooks/" + listed["id"])
     for number in range(32):
         scene.push(f"h{number:02}", "open/*", token=ada)
     scene.push("more", "open/*", token=ada, status=429)
-    first = scene.ask(200, "GET", "/hooks?limit=30", token=ada).json
-    rest = scene.ask(200, "GET", "/hooks?cursor=" + first["next"], token=ada).json
+    first = scene.request(200, "GET", "/hooks?limit=30", token=ada).json
+    rest = scene.request(200, "GET", "/hooks?cursor=" + first["next"], token=ada).json
     assert (len(first["hooks"]), [hook["name"] for hook in rest["hooks"]], rest["next"]) == (30, ["h30", "h31"], None)
 
 
@@ -569,10 +578,10 @@ def test_a_push_hook_outlives_a_login_but_not_a_key_a_password_or_an_account(sce
     scene.start(*PUSH)
 
     def names():
-        return sorted(hook["name"] for hook in scene.ask(200, "GET", "/admin/hooks").json["hooks"])
+        return sorted(hook["name"] for hook in scene.request(200, "GET", "/admin/hooks").json["hooks"])
 
     tokens = {name: scene.token(name) for name in ["one", "all", "password", "deleted", "key"]}
-    key = scene.ask(201, "POST", "/apikeys", {"name": "k"}, tokens["key"]).json
+    key = scene.request(201, "POST", "/apikeys", {"name": "k"}, tokens["key"]).json
     for name, token in {**tokens, "key": key["key"]}.items():
         scene.push(name, "t/*", token=token)
     scene.restart()
@@ -582,9 +591,9 @@ def test_a_push_hook_outlives_a_login_but_not_a_key_a_password_or_an_account(sce
         ("/logout", {"all": True}, "all"),
         ("/password", {"secret": ADMIN, "new_secret": "another secret"}, "password"),
     ]:
-        assert scene.node.ask("POST", path, body, tokens[name]).status // 100 == 2
-    assert scene.node.ask("DELETE", "/admin/users/deleted", token=scene.admin).status // 100 == 2
-    scene.ask(204, "DELETE", "/apikeys/" + key["id"], token=tokens["key"])
+        assert scene.node.request("POST", path, body, tokens[name]).status // 100 == 2
+    assert scene.node.request("DELETE", "/admin/users/deleted", token=scene.admin).status // 100 == 2
+    scene.request(204, "DELETE", "/apikeys/" + key["id"], token=tokens["key"])
     until(lambda: scene.metric("hooks") == 1, "ended hooks stay", pause=0.05)
     scene.put("/t/key/k", 1)
     scene.receiver.wait("/one", 1)
@@ -593,9 +602,9 @@ def test_a_push_hook_outlives_a_login_but_not_a_key_a_password_or_an_account(sce
 
 def test_mistakes_are_refused_and_the_push_key_is_kept(scene):
     scene.start(shards=1)
-    scene.ask(501, "GET", "/push-key", token="")
+    scene.request(501, "GET", "/push-key", token="")
     scene.push("p", "t/*", status=501)
-    scene.ask(401, "GET", "/hooks", token="")
+    scene.request(401, "GET", "/hooks", token="")
     url = scene.receiver.url
     for body in [
         {},
@@ -610,35 +619,36 @@ def test_mistakes_are_refused_and_the_push_key_is_kept(scene):
         {"topics": ["t/*"], "url": url, "other": 1},
         {"topics": ["t/*"], "push": {"endpoint": url, "keys": {**PUSH_KEYS, "p256dh": "B" + "A" * 86}}},
     ]:
-        scene.ask(400, "PUT", "/hooks/h", body)
+        scene.request(400, "PUT", "/hooks/h", body)
     scene.webhook("a/b", "t/*", status=400)
     scene.node.kill()
     scene.start(*PUSH, shards=2)
-    key = scene.ask(200, "GET", "/push-key", token="").json
+    key = scene.request(200, "GET", "/push-key", token="").json
     scene.restart()
-    assert (scene.ask(200, "GET", "/push-key", token="").json, len(key["key"])) == (key, 87)
+    assert (scene.request(200, "GET", "/push-key", token="").json, len(key["key"])) == (key, 87)
 
 
 def burst(scene, count):
-    """Mallory writes more keys than a webhook has room for, between the entries of her log. Returns what must arrive."""
+    """Mallory writes more keys than a webhook has space for, between the entries of her log. Returns what must arrive."""
     scene.start("--client-memory", "4MiB", "--max-value", "64KiB")
     scene.webhook("w", "t/*")
     scene.webhook("dead", "t/*", url="http://127.0.0.1:9/")
     mallory, keys = scene.token("mallory"), [str(number).ljust(1000, "k") for number in range(count)]
     for start in range(0, count, 50):
         assert (
-            scene.node.ask("POST", "/t/store", dict.fromkeys(keys[start : start + 50], 1), mallory).status // 100 == 2
+            scene.node.request("POST", "/t/store", dict.fromkeys(keys[start : start + 50], 1), mallory).status // 100
+            == 2
         )
     for entry in range(5):
         scene.append("/t/append/" + "log".ljust(1010, "g"), entry, token=mallory)
-    scene.ask(200, "DELETE", "/t/key/" + keys[-1], token=mallory)
+    scene.request(200, "DELETE", "/t/key/" + keys[-1], token=mallory)
     until(lambda: "hooks fall behind" in scene.node.log(), "the burst fits", scene.node)
     return dict.fromkeys(keys, 1) | {keys[-1]: None}, list(range(5))
 
 
 def test_a_burst_stops_no_webhook_and_the_owners_of_the_keys_take_turns(scene):
     permits = threading.Semaphore(0)
-    scene.receiver.answers["/w"] = lambda _: (permits.acquire(timeout=TIMEOUT_S), (204, {}))[1]
+    scene.receiver.replies["/w"] = lambda _: (permits.acquire(timeout=TIMEOUT_S), (204, {}))[1]
     states, entries = burst(scene, 1500)
     scene.webhook("witness", "t/alice")
     scene.put("/t/key/alice", 1, token=scene.token("alice"))
@@ -656,7 +666,7 @@ def test_a_burst_stops_no_webhook_and_the_owners_of_the_keys_take_turns(scene):
 
 def test_a_burst_of_keys_that_the_receiver_rejects_holds_up_no_other_owners_burst(scene):
     is_open = threading.Event()
-    scene.receiver.answers["/w"] = lambda post: (
+    scene.receiver.replies["/w"] = lambda post: (
         400 if is_open.wait(TIMEOUT_S) and post.json["key"][0].isdigit() else 204,
         {},
     )
@@ -669,7 +679,7 @@ def test_a_burst_of_keys_that_the_receiver_rejects_holds_up_no_other_owners_burs
     check_all_arrives(scene, "w", dict.fromkeys(keys, 1), ["order"])
 
 
-def test_deletions_that_had_no_room_outlast_many_later_ones(scene):
+def test_deletions_that_had_no_space_outlast_many_later_ones(scene):
     keys = delete_in_a_burst(scene, "256MiB")
     check_all_arrives(scene, "w", dict.fromkeys(keys), [])
     assert "missed deletions" not in scene.node.log()
@@ -678,7 +688,7 @@ def test_deletions_that_had_no_room_outlast_many_later_ones(scene):
 def test_deletions_that_a_webhook_may_have_missed_are_a_problem(scene):
     delete_in_a_burst(scene, "16MiB")
     until(
-        lambda: b"missed deletions" in scene.ask(200, "GET", "/admin/problems").body,
+        lambda: b"missed deletions" in scene.request(200, "GET", "/admin/problems").body,
         "no problem says so",
         scene.node,
         pause=0.1,
@@ -687,28 +697,28 @@ def test_deletions_that_a_webhook_may_have_missed_are_a_problem(scene):
 
 def delete_in_a_burst(scene, memory):
     is_open = threading.Event()
-    scene.receiver.answers["/w"] = lambda _: (204 if is_open.wait(TIMEOUT_S) else 500, {})
+    scene.receiver.replies["/w"] = lambda _: (204 if is_open.wait(TIMEOUT_S) else 500, {})
     scene.start("--client-memory", "4MiB", "--max-value", "1MiB", "--max-memory", memory, shards=1)
     keys = [str(number).ljust(900, "k") for number in range(2000)]
     scene.put_many("t", keys)
     scene.put_many("other", [str(number) for number in range(17_000)])
     scene.webhook("w", "t/*")
     for table in "t", "other":
-        scene.ask(200, "DELETE", f"/{table}/keys?prefix=")
+        scene.request(200, "DELETE", f"/{table}/keys?prefix=")
     is_open.set()
     return keys
 
 
 def test_what_a_full_webhook_has_missed_arrives_after_a_kill(scene):
-    scene.receiver.answers["/w"] = scene.receiver.never
+    scene.receiver.replies["/w"] = scene.receiver.never
     states, entries = burst(scene, 1500)
     scene.wait_checkpoint()
     scene.node.kill()
-    scene.receiver.answers["/w"] = lambda post: (204 if post.json["key"] == "alice" else 500, {})
+    scene.receiver.replies["/w"] = lambda post: (204 if post.json["key"] == "alice" else 500, {})
     scene.restart()
     scene.append("/t/append/alice", "hers", token=scene.token("alice"))
     assert scene.events("w", 1) == [("Appended", "alice")]
-    del scene.receiver.answers["/w"]
+    del scene.receiver.replies["/w"]
     scene.webhook("w", "t/*", status=200)
     check_all_arrives(scene, "w", states, entries)
 
@@ -719,7 +729,7 @@ def test_one_command_with_more_changes_than_its_shard_can_keep_arrives_whole(sce
     keys = [str(number).ljust(500, "k") for number in range(1200)]
     with closing(Redis(scene.node)) as redis:
         redis("AUTH", ADMIN)
-        redis("MSET", *[word for key in keys for word in (key, "x")])
+        redis("MSET", *[argument for key in keys for argument in (key, "x")])
     until(lambda: {key for _, key in scene.events("w")} == set(keys), "a change is lost", scene.node, pause=0.2)
     assert "hooks fall behind" in scene.node.log()
 
@@ -748,10 +758,10 @@ def sender(scene, nodes):
 def test_one_node_sends_and_any_node_takes_requests(scene):
     scene.start_three()
     with ThreadPoolExecutor(3) as pool:
-        assert len(set(pool.map(lambda node: scene.ask(200, "GET", "/push-key", node=node).body, scene.nodes))) == 1
+        assert len(set(pool.map(lambda node: scene.request(200, "GET", "/push-key", node=node).body, scene.nodes))) == 1
     scene.node = scene.nodes[2]
     scene.webhook("w", "t/*", "strong/*")
-    scene.ask(200, "PUT", "/strong", {"consistency": "strong"})
+    scene.request(200, "PUT", "/strong", {"consistency": "strong"})
     for number, node in enumerate(scene.nodes):
         scene.put(f"/t/key/k{number}", 1, node=node)
         scene.put(f"/strong/key/s{number}", 1, node=node)
@@ -759,7 +769,7 @@ def test_one_node_sends_and_any_node_takes_requests(scene):
     scene.events("w", 9)
     others = [node for node in scene.nodes if node is not sender(scene, scene.nodes)]
     scene.push("p", "inbox/*", wait="3s")
-    scene.ask(
+    scene.request(
         204, "POST", "/hooks/p", {"seen": "inbox/log", "offset": scene.append("/inbox/append/log", "1")}, node=others[0]
     )
     scene.append("/inbox/append/log", "22")
@@ -792,11 +802,11 @@ def test_another_node_takes_over_and_every_last_state_and_entry_arrives(scene, f
     second = sender(scene, others)
     first.start().wait_ready()
     assert sender(scene, scene.nodes).name == second.name
-    scene.receiver.answers["/w"] = 503
+    scene.receiver.replies["/w"] = 503
     end = time.monotonic() + failure_s
     scene.node = first
     write_until_killed(scene, scene.node, states, entries, second.kill)
     time.sleep(max(0, end - time.monotonic()))
-    del scene.receiver.answers["/w"]
+    del scene.receiver.replies["/w"]
     check_all_arrives(scene, "w", states, entries, arrival_s)
     assert scene.events("w").count(("Updated", "old")) == 1

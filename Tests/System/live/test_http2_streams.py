@@ -8,9 +8,9 @@ import time
 from harness import TIMEOUT_S, until
 from harness.http1 import Link
 from harness.http2 import DATA, END_STREAM, RST_STREAM, WINDOW_UPDATE, frame, head, preface
-from harness.listeners import Socket, Stream
 from harness.node import Node, binary
 from harness.resp import Redis
+from harness.subscribers import Socket, Stream
 
 PASSWORD = "the admin's secret"
 ENV = {"ADMIN_PASSWORD": PASSWORD, "JWT_SECRET": "the secret of an application, which is long"}
@@ -38,9 +38,9 @@ class Streams(Link):
         return self
 
     def read_frame(self):
-        start = self.take(9)
+        start = self.read_exactly(9)
         kind, flags, id = struct.unpack(">BBI", start[3:])
-        payload = self.take(int.from_bytes(start[:3], "big"))
+        payload = self.read_exactly(int.from_bytes(start[:3], "big"))
         if kind == DATA:
             assert payload or flags & END_STREAM, "an empty frame, which proxies take for an attack"
             self.bodies[id] += payload
@@ -50,9 +50,9 @@ class Streams(Link):
 
 def start(home, *options, heartbeat="100ms"):
     node = Node(binary(), home + "/data", "--heartbeat", heartbeat, *options, shards=2, env=ENV)
-    token = node.wait_ready().ask("POST", "/auth/admin", {"secret": PASSWORD}).json["token"]
-    node.ask("PUT", "/default", {"read": "public"}, token)
-    node.ask("PUT", "/private", {"read": "granted"}, token)
+    token = node.wait_ready().request("POST", "/auth/admin", {"secret": PASSWORD}).json["token"]
+    node.request("PUT", "/default", {"read": "public"}, token)
+    node.request("PUT", "/private", {"read": "granted"}, token)
     node.admin = token
     return node
 
@@ -126,8 +126,8 @@ def test_a_drain_says_goodbye_to_thousands_of_streams(home):
 
 
 def test_a_stream_that_is_behind_gets_nothing_written_after_its_token_expired(home):
-    def write(word):
-        node.ask("PUT", "/private/key/k", {"value": word * 50}, node.admin)
+    def write(text):
+        node.request("PUT", "/private/key/k", {"value": text * 50}, node.admin)
         link.send(frame(WINDOW_UPDATE, 0, 1, struct.pack(">I", 50)))
 
     with start(home, "--test-routes") as node:
@@ -147,7 +147,7 @@ def test_a_stream_that_is_behind_gets_nothing_written_after_its_token_expired(ho
         assert b"early" in link.bodies[1] and b"late" not in link.bodies[1], link.bodies[1][-600:]
 
 
-def test_listeners_that_do_not_read_share_an_event_when_memory_is_short(home):
+def test_subscribers_that_do_not_read_share_an_event_when_memory_is_short(home):
     with start(home, "--client-memory", "32MiB", heartbeat="1h") as node:
         links = [
             Streams(node, 1000, 100, b"/default/subscribe").read_until(lambda body: b"retry:" in body)
@@ -156,7 +156,7 @@ def test_listeners_that_do_not_read_share_an_event_when_memory_is_short(home):
         Redis(node)("SET", "k", "a" * 7900)
         for link in links:
             link.read_until(lambda body: len(body) == 100)
-        used = node.ask("GET", "/metrics", None, node.admin).json["client_memory"]["used_bytes"]
+        used = node.request("GET", "/metrics", None, node.admin).json["client_memory"]["used_bytes"]
         assert used < 64 << 20, used
 
 
@@ -190,11 +190,11 @@ def stalled_bytes(node, link):
     return send_queue if timer == WINDOW_PROBE_TIMER else None
 
 
-def test_a_stalled_listener_holds_little_in_the_kernel_and_nothing_once_it_is_closed(home):
+def test_a_stalled_subscriber_holds_little_in_the_kernel_and_nothing_once_it_is_closed(home):
     with start(home, "--test-routes", heartbeat="15s") as node:
         path, writer = "/default/subscribe/k1", Redis(node)
         links = {"HTTP/2": Streams(node, 1), "HTTP/1.1": Stream(node, path), "WebSocket": Socket(node, path=path)}
-        until(lambda: node.ask("GET", "/default/subscribers/k1").json["count"] == 3, "they do not listen")
+        until(lambda: node.request("GET", "/default/subscribers/k1").json["count"] == 3, "they do not listen")
         for _ in range(400):
             writer("SET", "k1", "x" * 3000)
         for name, link in links.items():

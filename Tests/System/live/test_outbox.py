@@ -17,14 +17,14 @@ import pytest
 
 from harness import MEASURING, SEED, TOP, until
 from harness.http1 import Connection
-from harness.listeners import SIGNING_KEY, Stream, granted
 from harness.machine import engine
-from harness.members import PATIENCE_S, Member, eventually
+from harness.members import LONG_TIMEOUT_S, Member, eventually
 from harness.node import binary
 from harness.postgres import PASSWORD, Postgres, Session, SQLError
 from harness.producers import START
 from harness.resp import Refusal
 from harness.spread import Spread
+from harness.subscribers import SIGNING_KEY, Stream, make_token
 
 CLIENTS = 8
 TAKEOVER_S_MAX = 3
@@ -42,7 +42,7 @@ class Scene(ExitStack):
         self.size = size
         self.nodes = []
         self.environment = {"OUTBOX_URL": self.url, "JWT_SECRET": SIGNING_KEY}
-        self.admin = granted("root", needletail="admin")
+        self.admin = make_token("root", needletail="admin")
         self.sql = self.session()
 
     def session(self, role="tests"):
@@ -53,10 +53,10 @@ class Scene(ExitStack):
             [binary(), "migrate"], env=environment or self.environment, capture_output=True, text=True
         )
 
-    def start(self, *words, migrates=True):
+    def start(self, *arguments, migrates=True):
         if migrates:
             assert self.migrate().returncode == 0
-        self.node = Member(1, [binary(), *words], self.home, shards=2)
+        self.node = Member(1, [binary(), *arguments], self.home, shards=2)
         self.node.environment, self.nodes = self.environment, [self.node]
         self.callback(self.node.kill)
         return self.node.start().wait_ready()
@@ -87,26 +87,28 @@ class Scene(ExitStack):
         until(
             lambda: not self.sql("SELECT FROM needletail.outbox ORDER BY number DESC, id DESC LIMIT 1"),
             "the outbox does not drain",
-            seconds=4 * PATIENCE_S,
+            seconds=4 * LONG_TIMEOUT_S,
             pause=0.02,
         )
 
     def rules(self, table, **rules):
-        eventually(lambda: self.node.ask("PUT", f"/{table}", rules, self.admin).status == 200, "the rules are refused")
+        eventually(
+            lambda: self.node.request("PUT", f"/{table}", rules, self.admin).status == 200, "the rules are refused"
+        )
 
     def get(self, topic):
-        answer = self.node.ask("GET", "/" + topic.replace("/", "/key/", 1), None, self.admin)
+        answer = self.node.request("GET", "/" + topic.replace("/", "/key/", 1), None, self.admin)
         return answer.json["value"] if answer.status == 200 else answer.status
 
     def records(self, table, node=None):
-        answer = (node or self.node).ask("GET", f"/{table}/store", None, self.admin)
+        answer = (node or self.node).request("GET", f"/{table}/store", None, self.admin)
         return answer.status == 200 and {key: record["value"] for key, record in answer.json.items()}
 
     def entries(self, topic, node=None, offset=START):
         found = []
-        with closing(Connection(node or self.node, PATIENCE_S)) as http:
+        with closing(Connection(node or self.node, LONG_TIMEOUT_S)) as http:
             while True:
-                answer = http.ask("GET", f"/{topic.replace('/', '/log/', 1)}?offset={offset}", None, self.admin)
+                answer = http.request("GET", f"/{topic.replace('/', '/log/', 1)}?offset={offset}", None, self.admin)
                 if answer.status != 200:
                     return answer.status
                 found, offset = found + answer.json, answer.headers["stream-next-offset"]
@@ -118,7 +120,7 @@ class Scene(ExitStack):
 
     def has_problems(self, *names, node=None):
         def found():
-            listed = (node or self.node).ask("GET", "/admin/problems", None, self.admin).json["problems"]
+            listed = (node or self.node).request("GET", "/admin/problems", None, self.admin).json["problems"]
             return [problem["name"] for problem in listed if problem["name"].startswith("outbox")]
 
         eventually(lambda: found() == list(names), f"the problems are not {names}")
@@ -134,7 +136,7 @@ def scene(postgres, home, pytestconfig):
     with Scene(postgres, home, pytestconfig.getoption("size")) as scene:
         yield scene
         for node in scene.nodes:
-            node.refuse_lines(PASSWORD, "the log has the password")
+            node.forbid_log_lines(PASSWORD, "the log has the password")
 
 
 def test_a_commit_is_applied_and_a_rollback_is_not(scene):
@@ -211,7 +213,7 @@ def test_nobody_writes_without_the_grant_or_reads_without_a_rule(scene):
         assert (topic, app.refusal(f"SELECT needletail.put('{topic}', '1')")) == (topic, "22023")
 
     # A user who is there first does not get to read what follows.
-    alice = granted("alice")
+    alice = make_token("alice")
     scene.node.expect(201, "PUT", "/items/key/1", {"value": 0}, alice)
     scene.node.expect(201, "POST", "/items/append/log", {"value": 0}, alice)
     guest("INSERT INTO items VALUES (1, 'one', 'no')")
@@ -220,8 +222,8 @@ def test_nobody_writes_without_the_grant_or_reads_without_a_rule(scene):
     scene.drain("SELECT needletail.delete('items/log'), needletail.append('items/log', '1')")
     for path in ("/items/key/1", "/items/log/log"):
         assert [
-            scene.node.ask("GET", path, None, token).status
-            for token in (None, alice, granted("b", needletail="backend"))
+            scene.node.request("GET", path, None, token).status
+            for token in (None, alice, make_token("b", needletail="backend"))
         ] == [401, 403, 200]
     scene.rules("items", read="public", write="admin")
     record = scene.node.expect(200, "GET", "/items/key/1").json
@@ -230,7 +232,7 @@ def test_nobody_writes_without_the_grant_or_reads_without_a_rule(scene):
 
 def test_an_append_never_replaces_the_log_of_another_owner(scene):
     scene.start()
-    backend = granted("b", needletail="backend")
+    backend = make_token("b", needletail="backend")
     scene.rules("owned", read="owner")
     for table in "unruled", "owned":
         scene.node.expect(201, "POST", f"/{table}/append/log", {"value": 1}, backend)
@@ -677,7 +679,7 @@ def test_a_key_that_must_wait_holds_no_other_up(scene):
     scene.drain("SELECT needletail.put('t/other', '1')")
     with closing(Connection(scene.node)) as http:
         for number in range(1000):
-            if http.ask("PUT", f"/ballast/key/{number}", {"value": "x" * 100_000}, scene.admin).status == 507:
+            if http.request("PUT", f"/ballast/key/{number}", {"value": "x" * 100_000}, scene.admin).status == 507:
                 break
     scene.sql(
         "BEGIN; SELECT needletail.append('t/log', to_jsonb(repeat('x', 900000)));"
@@ -696,8 +698,8 @@ def test_a_key_that_must_wait_holds_no_other_up(scene):
 def test_a_user_at_the_quota_holds_no_append_up(scene):
     scene.start("--quota-bytes", "64KiB")
     scene.rules("t", read="granted", write="granted")
-    user = granted("17", write=["t/*"])
-    assert scene.node.ask("POST", "/t/append/log", {"value": "x" * 60_000}, user).status < 300
+    user = make_token("17", write=["t/*"])
+    assert scene.node.request("POST", "/t/append/log", {"value": "x" * 60_000}, user).status < 300
     scene.node.expect(507, "POST", "/t/append/log", {"value": "x" * 9000}, user)
     for count in 9000, 10:
         scene.drain(f"SELECT needletail.append('t/log', to_jsonb(repeat('x', {count})))")
@@ -780,10 +782,10 @@ def append_through(scene, faults, topics):
     with ThreadPoolExecutor(CLIENTS) as pool:
         clients = [pool.submit(client, me) for me in range(CLIENTS)]
         try:
-            for place, fault in enumerate(faults, 1):
+            for index, fault in enumerate(faults, 1):
                 # The clients can't run ahead, so each fault meets transactions.
-                allowed[0] = count * (place + 1) // (len(faults) + 1)
-                eventually(lambda: max(done) >= count * (place + 0.2) // (len(faults) + 1), "the clients do not go on")
+                allowed[0] = count * (index + 1) // (len(faults) + 1)
+                eventually(lambda: max(done) >= count * (index + 0.2) // (len(faults) + 1), "the clients do not go on")
                 fault()
             allowed[0] = count
             for one in clients:
@@ -940,7 +942,7 @@ def test_a_large_mirror_ends_equal_to_its_table(scene):
             until(
                 lambda: scene.records("big", node) == rows,
                 f"the records of {node.name} differ from the rows",
-                seconds=PATIENCE_S,
+                seconds=LONG_TIMEOUT_S,
                 pause=1,
             )
         print(f"{len(rows)} rows")
@@ -1038,7 +1040,7 @@ def test_the_outbox_stays_with_a_node_that_grows_into_a_cluster_and_with_its_sur
 def measure_latency(scene, call):
     stream, count = scene.listen("timed/" + call), scene.size or 3000
     with ThreadPoolExecutor(1) as pool:
-        heard = pool.submit(lambda: [stream.message() and time.perf_counter() for _ in range(count)])
+        received = pool.submit(lambda: [stream.message() and time.perf_counter() for _ in range(count)])
         start, sent, committed = time.perf_counter(), [], []
         for number in range(count):
             time.sleep(max(0, start + number / 300 - time.perf_counter()))
@@ -1048,7 +1050,7 @@ def measure_latency(scene, call):
             committed.append(time.perf_counter())
         rate = count / (time.perf_counter() - start)
         for name, times in ("is sent", sent), ("returns", committed):
-            ms = sorted(1000 * (end - began) for began, end in zip(times, heard.result()))
+            ms = sorted(1000 * (end - began) for began, end in zip(times, received.result()))
             print(
                 f"{call}, {rate:.0f}/s, from when COMMIT {name} to the listener: p50 {ms[count // 2]:.2f} ms, p99 {ms[count * 99 // 100]:.2f} ms"
             )

@@ -8,10 +8,10 @@ import time
 import pytest
 
 from harness import until
-from harness.listeners import Socket, Stream, granted
 from harness.machine import engine
 from harness.members import Member
 from harness.node import Node, binary
+from harness.subscribers import Socket, Stream, make_token
 from harness.websocket import frame
 from live.scene import KEYS, messages_cross_protocols
 
@@ -22,7 +22,7 @@ def hold(node, token, key="alice", linger="300ms", table="online"):
 
 def watch(node, table="online"):
     stream = Stream(node, f"/{table}/subscribe")
-    until(lambda: node.ask("GET", f"/{table}/subscribers/k").json["count"] > 0, "the watcher does not listen")
+    until(lambda: node.request("GET", f"/{table}/subscribers/k").json["count"] > 0, "the watcher does not listen")
     return stream
 
 
@@ -43,7 +43,7 @@ def test_a_key_lives_while_its_stream_is_open_and_then_expires_once(scene):
     assert sorted(watcher.next() for _ in KEYS) == [("Expired", key) for key in KEYS]
     assert time.monotonic() - left >= 0.29
     scene.is_quiet(watcher, "online")
-    assert node.ask("GET", "/online/count").json == {"count": 1}
+    assert node.request("GET", "/online/count").json == {"count": 1}
 
 
 def test_a_second_tab_and_a_reload_make_no_event(scene):
@@ -64,17 +64,17 @@ def test_a_second_tab_and_a_reload_make_no_event(scene):
         time.sleep(0.1)
         tab = hold(node, scene.alice, linger="1m")
     scene.is_quiet(watcher, "online")
-    assert node.ask("GET", "/online/key/alice").json["version"] == 1
+    assert node.request("GET", "/online/key/alice").json["version"] == 1
 
 
 def test_a_write_keeps_the_hold_and_a_ttl_does_not_end_it(scene):
     node = scene.start()
     scene.put("/online/key/alice?ttl=1h", "was there")
     tab = hold(node, scene.alice)
-    record = node.ask("GET", "/online/key/alice").json
+    record = node.request("GET", "/online/key/alice").json
     assert (record["value"], "expires_at" in record) == ("was there", False)
     scene.put("/online/key/alice?ttl=1h", "away")
-    until(lambda: "expires_at" not in node.ask("GET", "/online/key/alice").json, "the record keeps its TTL")
+    until(lambda: "expires_at" not in node.request("GET", "/online/key/alice").json, "the record keeps its TTL")
     watcher = watch(node)
     assert watcher.event()["value"]["value"] == "away"
     assert scene.status("DELETE", "/online/key/alice") == 200
@@ -87,7 +87,7 @@ def test_a_write_keeps_the_hold_and_a_ttl_does_not_end_it(scene):
 def test_a_hold_needs_the_right_to_write_and_never_ends_the_record_of_another(scene):
     node = scene.start()
     scene.rules("rooms", write="granted")
-    guest = granted("guest", write=["rooms/guest"])
+    guest = make_token("guest", write=["rooms/guest"])
     for key in KEYS:
         scene.put(f"/online/key/{key}", "hers")
         Stream(node, f"/online/subscribe?hold=online/mine&hold=online/{key}&linger=1ms", scene.bob, status=401)
@@ -113,28 +113,28 @@ def test_a_hold_needs_the_right_to_write_and_never_ends_the_record_of_another(sc
     trap.close()
     until(lambda: scene.status("GET", "/online/key/mine") == 404, "the hold of a refused stream stays")
     time.sleep(0.5)
-    assert node.ask("GET", "/online/count").json == {"count": len(KEYS) + 1}
+    assert node.request("GET", "/online/count").json == {"count": len(KEYS) + 1}
 
 
 def test_a_hold_ends_with_its_token_and_with_its_right(scene):
     node = scene.start("--test-routes")
     scene.rules("online", write="granted")
-    watcher, brief = watch(node), hold(node, granted("ann", 120, write=["online/ann"]), "ann")
+    watcher, brief = watch(node), hold(node, make_token("ann", 120, write=["online/ann"]), "ann")
     node.advance_clock(90)
     assert brief.message()[0] == "expiring"
     node.advance_clock(30)
     assert [name for name, _ in iter(brief.message, None)] == ["expired"]
     assert [watcher.next(), watcher.next()] == [("Updated", "ann"), ("Expired", "ann")]
-    socket_ = Socket(node, granted("ann", write=["online/ann"]))
+    socket_ = Socket(node, make_token("ann", write=["online/ann"]))
     assert [
         socket_("hold", table="online", key="ann", linger="1ms"),
-        socket_("auth", token=granted("ann", write=["online/*"])),
+        socket_("auth", token=make_token("ann", write=["online/*"])),
         socket_("ping"),
-        socket_("auth", token=granted("ann", write=["online/bob"])),
+        socket_("auth", token=make_token("ann", write=["online/bob"])),
         socket_.receive(),
     ] == [200] * 4 + [1008]
     assert [watcher.next(), watcher.next()] == [("Updated", "ann"), ("Expired", "ann")]
-    tab = hold(node, granted("ann", write=["online/ann"]), "ann")
+    tab = hold(node, make_token("ann", write=["online/ann"]), "ann")
     scene.rules("online", write="admin")
     assert [tab.message(), watcher.next(), watcher.next()] == [None, ("Updated", "ann"), ("Expired", "ann")]
 
@@ -160,7 +160,7 @@ def test_a_socket_holds_and_releases_keys(scene):
         )
     )
     assert [hasty.receive()["status"] for _ in KEYS * 2] == [200] * 16
-    until(lambda: node.ask("GET", "/hasty/count").json == {"count": 0}, "a hold that was released at once stays")
+    until(lambda: node.request("GET", "/hasty/count").json == {"count": 0}, "a hold that was released at once stays")
 
 
 def test_after_a_restart_the_linger_begins_anew(scene):
@@ -180,7 +180,7 @@ def test_after_a_restart_the_linger_begins_anew(scene):
         assert node.now() - began >= 60
         scene.is_quiet(watcher, table)
     node.kill()
-    assert scene.start(ahead_s=node.ahead_s).ask("GET", "/online1/keys").json == [KEYS[0], "marker"]
+    assert scene.start(ahead_s=node.ahead_s).request("GET", "/online1/keys").json == [KEYS[0], "marker"]
 
 
 def written(node):
@@ -204,7 +204,7 @@ def test_holders_that_stay_cause_no_write(scene):
         return written(node) == before
 
     until(rests, "the node goes on writing")
-    assert node.ask("GET", "/online/count").json == {"count": len(tabs)}
+    assert node.request("GET", "/online/count").json == {"count": len(tabs)}
 
 
 # Three nodes
@@ -251,7 +251,7 @@ def test_the_holders_of_a_dead_node_expire_unless_they_come_back(scene):
     time.sleep(4)
     scene.put("/online/key/marker", 1)
     assert [watcher.next() for watcher in watchers] == [("Updated", "marker")] * 2
-    assert nodes[0].ask("GET", "/online/keys").json == [KEYS[0], "marker"]
+    assert nodes[0].request("GET", "/online/keys").json == [KEYS[0], "marker"]
     tabs[0].close()
     assert [watcher.next() for watcher in watchers] == [("Expired", KEYS[0])] * 2
 

@@ -21,13 +21,13 @@ import pysher
 import pytest
 
 from harness import MEASURING, SEED, TIMEOUT_S, TOP, until
-from harness.listeners import Socket, Stream
 from harness.machine import need
 from harness.members import ADMIN
 from harness.node import Node, binary
 from harness.ports import free_port
 from harness.receiver import Receiver
 from harness.spread import Spread
+from harness.subscribers import Socket, Stream
 from harness.websocket import frame
 
 ID, KEY, SECRET = "7", "app-key", "the-secret-of-the-app-for-the-tests"
@@ -88,10 +88,10 @@ class App:
 
 
 class Client:
-    """`heard` has the name and the data of each event on its channels."""
+    """`received` has the name and the data of each event on its channels."""
 
     def __init__(self, app):
-        self.app, self.heard = app, []
+        self.app, self.received = app, []
         self.pysher = pysher.Pusher(
             KEY,
             secure=bool(app.authority),
@@ -102,7 +102,7 @@ class Client:
         self.connection = self.pysher.connection
         # With this, pysher's thread ends with its socket. It would otherwise reconnect for ever, to other tests' ports.
         self.connection.disconnect_called = True
-        self.connection.event_handler = lambda name, data, channel: self.heard.append((channel, name, data))
+        self.connection.event_handler = lambda name, data, channel: self.received.append((channel, name, data))
         self.pysher.connect()
         self.id = until(lambda: self.connection.socket_id, "pysher does not connect")
 
@@ -113,12 +113,12 @@ class Client:
         elif channel.startswith("private-"):
             auth = self.app.sdk.authenticate(channel, self.id)
         self.pysher.subscribe(channel, auth.get("auth"))
-        self.hears(channel, "pusher_internal:subscription_succeeded")
+        self.wait_for(channel, "pusher_internal:subscription_succeeded")
         return auth
 
-    def hears(self, channel, name, count=1):
+    def wait_for(self, channel, name, count=1):
         def found():
-            return [data for *about, data in self.heard[:] if about == [channel, name]]
+            return [data for *about, data in self.received[:] if about == [channel, name]]
 
         until(lambda: len(found()) >= count, f"no {name} on {channel}", pause=0.01)
         return found()
@@ -145,7 +145,7 @@ def app(request, tmp_path_factory):
             ]
         yield App(nodes, receiver, authority)
         for node in nodes:
-            node.check_books()
+            node.assert_self_checks()
         if request.param != "spread":
             nodes[0].drain()
 
@@ -163,7 +163,7 @@ def start_app(home):
 
 
 def signed(method, path, body=None, secret=SECRET, age_s=0, **query):
-    """The arguments of `ask`, signed without the SDK, which refuses to send what is wrong."""
+    """The arguments of `request`, signed without the SDK, which refuses to send what is wrong."""
     if body is not None and not isinstance(body, bytes):
         body = json.dumps(body).encode()
     query = {
@@ -188,12 +188,12 @@ def test_events_reach_their_channels_in_order_but_not_their_sender(app):
     one.join("private-orders")
     two.join("private-orders")
     assert app.sdk.trigger(["news", "private-orders", "news"], "text", text, two.id) == {}
-    assert (one.hears("news", "text"), one.hears("private-orders", "text")) == ([text], [text])
+    assert (one.wait_for("news", "text"), one.wait_for("private-orders", "text")) == ([text], [text])
     assert (
         app.sdk.trigger_batch([{"channel": "private-orders", "name": "text", "data": str(n)} for n in range(10)]) == {}
     )
-    assert two.hears("private-orders", "text", 10) == list("0123456789")
-    assert one.hears("news", "text") == [text]
+    assert two.wait_for("private-orders", "text", 10) == list("0123456789")
+    assert one.wait_for("news", "text") == [text]
 
 
 def test_an_encrypted_channel_carries_what_only_its_clients_can_read(app):
@@ -202,7 +202,7 @@ def test_an_encrypted_channel_carries_what_only_its_clients_can_read(app):
     app.sdk.trigger("private-encrypted-chart", "result", {"pulse": 61})
     box = {
         name: base64.b64decode(value)
-        for name, value in json.loads(client.hears("private-encrypted-chart", "result")[0]).items()
+        for name, value in json.loads(client.wait_for("private-encrypted-chart", "result")[0]).items()
     }
     assert json.loads(nacl.secret.SecretBox(base64.b64decode(key)).decrypt(box["ciphertext"], box["nonce"])) == {
         "pulse": 61
@@ -229,7 +229,7 @@ def test_each_node_counts_the_channels_and_members_of_all(app):
         assert sdk.users_info("presence-count.a") == {"users": [{"id": "ann"}, {"id": "b/ö b"}]}
         assert sdk.users_info("presence-count") == {"users": []}
     node, info = app.nodes[-1], "user_count,subscription_count"
-    assert node.ask(
+    assert node.request(
         *signed("POST", "events", {"name": "n", "data": "", "channels": ["count;b", "presence-count.a"], "info": info})
     ).json == {
         "channels": {
@@ -237,11 +237,11 @@ def test_each_node_counts_the_channels_and_members_of_all(app):
             "presence-count.a": {"user_count": 2, "subscription_count": 3},
         }
     }
-    assert node.ask(
+    assert node.request(
         *signed("POST", "batch_events", {"batch": [event(), event(channel="count;b", info="subscription_count")]})
     ).json == {"batch": [{}, {"subscription_count": 3}]}
-    token = node.ask("POST", "/auth/admin", {"secret": ADMIN}).json["token"]
-    assert node.ask("GET", "/admin/channels", token=token).json["channels"]["presence-count.a"] == {
+    token = node.request("POST", "/auth/admin", {"secret": ADMIN}).json["token"]
+    assert node.request("GET", "/admin/channels", token=token).json["channels"]["presence-count.a"] == {
         "user_count": 2,
         "subscription_count": 3,
     }
@@ -267,7 +267,7 @@ def test_the_backend_gets_all_six_webhooks(app):
     app.awaits_webhook("cache_miss", "cache-price")
     app.sdk.trigger("cache-price", "price", "12", two.id)
     two.join("cache-price")
-    assert two.hears("cache-price", "price")[0] == "12"
+    assert two.wait_for("cache-price", "price")[0] == "12"
 
 
 def test_a_user_gets_a_message_and_is_disconnected(app):
@@ -279,9 +279,9 @@ def test_a_user_gets_a_message_and_is_disconnected(app):
     until(lambda: said, "the client is not signed in")
     client.join("#server-to-user-ann")
     app.sdk.trigger("#server-to-user-ann", "hello", "you")
-    assert client.hears("#server-to-user-ann", "hello") == ["you"]
+    assert client.wait_for("#server-to-user-ann", "hello") == ["you"]
     # This SDK leaves /apps/ID out of the path.
-    assert app.nodes[0].ask(*signed("POST", "users/ann/terminate_connections", {})).json == {}
+    assert app.nodes[0].request(*signed("POST", "users/ann/terminate_connections", {})).json == {}
     until(lambda: client.connection.state != "connected", "the client stays")
 
 
@@ -321,9 +321,9 @@ def test_wrong_requests_are_refused_and_send_nothing(app):
         (404, signed("GET", "nothing")),
         (404, signed("GET", "events")),
     ]:
-        assert (node.ask(*arguments).status, arguments) == (status, arguments)
-    assert node.ask(*signed("POST", "events", event(data="x" * 10240), age_s=500)).status == 200
-    assert client.hears("refusals", "n") == ["x" * 10240]
+        assert (node.request(*arguments).status, arguments) == (status, arguments)
+    assert node.request(*signed("POST", "events", event(data="x" * 10240), age_s=500)).status == 200
+    assert client.wait_for("refusals", "n") == ["x" * 10240]
 
 
 def joined(node, *channels):
@@ -338,7 +338,7 @@ def joined(node, *channels):
 
 def test_the_longest_events_arrive_in_a_batch_on_100_channels_and_from_a_cache(app):
     def post(path, body):
-        assert app.nodes[0].ask(*signed("POST", path, body)).json == {}
+        assert app.nodes[0].request(*signed("POST", path, body)).json == {}
 
     assert len(LONGEST) == 100 * 1024
     with joined(app.nodes[-1], "long99") as socket:
@@ -354,7 +354,7 @@ def test_the_longest_events_arrive_in_a_batch_on_100_channels_and_from_a_cache(a
     client = Client(app)
     client.join("private-encrypted-long")
     post("events", event(channel="private-encrypted-long", data=LONGEST))
-    assert client.hears("private-encrypted-long", "n") == [LONGEST]
+    assert client.wait_for("private-encrypted-long", "n") == [LONGEST]
 
 
 @pytest.mark.parametrize(
@@ -378,27 +378,29 @@ def test_damaged_requests_get_an_answer(app):
             signed("POST", path, body),
             (method, "/" + damaged(target[1:], ["", "%", "%00", "%ff", "&", "=", "/", "?"])),
         ]:
-            assert app.nodes[0].ask(*arguments).status in (200, 400, 401, 404), arguments
+            assert app.nodes[0].request(*arguments).status in (200, 400, 401, 404), arguments
 
 
-def test_an_event_stream_hears_the_sdk_and_pysher_hears_a_publish(app):
+def test_an_event_stream_receives_from_the_sdk_and_pysher_receives_a_publish(app):
     client, node = Client(app), app.nodes[-1]
     client.join("world")
-    token = node.ask("POST", "/auth/admin", {"secret": ADMIN}).json["token"]
+    token = node.request("POST", "/auth/admin", {"secret": ADMIN}).json["token"]
     with closing(Stream(node, "/pusher/subscribe/world?raw=true&initial=false", token)) as stream:
         until(
-            lambda: node.ask("GET", "/pusher/subscribers/world", token=token).json["count"] >= 2,
+            lambda: node.request("GET", "/pusher/subscribers/world", token=token).json["count"] >= 2,
             "the stream does not begin",
         )
         app.sdk.trigger("world", "first", "a")
         assert next(stream.events()) == {"event": "first", "data": "a"}
-    assert node.ask("POST", "/pusher/publish/world", {"value": {"event": "second", "data": "b"}}, token).status == 202
-    assert client.hears("world", "second") == ["b"]
+    assert (
+        node.request("POST", "/pusher/publish/world", {"value": {"event": "second", "data": "b"}}, token).status == 202
+    )
+    assert client.wait_for("world", "second") == ["b"]
 
 
 def test_webhooks_are_tried_again_and_those_of_members_survive_a_kill(start_app):
     app = start_app()
-    node, posts = app.nodes[0], app.receiver.answers
+    node, posts = app.nodes[0], app.receiver.replies
     posts["/pusher"] = 410
     client = Client(app)
     client.join("cache-late")
@@ -419,18 +421,20 @@ def test_webhooks_are_tried_again_and_those_of_members_survive_a_kill(start_app)
     del node.env["PUSHER_WEBHOOK_URL"]
     node.port = None
     node.start()
-    token = node.wait_ready().ask("POST", "/auth/admin", {"secret": ADMIN}).json["token"]
-    until(lambda: node.ask("GET", "/admin/hooks", token=token).json["hooks"] == [], "the hook outlives its variable")
+    token = node.wait_ready().request("POST", "/auth/admin", {"secret": ADMIN}).json["token"]
+    until(
+        lambda: node.request("GET", "/admin/hooks", token=token).json["hooks"] == [], "the hook outlives its variable"
+    )
 
 
 def test_clients_cannot_fill_the_node_with_webhooks(start_app):
     app = start_app("--pusher-client-events", "--client-memory", "16MiB")
 
     def metric(name):
-        text = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
+        text = node.request("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
         return int(text.split(f"\nneedletail_{name} ")[1].split()[0])
 
-    node, app.receiver.answers["/pusher"] = app.nodes[0], app.receiver.never
+    node, app.receiver.replies["/pusher"] = app.nodes[0], app.receiver.never
     for _ in range(15):
         client = Client(app)
         client.join("private-flood")
@@ -460,13 +464,13 @@ def test_clients_cannot_fill_the_node_with_webhooks(start_app):
 def test_the_rate_limits_strangers_but_not_the_backend(start_app):
     app = start_app("--rate", "1/s,5")
     node = app.nodes[0]
-    until(lambda: node.ask(*signed("GET", "channels", secret="another")).status == 429, "a stranger has no limit")
-    assert {node.ask(*signed("POST", "events", event())).status for _ in range(20)} == {200}
+    until(lambda: node.request(*signed("GET", "channels", secret="another")).status == 429, "a stranger has no limit")
+    assert {node.request(*signed("POST", "events", event())).status for _ in range(20)} == {200}
 
 
 def test_a_refusal_for_size_names_its_limit(start_app):
     app = start_app("--pusher-max-event", "20KiB", "--max-value", "16KiB")
-    for path, body, words in [
+    for path, body, text in [
         (
             "events",
             event(data="x" * 20_481),
@@ -475,8 +479,8 @@ def test_a_refusal_for_size_names_its_limit(start_app):
         ("events", event(channel="cache-a", data="x" * 20_480), "--max-value allows 16384"),
         ("batch_events", {"batch": [event()] * 11}, "Batch too large"),
     ]:
-        error = app.nodes[0].ask(*signed("POST", path, body)).json["error"]
-        assert words in error
+        error = app.nodes[0].request(*signed("POST", path, body)).json["error"]
+        assert text in error
 
 
 @pytest.fixture
@@ -516,5 +520,5 @@ def test_pusher_js_is_back_soon_after_a_restart_and_gets_the_longest_event(pushe
     print(f"pusher-js was away for {away_ms:.0f} ms")
     if MEASURING:
         assert away_ms < 3000
-    assert node.ask(*signed("POST", "events", event(channel="news", data=LONGEST))).status == 200
+    assert node.request(*signed("POST", "events", event(channel="news", data=LONGEST))).status == 200
     assert until(lambda: reports("n"), "no event arrives")[0]["data"] == json.loads(LONGEST)

@@ -17,13 +17,13 @@ from harness import MEASURING, SEED, TIMEOUT_S, until
 from harness.channels import APP, KEY, PATH, SUCCEEDED, Client, call, message, signin, subscription, trigger
 from harness.http1 import Origin
 from harness.limits import limited
-from harness.listeners import SIGNING_KEY, Socket, Stream, granted
 from harness.machine import engine
-from harness.members import ADMIN, PATIENCE_S, Member
+from harness.members import ADMIN, LONG_TIMEOUT_S, Member
 from harness.node import Node, binary
 from harness.receiver import Receiver
 from harness.resp import Redis, Refusal
 from harness.spread import Spread
+from harness.subscribers import SIGNING_KEY, Socket, Stream, make_token
 from harness.websocket import frame
 
 ENVIRONMENT = {**APP, "ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY}
@@ -40,11 +40,11 @@ class Scene(ExitStack):
         self.node = self.enter_context(
             Node(binary(), f"{self.home}/{name}", *flags, env=env, shards=2, **more)
         ).wait_ready()
-        self.admin = self.node.ask("POST", "/auth/admin", {"secret": ADMIN}).json["token"]
+        self.admin = self.node.request("POST", "/auth/admin", {"secret": ADMIN}).json["token"]
         return self.node
 
     def metric(self, name):
-        text = self.node.ask("GET", "/metrics", token=self.admin, headers=["Accept: text/plain"]).body.decode()
+        text = self.node.request("GET", "/metrics", token=self.admin, headers=["Accept: text/plain"]).body.decode()
         return sum(map(int, re.findall(rf"^needletail_{name}\b\S* (\d+)", text, re.M)))
 
     def cluster(self, count, replicas):
@@ -65,7 +65,7 @@ def users(node, channel=ROOM):
 
 
 def publish(node, token, key, value):
-    return node.ask("POST", f"/pusher/publish/{key}", {"value": value}, token).status
+    return node.request("POST", f"/pusher/publish/{key}", {"value": value}, token).status
 
 
 # Channels
@@ -83,8 +83,8 @@ def test_events_reach_every_kind_of_channel_but_not_the_socket_that_is_left_out(
         for client in clients[1:]:
             assert client.next() == ("first", channel, '{"a":"é\\n"}')
         assert [client.next() for client in clients] == [("second", channel, "text")] * 4
-    clients[0].say("pusher:unsubscribe", {"channel": "news"})
-    assert clients[0].heard() == []
+    clients[0].send_event("pusher:unsubscribe", {"channel": "news"})
+    assert clients[0].drain_events() == []
     trigger(node, "news")
     trigger(node, "private-orders")
     assert clients[1].next()[1] == "news"
@@ -108,7 +108,7 @@ def test_a_member_with_two_tabs_is_one_member_and_leaves_with_the_last(scene):
     Client(node).join(ROOM, "a/b {c}").close()
     assert [alice.next()[0], alice.next()] == [ADDED, (REMOVED, ROOM, {"user_id": "a/b {c}"})]
     assert users(node) == ["7", "alice"]
-    second.say("pusher:unsubscribe", {"channel": ROOM})
+    second.send_event("pusher:unsubscribe", {"channel": ROOM})
     assert alice.next() == (REMOVED, ROOM, {"user_id": "7"})
     assert users(node) == ["alice"]
     node.kill()
@@ -127,7 +127,7 @@ def test_a_client_that_joins_and_leaves_without_waiting_ends_as_it_asked(scene):
         client.send(join)
         time.sleep(pause / 10_000)
         client.send(leave)
-    client.heard()
+    client.drain_events()
     until(lambda: users(node) == ["watcher"], "the member stays")
     client.join(ROOM, "bob", "back")
     while watcher.members[ROOM].get("bob") != "back":
@@ -137,17 +137,17 @@ def test_a_client_that_joins_and_leaves_without_waiting_ends_as_it_asked(scene):
 
 def test_client_events_reach_the_others_ten_times_a_second(scene):
     node = scene.start("--pusher-client-events")
-    sender, hearer = (Client(node).join("private-a").join(ROOM, name) for name in ("alice", "bob"))
+    sender, subscriber = (Client(node).join("private-a").join(ROOM, name) for name in ("alice", "bob"))
     assert sender.next()[0] == ADDED
-    sender.say("client-typing", {"is": True}, channel=ROOM)
-    assert (hearer.next(), hearer.last["user_id"]) == (("client-typing", ROOM, '{"is": true}'), "alice")
-    hearer.say("client-text", "plain", channel="private-a")
+    sender.send_event("client-typing", {"is": True}, channel=ROOM)
+    assert (subscriber.next(), subscriber.last["user_id"]) == (("client-typing", ROOM, '{"is": true}'), "alice")
+    subscriber.send_event("client-text", "plain", channel="private-a")
     assert (sender.next(), "user_id" in sender.last) == (("client-text", "private-a", "plain"), False)
     began = time.monotonic()
     sender.send(b"".join(message("client-count", number, channel="private-a") for number in range(100)))
-    refused = sender.heard()
+    refused = sender.drain_events()
     assert {(event, data["code"]) for event, _, data in refused} == {("pusher:error", 4301)}
-    counts = [int(hearer.next()[2]) for _ in range(100 - len(refused))]
+    counts = [int(subscriber.next()[2]) for _ in range(100 - len(refused))]
     assert counts == sorted(counts)
     assert 9 <= len(counts) <= 11 + 10 * (time.monotonic() - began)
 
@@ -168,7 +168,7 @@ def test_a_user_gets_messages_and_is_terminated(scene):
     tabs, bob = [Client(node).sign_in("alice", user_info={"a": 1}) for _ in range(3)], Client(node).sign_in("bob")
     assert bob.refusal({"channel": "#server-to-user-alice"}) == 401
     assert Client(node).refusal(subscription("1.1", "#server-to-user-alice")) == 401
-    bob.say("pusher:signin", signin(bob.id, "alice"))
+    bob.send_event("pusher:signin", signin(bob.id, "alice"))
     assert bob.error()[0] == 4009
     tabs[0].join("#server-to-user-alice")
     trigger(node, "#server-to-user-alice")
@@ -176,7 +176,7 @@ def test_a_user_gets_messages_and_is_terminated(scene):
     assert tabs[1].join(ROOM).members[ROOM] == {"alice": {"a": 1}}
     assert call(node, "users/alice/terminate_connections", {}).status == 200
     assert [(tab.error()[0], tab.next()) for tab in tabs] == [(4009, 4009)] * 3
-    assert bob.heard() == []
+    assert bob.drain_events() == []
     until(lambda: users(node) == [], "a terminated member stays")
 
 
@@ -188,14 +188,14 @@ def test_a_restore_into_a_running_node_leaves_its_webhook_url(scene):
     )
     stayer = Client(old).join("before")
     receiver.wait("/old", 1)
-    for words in (
+    for arguments in (
         ["backup", f"http://127.0.0.1:{old.port}", "backup"],
         ["restore", "backup", f"http://127.0.0.1:{new.port}"],
     ):
-        subprocess.run([binary(), *words], cwd=scene.home, env=ENVIRONMENT, check=True, capture_output=True)
+        subprocess.run([binary(), *arguments], cwd=scene.home, env=ENVIRONMENT, check=True, capture_output=True)
     client = Client(new).join("after")
     paths = until(lambda: {post.path for post in receiver.posts[:] if b'"after"' in post.body}, "no webhook comes")
-    assert (paths, stayer.heard(), client.heard()) == ({"/new"}, [], [])
+    assert (paths, stayer.drain_events(), client.drain_events()) == ({"/new"}, [], [])
 
 
 # Refusals and limits
@@ -206,7 +206,7 @@ def test_what_pusher_refuses_is_refused(scene):
     for path, code in ("/app/other?protocol=7", 4001), (f"/app/{KEY}?protocol=4", 4007):
         socket = Socket(node, path=path)
         assert (socket.receive()["data"]["code"], socket.receive()) == (code, code)
-    assert [node.ask("GET", path).status for path in (PATH, "/app/other")] == [426, 404]
+    assert [node.request("GET", path).status for path in (PATH, "/app/other")] == [426, 404]
     client, other = Client(node), Client(node).join("news").join("private-a").join("private-encrypted-a")
     good = subscription(client.id, ROOM, "alice")
     for data in [
@@ -224,24 +224,24 @@ def test_what_pusher_refuses_is_refused(scene):
     for user, info, status in (None, None, 400), ("", None, 400), ("u" * 129, None, 400), ("a", "i" * 1025, 413):
         assert client.refusal(subscription(client.id, ROOM, user, info)) == status
     for data in signin(other.id, "alice"), signin(client.id, ""), {}:
-        client.say("pusher:signin", data)
+        client.send_event("pusher:signin", data)
         assert client.error()[0] == 4009
     client.join("news").join("private-encrypted-a")
     for channel in "news", "private-encrypted-a", "private-a", None:
-        client.say("client-a", 1, channel=channel)
+        client.send_event("client-a", 1, channel=channel)
         assert client.error()[1][:21] == "Client event rejected"
     client.join("private-a")
     for name, data in ("client-a", "x" * 10_241), ("client-" + "a" * 194, 1), ("news", 1), (SUCCEEDED, 1):
-        client.say(name, data, channel="private-a")
+        client.send_event(name, data, channel="private-a")
         client.error()
     client.send(frame(b"{"))
     client.error()
-    client.say("client-longest", "\0" * 10_240, channel="private-a")
+    client.send_event("client-longest", "\0" * 10_240, channel="private-a")
     assert other.next() == ("client-longest", "private-a", "\0" * 10_240)
-    client.say("client-a", "x" * 70_000, channel="private-a")
+    client.send_event("client-a", "x" * 70_000, channel="private-a")
     assert client.next() == 1009
     client = Client(scene.start(name="without")).join("private-a")
-    client.say("client-a", 1, channel="private-a")
+    client.send_event("client-a", 1, channel="private-a")
     assert "--pusher-client-events" in client.error()[1]
 
 
@@ -253,7 +253,7 @@ def test_a_connection_has_100_channels_and_a_channel_100_members(scene):
     )
     assert {client.next()[0] for _ in range(100)} == {SUCCEEDED}
     assert client.refusal({"channel": "one-more"}) == 403
-    client.say("pusher:unsubscribe", {"channel": "presence-0"})
+    client.send_event("pusher:unsubscribe", {"channel": "presence-0"})
     client.join("one-more")
     statuses = set()
     while 429 not in statuses:
@@ -299,13 +299,13 @@ def test_strangers_who_do_not_read_a_long_cached_event_delay_nobody(scene):
 def test_a_slow_client_is_told_to_reconnect_and_misses_nothing_before(scene):
     node = scene.start("--stream-buffer", "64KiB")
     slow, quick, count = Client(node).join("news"), Client(node).join("news"), 0
-    while node.ask("GET", "/pusher/subscribers/news", token=scene.admin).json["count"] == 2:
+    while node.request("GET", "/pusher/subscribers/news", token=scene.admin).json["count"] == 2:
         trigger(node, "news", str(count), "x" * 10_000)
         assert quick.next()[0] == str(count)
         count += 1
-    heard = [event[0] for event in iter(slow.next, 4100)]
-    assert heard == [str(number) for number in range(len(heard))]
-    assert 0 < len(heard) < count
+    received = [event[0] for event in iter(slow.next, 4100)]
+    assert received == [str(number) for number in range(len(received))]
+    assert 0 < len(received) < count
 
 
 def test_the_many_clients_of_one_address_are_closed_when_they_make_a_channel_late(scene):
@@ -350,7 +350,7 @@ def test_signed_members_in_rooms_of_100_join_and_stay(scene):
         """These clients answer no ping, so they must show that they live."""
         if number % 200 == 0:
             for one in members:
-                one.say("pusher:pong")
+                one.send_event("pusher:pong")
 
     for number in range(count):
         origin = Origin(node, f"127.1.{number // 250}.{number % 250 + 1}", tls)
@@ -363,7 +363,10 @@ def test_signed_members_in_rooms_of_100_join_and_stay(scene):
         assert room == {f"user{n}": {"name": f"User {n}"} for n in range(first, first + 100)}
         room.clear()
         beat(number)
-    assert (scene.metric("streams_open"), node.ask("GET", "/admin/problems", token=scene.admin).json["problems"]) == (
+    assert (
+        scene.metric("streams_open"),
+        node.request("GET", "/admin/problems", token=scene.admin).json["problems"],
+    ) == (
         count,
         [],
     )
@@ -391,7 +394,7 @@ def test_a_signed_user_has_one_share_on_all_sockets_and_leaves_that_of_the_addre
 
 def test_a_flood_of_public_channels_does_not_delay_the_webhook_of_a_member(scene):
     receiver, permits = scene.enter_context(Receiver()), threading.Semaphore(0)
-    receiver.answers["/w"] = lambda _: (permits.acquire(timeout=TIMEOUT_S), (204, {}))[1]
+    receiver.replies["/w"] = lambda _: (permits.acquire(timeout=TIMEOUT_S), (204, {}))[1]
     node = scene.start(env=ENVIRONMENT | {"PUSHER_WEBHOOK_URL": receiver.url + "/w"})
     strangers = [Client(node) for _ in range(4)]
     for client in strangers:
@@ -427,7 +430,7 @@ def test_a_client_that_does_not_read_is_not_read_from_and_later_gets_every_answe
             assert client.receive() == pong
 
 
-def test_a_client_that_is_half_a_mebibyte_behind_still_hears_of_a_new_member(scene):
+def test_a_client_that_is_half_a_mebibyte_behind_still_learns_of_a_new_member(scene):
     node = scene.start()
     client = Client(Origin(node, "127.0.0.2", is_slow=True)).join(ROOM, "alice")
     witness = Client(node).join(ROOM, "alice")
@@ -445,14 +448,14 @@ def test_a_client_that_is_half_a_mebibyte_behind_still_hears_of_a_new_member(sce
 
 def test_http_and_redis_share_the_channels(scene):
     node = scene.start()
-    client, backend = Client(node).join("private-a"), granted("app", needletail="backend")
-    stream, redis, hearer = Stream(node, "/pusher/subscribe/private-a?raw=true", backend), Redis(node), Redis(node)
-    for link in redis, hearer:
+    client, backend = Client(node).join("private-a"), make_token("app", needletail="backend")
+    stream, redis, subscriber = Stream(node, "/pusher/subscribe/private-a?raw=true", backend), Redis(node), Redis(node)
+    for link in redis, subscriber:
         link("AUTH", "admin", ADMIN)
-    hearer("SUBSCRIBE", "__topic__:pusher/private-a")
+    subscriber("SUBSCRIBE", "__topic__:pusher/private-a")
     trigger(node, "private-a", "sold", "7")
     assert client.next() == ("sold", "private-a", "7")
-    assert [json.loads(stream.message()[1]), json.loads(hearer.reply()[2])] == [{"event": "sold", "data": "7"}] * 2
+    assert [json.loads(stream.message()[1]), json.loads(subscriber.reply()[2])] == [{"event": "sold", "data": "7"}] * 2
     for value, event in [
         ({"event": "a", "data": {"b": [1]}}, ("a", '{"b":[1]}')),
         ("text", ("message", "text")),
@@ -468,14 +471,14 @@ def test_a_log_with_the_name_of_a_channel_does_not_disturb_its_clients(scene):
     node = scene.start()
     client = Client(node).join("news")
     for _ in range(8):
-        assert node.ask("POST", "/pusher/append/news", {"value": "x" * 200_000}, scene.admin).status == 201
+        assert node.request("POST", "/pusher/append/news", {"value": "x" * 200_000}, scene.admin).status == 201
         trigger(node, "news")
         assert client.next() == ("news", "news", "")
 
 
 def test_a_read_rule_opens_only_public_channels(scene):
     node = scene.start()
-    user, guest = granted("alice"), granted("bob", read=["pusher/private-a"], write=["pusher/private-a"])
+    user, guest = make_token("alice"), make_token("bob", read=["pusher/private-a"], write=["pusher/private-a"])
     member = Client(node).join(ROOM, "alice", "a secret")
     trigger(node, "private-cache-a", data="a secret")
     hidden = [
@@ -489,8 +492,8 @@ def test_a_read_rule_opens_only_public_channels(scene):
         for token, status in (None, 401), (user, 403), (guest, 403):
             Stream(node, f"/pusher/subscribe/{key}", token, status=status)
     for rule in "authenticated", "public":
-        assert node.ask("PUT", "/pusher", {"read": rule, "write": "authenticated"}, scene.admin).status == 200
-        assert node.ask("GET", "/pusher", token=scene.admin).json["read"] == rule
+        assert node.request("PUT", "/pusher", {"read": rule, "write": "authenticated"}, scene.admin).status == 200
+        assert node.request("GET", "/pusher", token=scene.admin).json["read"] == rule
         stranger = None if rule == "public" else user
         for key in hidden:
             Stream(node, f"/pusher/subscribe/{key}", user, status=403)
@@ -498,19 +501,19 @@ def test_a_read_rule_opens_only_public_channels(scene):
             Stream(node, "/subscribe?topic=pusher/*", stranger),
             Stream(node, "/pusher/subscribe/private-a", guest),
         )
-        assert node.ask("PUT", f"/{rule}", {"read": "owner"}, scene.admin).status == 200
-        assert b"secret" not in node.ask("GET", "/pusher/store", token=stranger).body
+        assert node.request("PUT", f"/{rule}", {"read": "owner"}, scene.admin).status == 200
+        assert b"secret" not in node.request("GET", "/pusher/store", token=stranger).body
         assert [publish(node, token, "news", 1) for token in (None, user, guest)] == [401, 403, 403]
-        assert node.ask("PUT", "/pusher/key/news", {"value": 1}, user).status == 403
+        assert node.request("PUT", "/pusher/key/news", {"value": 1}, user).status == 403
         assert publish(node, guest, "private-a", 1) == 202
         assert own.next() == ("Published", "private-a")
 
-        def hears():
+        def receives():
             trigger(node, ROOM)
             trigger(node, "news")
             return select.select([everything.socket], [], [], 0.2)[0]
 
-        until(hears, "a public channel is not heard")
+        until(receives, "a public channel is not heard")
         assert everything.next() == ("Published", "news")
     redis = Redis(node)
     redis("PSUBSCRIBE", "__topic__:*")
@@ -528,29 +531,32 @@ def test_no_other_table_is_reached(scene):
     for op in "get", "subscribe":
         client.send(frame(json.dumps({"id": 1, "op": op, "table": "default", "key": "a"}).encode()))
         client.error()
-    client.say("pusher:subscribe", {"channel": "b", "table": "default", "prefix": ""})
+    client.send_event("pusher:subscribe", {"channel": "b", "table": "default", "prefix": ""})
     assert client.next()[0] == SUCCEEDED
     for table in "default", "app", "pusher":
         for key in "a", "b":
-            assert node.ask("PUT", f"/{table}/key/{key}", {"value": {"event": "x"}}, scene.admin).status == 201
-    assert node.ask("POST", "/default/publish/a", {"value": 1}, scene.admin).status == 202
+            assert node.request("PUT", f"/{table}/key/{key}", {"value": {"event": "x"}}, scene.admin).status == 201
+    assert node.request("POST", "/default/publish/a", {"value": 1}, scene.admin).status == 202
     trigger(node, "a")
-    assert [client.next()[:2], client.heard()] == [("news", "a"), []]
+    assert [client.next()[:2], client.drain_events()] == [("news", "a"), []]
 
 
 def test_without_the_variables_the_paths_are_ordinary_and_private_channels_stay_closed(scene):
     node = scene.start()
     trigger(node, "private-cache-a", data="a secret")
-    assert node.ask("PUT", "/pusher", {"read": "public"}, scene.admin).status == 200
+    assert node.request("PUT", "/pusher", {"read": "public"}, scene.admin).status == 200
     node.drain()
     node = scene.start(env={"ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY})
     Socket(node, path=PATH, status=404)
-    user = granted("alice")
-    assert [node.ask("PUT", f"/{table}/key/a", {"value": 1}, user).status for table in ("app", "apps")] == [201, 201]
+    user = make_token("alice")
+    assert [node.request("PUT", f"/{table}/key/a", {"value": 1}, user).status for table in ("app", "apps")] == [
+        201,
+        201,
+    ]
     assert [
-        b"a secret" in node.ask("GET", "/pusher/store", token=token).body for token in (scene.admin, user, None)
+        b"a secret" in node.request("GET", "/pusher/store", token=token).body for token in (scene.admin, user, None)
     ] == [True, False, False]
-    assert node.ask("PUT", "/pusher/key/member%2F%7Bpresence-room%7D%2Fbob", {"value": 1}, user).status == 403
+    assert node.request("PUT", "/pusher/key/member%2F%7Bpresence-room%7D%2Fbob", {"value": 1}, user).status == 403
 
 
 # Several nodes
@@ -561,15 +567,15 @@ def agree(clients, nodes, expected):
     for client in clients:
 
         def has_all():
-            client.heard()
+            client.drain_events()
             return client.members[ROOM] == {user: {"name": user} for user in expected}
 
-        until(has_all, "a client's list stays wrong", seconds=PATIENCE_S, pause=0.05)
+        until(has_all, "a client's list stays wrong", seconds=LONG_TIMEOUT_S, pause=0.05)
     for node in nodes:
         until(
             lambda: users(node) == sorted(expected),
             f"the list of {node.name} stays wrong",
-            seconds=PATIENCE_S,
+            seconds=LONG_TIMEOUT_S,
             pause=0.05,
         )
 
@@ -578,7 +584,7 @@ def members_come_and_go(cluster, victim):
     chance, tabs = random.Random(SEED), []
 
     def join(user, node):
-        tabs.append((str(user), node, Client(node, timeout=PATIENCE_S).join(ROOM, user, {"name": str(user)})))
+        tabs.append((str(user), node, Client(node, timeout=LONG_TIMEOUT_S).join(ROOM, user, {"name": str(user)})))
 
     def check():
         agree([client for _, _, client in tabs], cluster.living, {user for user, _, _ in tabs})
@@ -621,14 +627,14 @@ def test_events_cross_the_nodes_of_a_spread_cluster_also_while_it_grows(scene):
         for channel in channels:
             assert client.join(channel).next()[0] == "pusher:cache_miss"
     for sender, node in zip(clients, reversed(cluster.nodes)):
-        sender.say("client-a", "b", channel=channels[0])
+        sender.send_event("client-a", "b", channel=channels[0])
         others = [client for client in clients if client is not sender]
         assert [client.next() for client in others] == [("client-a", channels[0], "b")] * 3
         trigger(node, channels[0], "c", socket_id=sender.id)
         assert [client.next()[0] for client in others] == ["c"] * 3
     newcomer = cluster.add()
 
-    def all_hear():
+    def all_receive():
         for channel in channels:
             trigger(newcomer, channel, data=(data := str(time.monotonic())))
             assert [client.next() for client in clients] == [("news", channel, data)] * 4
@@ -636,16 +642,16 @@ def test_events_cross_the_nodes_of_a_spread_cluster_also_while_it_grows(scene):
 
     until(
         lambda: (
-            all_hear()
+            all_receive()
             and any(newcomer.address in group for group in newcomer.map()["groups"])
             and not newcomer.map()["moving"]
         ),
         "no group moves",
-        seconds=PATIENCE_S,
+        seconds=LONG_TIMEOUT_S,
     )
-    data = all_hear()
+    data = all_receive()
     until(
-        lambda: Client(cluster.strangers(channels[-1], "pusher")[0]).join(channels[-1]).next()[2] == data,
+        lambda: Client(cluster.non_holders(channels[-1], "pusher")[0]).join(channels[-1]).next()[2] == data,
         "the cache is old",
     )
     assert call(newcomer, "users/alice/terminate_connections", {}).status == 200
@@ -670,12 +676,12 @@ def test_nodes_that_disagree_about_the_app_refuse_to_join(scene):
         ],
         3,
     ):
-        start(number, environment, *flags, member=member).ends_with("disagree about Pusher's app")
+        start(number, environment, *flags, member=member).expect_exit("disagree about Pusher's app")
     start(7, APP, member=first).wait_ready()
 
 
 @pytest.mark.manual
-def test_a_client_takes_at_most_a_kilobyte_more_than_a_native_listener(scene, pytestconfig):
+def test_a_client_takes_at_most_a_kilobyte_more_than_a_native_subscriber(scene, pytestconfig):
     """--size sets the number of clients."""
     count = pytestconfig.getoption("size") or 5000
 

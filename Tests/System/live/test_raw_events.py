@@ -1,11 +1,11 @@
-"""Raw and named events, CORS, messages that are not stored, and listeners whose credentials expire."""
+"""Raw and named events, CORS, messages that are not stored, and subscribers whose credentials expire."""
 
 import json
 from contextlib import suppress
 
 from harness import until
 from harness.http1 import Connection, Origin
-from harness.listeners import Socket, Stream, granted
+from harness.subscribers import Socket, Stream, make_token
 from live.scene import KEYS, listening, messages_cross_protocols, refusal, texts
 
 # Raw and named events
@@ -118,9 +118,9 @@ def test_each_named_origin_may_send_credentials_also_when_refused(scene):
         ("https://c.example", None),
     ]:
         header = [f"Origin: {origin}"]
-        answers = [node.ask("PUT", f"/t/key/{key}", {"value": 1}, scene.alice, header) for key in KEYS]
+        answers = [node.request("PUT", f"/t/key/{key}", {"value": 1}, scene.alice, header) for key in KEYS]
         answers += [
-            node.ask(method, path, headers=more + header)
+            node.request(method, path, headers=more + header)
             for method, path, more in [
                 ("GET", "/t/key/k1", []),
                 ("OPTIONS", "/t/key/k", []),
@@ -128,14 +128,14 @@ def test_each_named_origin_may_send_credentials_also_when_refused(scene):
                 ("PUT", "/t/key/k", ["Content-Length: 99999999999"]),
             ]
         ]
-        answers += [Stream(node, path, scene.alice, header).answer for path in ("/t/subscribe", "/own/subscribe/k")]
+        answers += [Stream(node, path, scene.alice, header).reply for path in ("/t/subscribe", "/own/subscribe/k")]
         assert {allowed(answer) for answer in answers} == {(expected and origin, expected)}
 
 
 def test_a_star_among_the_origins_lets_all_others_read_without_credentials(scene):
     node = scene.start("--cors-origin", "*,https://a.example")
     for origin, expected in [("https://a.example", ("https://a.example", "true")), ("https://c.example", ("*", None))]:
-        headers = node.ask("GET", "/health", headers=[f"Origin: {origin}"]).headers
+        headers = node.request("GET", "/health", headers=[f"Origin: {origin}"]).headers
         assert (headers["access-control-allow-origin"], headers.get("access-control-allow-credentials")) == expected
 
 
@@ -144,7 +144,8 @@ def test_a_star_among_the_origins_lets_all_others_read_without_credentials(scene
 
 def fill(scene, count, value):
     assert (
-        scene.node.ask("POST", "/t/store", {f"k{number}": value for number in range(count)}, scene.alice).status == 200
+        scene.node.request("POST", "/t/store", {f"k{number}": value for number in range(count)}, scene.alice).status
+        == 200
     )
 
 
@@ -153,15 +154,15 @@ def stalled(node):
     return Origin(node, "127.0.0.1", is_slow=True)
 
 
-def test_messages_reach_a_listener_that_still_gets_its_records(scene):
+def test_messages_reach_a_subscriber_that_still_gets_its_records(scene):
     node = scene.start()
     fill(scene, 800, "x" * 1000)
     paths = "/t/subscribe", "/subscribe?topic=t/*&topic=t/z*&topic=t/z0"
-    listeners = [kind(stalled(node), path=path) for kind in (Stream, Socket) for path in paths]
+    subscribers = [kind(stalled(node), path=path) for kind in (Stream, Socket) for path in paths]
     keys = [f"z{number}" for number in range(8)]
     assert {scene.status("POST", f"/t/publish/{key}", 1) for key in keys} == {202}
-    for listener in listeners:
-        events = [listener.event() for _ in range(800 + len(keys))]
+    for subscriber in subscribers:
+        events = [subscriber.event() for _ in range(800 + len(keys))]
         assert sorted(event["key"] for event in events if event["event"] == "Published") == keys
 
 
@@ -217,8 +218,8 @@ def test_a_message_reaches_every_protocol_from_every_protocol(scene):
     assert stream.message() == (None, "/wA=")
     assert scene.status("POST", "/t/publish/k", "x" * 70_000) == 413
     assert [
-        refusal(redis, "PUBLISH", *words)
-        for words in [("__topic__:t", 1), ("__topic__:_accounts/a", 1), ("__topic__:t/k", "x" * 70_000)]
+        refusal(redis, "PUBLISH", *arguments)
+        for arguments in [("__topic__:t", 1), ("__topic__:_accounts/a", 1), ("__topic__:t/k", "x" * 70_000)]
     ] == ["ERR"] * 3
 
 
@@ -227,9 +228,9 @@ def test_a_message_needs_the_rights_that_a_record_would(scene):
     scene.rules("own", read="owner")
     scene.rules("rooms", read="granted", write="granted")
     scene.put("/own/key/hers", 1)
-    guest = granted("guest", read=["rooms/7"], write=["rooms/7"])
+    guest = make_token("guest", read=["rooms/7"], write=["rooms/7"])
     assert [
-        node.ask("POST", "/own/publish/k", {"value": 1}).status,
+        node.request("POST", "/own/publish/k", {"value": 1}).status,
         scene.status("POST", "/own/publish/hers", 1, scene.bob),
         scene.status("POST", "/rooms/publish/7", 1),
         scene.status("POST", "/rooms/publish/8", 1, guest),
@@ -246,7 +247,7 @@ def test_a_message_needs_the_rights_that_a_record_would(scene):
     redis("PSUBSCRIBE", "*")
     redis("SUBSCRIBE", "__topic__:rooms/7")
     until(
-        lambda: node.ask("GET", "/rooms/subscribers/7", token=scene.admin).json == {"count": 1},
+        lambda: node.request("GET", "/rooms/subscribers/7", token=scene.admin).json == {"count": 1},
         "the guest does not listen",
     )
     assert scene.status("POST", "/rooms/publish/7", "secret", guest) == 202
@@ -269,7 +270,7 @@ def test_a_message_is_not_replayed(scene):
     assert (event["event"], event["value"]["value"], other.next()) == ("Updated", 2, ("Published", "k"))
 
 
-def test_a_slow_listener_is_told_how_many_messages_it_lost_and_still_gets_the_record(scene):
+def test_a_slow_subscriber_is_told_how_many_messages_it_lost_and_still_gets_the_record(scene):
     node = scene.start()
     scene.put("/t/key/k", 0)
     streams, http = [Stream(node, "/t/subscribe/k"), Stream(node, "/t/subscribe")], Connection(node)
@@ -295,11 +296,11 @@ def test_a_slow_listener_is_told_how_many_messages_it_lost_and_still_gets_the_re
 def test_a_stream_that_outlives_its_token_shows_only_public_records(scene):
     node, short = (
         scene.start("--test-routes", "--heartbeat", "1h", "--idle-timeout", "1h", shards=1),
-        granted("root", 600, needletail="admin"),
+        make_token("root", 600, needletail="admin"),
     )
     redis = scene.redis()
     redis("SET", "hidden", 1)
-    assert node.ask("GET", "/default/key/hidden").status != 200
+    assert node.request("GET", "/default/key/hidden").status != 200
     streams, idle = (
         [Stream(node, "/default/subscribe", short), Socket(node, short, "/default/subscribe")],
         Socket(node, short),
@@ -314,7 +315,7 @@ def test_a_stream_that_outlives_its_token_shows_only_public_records(scene):
 
 def test_a_stream_ends_when_a_new_rule_denies_one_of_its_topics(scene):
     node = scene.start()
-    carol = granted("carol", read=["for-granted/other"])
+    carol = make_token("carol", read=["for-granted/other"])
     for rule, token in ("admin", scene.bob), ("granted", carol), ("owner", scene.bob):
         table = "for-" + rule
         for key in KEYS:
@@ -324,7 +325,7 @@ def test_a_stream_ends_when_a_new_rule_denies_one_of_its_topics(scene):
         sockets = [Socket(node, token, paths[0]), Socket(node, token)]
         assert sockets[1]("subscribe", table=table, key="k0") == 200
         allowed = Stream(node, paths[0], scene.alice if rule == "owner" else scene.admin)
-        assert {listener.event()["event"] for listener in [*streams, *sockets, allowed]} == {"Updated"}
+        assert {subscriber.event()["event"] for subscriber in [*streams, *sockets, allowed]} == {"Updated"}
         scene.rules(table, read=rule)
         assert [stream.message() for stream in streams] == [None] * len(KEYS)
         assert [socket_.receive() for socket_ in sockets] == [1008, 1008]
@@ -350,9 +351,9 @@ def test_a_redis_subscriber_ends_with_its_api_key(scene):
     node = scene.start("--test-routes", shards=1)
     # A key can't subscribe, but it can take over a connection that has.
     subscriber = scene.redis("bob")
-    key = node.ask("POST", "/apikeys", {"name": "a day", "expires_in_days": 1}, scene.alice).json["key"]
-    for command, word in ("HELLO", "3"), ("SUBSCRIBE", "__topic__:t/k"), ("AUTH", key):
-        subscriber.socket.sendall(f"*2\r\n${len(command)}\r\n{command}\r\n${len(word)}\r\n{word}\r\n".encode())
+    key = node.request("POST", "/apikeys", {"name": "a day", "expires_in_days": 1}, scene.alice).json["key"]
+    for command, argument in ("HELLO", "3"), ("SUBSCRIBE", "__topic__:t/k"), ("AUTH", key):
+        subscriber.socket.sendall(f"*2\r\n${len(command)}\r\n{command}\r\n${len(argument)}\r\n{argument}\r\n".encode())
     until(lambda: subscriber.line() == b"+OK", "the key is refused")
     assert scene.status("POST", "/t/publish/k", 77) == 202
     until(lambda: subscriber.line() == b"77", "no message comes")

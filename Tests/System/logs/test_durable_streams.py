@@ -15,13 +15,13 @@ from contextlib import closing
 import pytest
 
 from harness import SEED, until
-from harness.http1 import Answer, Connection, request
-from harness.listeners import SIGNING_KEY, EventReader, granted
+from harness.http1 import Connection, Reply, encode_request
 from harness.machine import engine
-from harness.members import ADMIN, PATIENCE_S, Member, eventually
+from harness.members import ADMIN, LONG_TIMEOUT_S, Member, eventually
 from harness.node import Node, binary
 from harness.resp import Redis, Refusal
 from harness.small_disk import Mount
+from harness.subscribers import SIGNING_KEY, EventReader, make_token
 
 JSON, TEXT, BYTES = ({"Content-Type": name} for name in ("application/json", "text/plain", "application/octet-stream"))
 
@@ -33,7 +33,7 @@ def start(home, *options):
 
 
 def log_in(node, user):
-    return node.ask("POST", f"/auth/{user}", {"secret": ADMIN}).json["token"]
+    return node.request("POST", f"/auth/{user}", {"secret": ADMIN}).json["token"]
 
 
 def producer(sequence, name="p"):
@@ -45,16 +45,16 @@ class Client:
         self.node, self.fields = node, {"Authorization": "Bearer " + token} if token else {}
 
     def open(self, method, path, fields=None, body=None):
-        link = http.client.HTTPConnection(self.node.host, self.node.port, timeout=PATIENCE_S)
+        link = http.client.HTTPConnection(self.node.host, self.node.port, timeout=LONG_TIMEOUT_S)
         link.request(method, path, body, {**self.fields, **(fields or {}), "Connection": "close"})
         return link.getresponse()
 
-    def ask(self, *request):
+    def request(self, *request):
         with closing(self.open(*request)) as reply:
-            return Answer(reply.status, reply.headers, reply.read())
+            return Reply(reply.status, reply.headers, reply.read())
 
     def __call__(self, status, *request):
-        answer = self.ask(*request)
+        answer = self.request(*request)
         assert answer.status == status, f"{request[:3]} was answered {answer}"
         return answer
 
@@ -75,7 +75,7 @@ class Client:
 
 def events(reply):
     """Name and data of each event, until the reply ends."""
-    reader = EventReader((line.rstrip(b"\n") for line in reply), timeout=PATIENCE_S)
+    reader = EventReader((line.rstrip(b"\n") for line in reply), timeout=LONG_TIMEOUT_S)
     return ((name, data.encode()) for name, data in iter(reader.message, None))
 
 
@@ -88,7 +88,7 @@ def test_rules_owners_and_topic_lists_hold(home):
         assert (shown["Cache-Control"][:7], shown["Content-Security-Policy"][:7]) == ("public,", "sandbox")
         for method in "PUT", "POST", "DELETE":
             bob(401, method, "/t/log/a", TEXT, "x")
-        assert node.ask("PUT", "/t", {"read": "owner"}, log_in(node, "admin")).status == 200
+        assert node.request("PUT", "/t", {"read": "owner"}, log_in(node, "admin")).status == 200
         assert alice(200, "GET", "/t/log/a").headers["Cache-Control"][:8] == "private,"
         for method, query in (
             ("HEAD", ""),
@@ -102,8 +102,8 @@ def test_rules_owners_and_topic_lists_hold(home):
         bob.fork(403, "/open/log/stolen", "/t/log/a")
         bob(404, "GET", "/open/log/stolen")
 
-        assert node.ask("PUT", "/g", {"read": "granted", "write": "granted"}, log_in(node, "admin")).status == 200
-        writer = Client(node, granted("carol", read=["g/mine*"], write=["g/mine*", "g/other"]))
+        assert node.request("PUT", "/g", {"read": "granted", "write": "granted"}, log_in(node, "admin")).status == 200
+        writer = Client(node, make_token("carol", read=["g/mine*"], write=["g/mine*", "g/other"]))
         for key in "mine", "other":
             writer(201, "PUT", "/g/log/" + key, TEXT, "x")
         writer(403, "PUT", "/g/log/third")
@@ -129,7 +129,7 @@ def test_a_live_reader_gets_nothing_after_its_table_is_closed(home):
         alice(201, "PUT", "/t/log/a", TEXT)
         stream = events(Client(node).open("GET", "/t/log/a?offset=-1&live=sse"))
         assert next(stream)[0] == "control"
-        assert node.ask("PUT", "/t", {"read": "owner"}, log_in(node, "admin")).status == 200
+        assert node.request("PUT", "/t", {"read": "owner"}, log_in(node, "admin")).status == 200
         alice(204, "POST", "/t/log/a", {**TEXT, "Stream-Closed": "true"}, "secret")
         assert [event for event in stream if event[0] == "data"] == []
 
@@ -151,7 +151,7 @@ def test_the_three_ways_reach_one_log_and_retention_gives_410(home):
     with start(home) as node, closing(Redis(node)) as redis:
         token = log_in(node, "alice")
         alice = Client(node, token)
-        first = node.ask("POST", "/default/append/a", {"value": 1}, token).json["offset"]
+        first = node.request("POST", "/default/append/a", {"value": 1}, token).json["offset"]
         redis("AUTH", ADMIN)
         redis("XADD", "a", "*", "name", "value")
         alice(204, "POST", "/default/log/a", JSON, " [3, [4]] ")
@@ -161,7 +161,7 @@ def test_the_three_ways_reach_one_log_and_retention_gives_410(home):
         alice(410, "GET", f"/default/log/a?offset={first}")
         alice.fork(201, "/default/log/b", "/default/log/a")
         assert (alice.messages("/default/log/a"), alice.messages("/default/log/b")) == ([[4], 5], [[4], 5])
-        assert node.ask("PUT", "/default/key/plain", {"value": 1}, token).status == 201
+        assert node.request("PUT", "/default/key/plain", {"value": 1}, token).status == 201
         for method in "GET", "PUT", "POST", "DELETE":
             alice(409, method, "/default/log/plain", JSON, "1")
 
@@ -188,14 +188,14 @@ def test_pipelined_requests_keep_their_order_around_a_long_poll(home):
         for key in "abcd":
             path = "/t/log/" + key
             link.send(
-                request("PUT", path, [0], token)
-                + request("POST", path, 1, token)
-                + request("GET", path)
-                + request("GET", path + "?offset=now&live=long-poll")
-                + request("DELETE", path, None, token)
+                encode_request("PUT", path, [0], token)
+                + encode_request("POST", path, 1, token)
+                + encode_request("GET", path)
+                + encode_request("GET", path + "?offset=now&live=long-poll")
+                + encode_request("DELETE", path, None, token)
             )
             assert (link.read().status, link.read().status, link.read().json) == (201, 204, [0, 1])
-            until(lambda: node.ask("GET", "/t/subscribers/" + key).json["count"] == 1, "the poll does not wait")
+            until(lambda: node.request("GET", "/t/subscribers/" + key).json["count"] == 1, "the poll does not wait")
             Client(node, token)(204, "POST", path, JSON, "2")
             assert (link.read().json, link.read().status) == ([2], 204)
 
@@ -203,9 +203,9 @@ def test_pipelined_requests_keep_their_order_around_a_long_poll(home):
 def test_a_drain_answers_a_long_poll_and_ends_events(home):
     with start(home) as node, closing(Connection(node)) as link:
         Client(node, log_in(node, "alice"))(201, "PUT", "/t/log/a", TEXT)
-        link.send(request("GET", "/t/log/a?offset=now&live=long-poll"))
+        link.send(encode_request("GET", "/t/log/a?offset=now&live=long-poll"))
         stream = events(Client(node).open("GET", "/t/log/a?offset=now&live=sse"))
-        until(lambda: node.ask("GET", "/t/subscribers/a").json["count"] == 2, "the readers do not wait")
+        until(lambda: node.request("GET", "/t/subscribers/a").json["count"] == 2, "the readers do not wait")
         node.drain()
         assert link.read().status == 204
         assert [data for _, data in stream if b"streamClosed" in data] == []
@@ -250,7 +250,9 @@ def test_new_producers_end_at_the_quota(home):
     with start(home, "--quota-bytes", "16KiB") as node:
         alice = Client(node, log_in(node, "alice"))
         alice(201, "PUT", "/t/log/a?keep=1", JSON)
-        statuses = [alice.ask("POST", "/t/log/a", producer(0, f"{number:0200}"), "1").status for number in range(100)]
+        statuses = [
+            alice.request("POST", "/t/log/a", producer(0, f"{number:0200}"), "1").status for number in range(100)
+        ]
         assert (statuses[0], statuses[-1]) == (200, 507)
 
 
@@ -269,17 +271,17 @@ class Producing(threading.Thread):
     def __exit__(self, *_):
         """After a failure, no node may be left to acknowledge the last request."""
         self.is_abandoned = True
-        self.join(PATIENCE_S)
+        self.join(LONG_TIMEOUT_S)
 
     def run(self):
         turn, is_open = 0, False
         while (self.is_running or is_open) and not self.refusal and not self.is_abandoned:
             try:
-                answer = self.clients[turn % len(self.clients)].ask(
+                answer = self.clients[turn % len(self.clients)].request(
                     "POST", self.path, producer(self.count), str(self.count)
                 )
             except (OSError, http.client.HTTPException):
-                answer = Answer(503, {}, b"")
+                answer = Reply(503, {}, b"")
             is_open = answer.status == 503
             if is_open:
                 turn += 1
@@ -296,7 +298,7 @@ class Producing(threading.Thread):
 
     def end(self):
         self.is_running = False
-        self.join(PATIENCE_S)
+        self.join(LONG_TIMEOUT_S)
         return list(range(self.count))
 
 
@@ -304,7 +306,7 @@ def test_an_append_that_a_full_node_refuses_is_not_stored(home):
     with start(home, "--max-memory", "8MiB") as node:
         alice, admin = Client(node, log_in(node, "alice")), Redis(node)
         admin("AUTH", "admin", ADMIN)
-        # These leave room in the log's own record, so only what remembers the append needs memory.
+        # These leave space in the log's own record, so only what remembers the append needs memory.
         alice(201, "PUT", "/t/log/a", JSON, json.dumps("x" * 2000))
         for number in range(10):
             alice(200, "POST", "/t/log/a", producer(number), "0")
@@ -325,7 +327,7 @@ def test_an_append_that_a_full_node_refuses_is_not_stored(home):
             ],
             1,
         ):
-            statuses = [alice.ask("POST", "/t/log/a", fields, str(value)).status for _ in range(3)]
+            statuses = [alice.request("POST", "/t/log/a", fields, str(value)).status for _ in range(3)]
             assert (statuses, alice.messages("/t/log/a").count(value)) == (statuses, int(min(statuses) < 300))
         assert 507 in statuses
 
@@ -345,7 +347,7 @@ def test_an_append_that_a_full_disk_refuses_is_not_stored(home):
                 disk.fill()
                 for value in "x" * 100_000, "x" * size, 1:
                     while (
-                        alice.ask(
+                        alice.request(
                             "POST", "/t/log/a", {**producer(count), "Stream-Seq": f"{count:0200}"}, json.dumps(value)
                         ).status
                         == 200
@@ -360,13 +362,13 @@ def test_an_append_that_a_full_disk_refuses_is_not_stored(home):
 
 def test_the_description_of_the_api_says_that_a_read_may_give_events(home):
     with start(home) as node:
-        read = node.ask("GET", "/openapi.json").json["paths"]["/{table}/log/{key}"]["get"]
+        read = node.request("GET", "/openapi.json").json["paths"]["/{table}/log/{key}"]["get"]
         assert list(read["responses"]["200"]["content"]) == ["application/json", "text/event-stream"]
 
 
 def test_an_admin_by_the_application_s_token_has_no_quota(home):
     with start(home, "--quota-keys", "1", "--quota-bytes", "10KB") as node:
-        admin, user = Client(node, granted("boss", needletail="admin")), Client(node, granted("boss"))
+        admin, user = Client(node, make_token("boss", needletail="admin")), Client(node, make_token("boss"))
         value = json.dumps({"value": "x" * 20_000})
         for key in "ab":
             admin(201, "PUT", "/t/key/" + key, JSON, value)
@@ -412,7 +414,7 @@ def test_many_readers_of_long_entries_each_get_their_own(home):
         ]
         readers = [Connection(node) for _ in range(24)]
         for number, reader in enumerate(readers):
-            reader.send(request("GET", "/t/log/a?offset=" + offsets[number % 3]))
+            reader.send(encode_request("GET", "/t/log/a?offset=" + offsets[number % 3]))
         for number, reader in enumerate(readers):
             assert reader.read().body == b"%d" % (number % 3) * 1_200_000
 
@@ -426,7 +428,7 @@ def test_a_producer_doubles_and_loses_nothing_over_kills(home):
             for _ in range(4):
                 producing.go_on(50)
                 node.kill()
-                node.words[1] = f"{node.host}:{node.port}"
+                node.argv[1] = f"{node.host}:{node.port}"
                 node.start()
             producing.go_on(5)
             wanted = producing.end()
@@ -442,14 +444,15 @@ def test_producers_readers_and_forks_change_nodes_in_a_cluster(home):
             node.start(None if node is nodes[0] else nodes[0]).wait_ready()
         admin, token = log_in(nodes[0], "admin"), log_in(nodes[0], "alice")
         eventually(
-            lambda: nodes[0].ask("PUT", "/strong", {"consistency": "strong"}, admin).status == 200, "no strong table"
+            lambda: nodes[0].request("PUT", "/strong", {"consistency": "strong"}, admin).status == 200,
+            "no strong table",
         )
         clients = [Client(node, token) for node in nodes]
         for node in nodes:
             eventually(
                 lambda: (
-                    node.ask("GET", "/strong").json.get("consistency") == "strong"
-                    and node.ask("GET", "/apikeys", token=token).status == 200
+                    node.request("GET", "/strong").json.get("consistency") == "strong"
+                    and node.request("GET", "/apikeys", token=token).status == 200
                 ),
                 "a node lacks the rule or the user",
             )

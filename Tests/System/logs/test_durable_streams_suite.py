@@ -70,7 +70,7 @@ def suite(home, pytestconfig):
 
 
 def log_in(node, user):
-    return node.ask("POST", f"/auth/{user}", {"secret": ADMIN}).json["token"]
+    return node.request("POST", f"/auth/{user}", {"secret": ADMIN}).json["token"]
 
 
 @pytest.fixture(params=["single", "eventual", "strong", "spread"])
@@ -90,7 +90,7 @@ def target(request, home):
             for node in nodes:
                 node.start(None if node is nodes[0] else nodes[0]).wait_ready()
             admin, rules = log_in(node, "admin"), {"consistency": request.param}
-            eventually(lambda: node.ask("PUT", "/suite", rules, admin).status == 200, "the table is not made")
+            eventually(lambda: node.request("PUT", "/suite", rules, admin).status == 200, "the table is not made")
             yield node
 
 

@@ -14,7 +14,7 @@ from harness.members import ADMIN, Redis
 from harness.node import Node, binary
 
 
-class Place(ExitStack):
+class Sandbox(ExitStack):
     """A folder, and the nodes that run in it."""
 
     def __init__(self, folder):
@@ -28,9 +28,9 @@ class Place(ExitStack):
 
 
 @pytest.fixture
-def place(home):
-    with Place(home) as place:
-        yield place
+def sandbox(home):
+    with Sandbox(home) as sandbox:
+        yield sandbox
 
 
 class User(resp.Redis):
@@ -41,21 +41,21 @@ class User(resp.Redis):
 
     def left(self):
         """The keys and the bytes that her quota still allows."""
-        headers = self.node.ask("GET", "/usage", None, self.token).headers
+        headers = self.node.request("GET", "/usage", None, self.token).headers
         return int(headers["quota-keys-remaining"]), int(headers["quota-bytes-remaining"])
 
 
 QUOTA = ["--quota-keys", "10", "--quota-bytes", "1MiB"]
 
 
-def refusal(redis, *words):
+def refusal(redis, *arguments):
     with pytest.raises(resp.Refusal) as refused:
-        redis(*words)
+        redis(*arguments)
     return str(refused.value)
 
 
-def test_a_log_survives_a_snapshot_a_kill_another_number_of_shards_and_a_backup(place):
-    node = place.node()
+def test_a_log_survives_a_snapshot_a_kill_another_number_of_shards_and_a_backup(sandbox):
+    node = sandbox.node()
     redis, keys = Redis(node), [f"log{n}" for n in range(6)]
     for key in keys:
         fill(redis, key, 100, 1000)
@@ -78,17 +78,17 @@ def test_a_log_survives_a_snapshot_a_kill_another_number_of_shards_and_a_backup(
 
     for shards in [3, 1]:
         node.kill()
-        check(node := place.node(shards=shards))
-    for words in [
+        check(node := sandbox.node(shards=shards))
+    for arguments in [
         ["backup", f"http://127.0.0.1:{node.port}", "backup", "--dir", node.directory],
         ["restore", "backup", "restored"],
     ]:
-        subprocess.run([binary(), *words], cwd=place.folder, check=True, capture_output=True)
-    check(place.node(name="restored"))
+        subprocess.run([binary(), *arguments], cwd=sandbox.folder, check=True, capture_output=True)
+    check(sandbox.node(name="restored"))
 
 
-def test_however_a_log_ends_its_owner_gets_the_quota_back(place):
-    node = place.node(*QUOTA)
+def test_however_a_log_ends_its_owner_gets_the_quota_back(sandbox):
+    node = sandbox.node(*QUOTA)
     ada, admin = User(node), Redis(node)
     whole = ada.left()
     for ending in [[("DEL", "log")], [("PEXPIRE", "log", 1)], [("SET", "log", 1), ("DEL", "log")], [("FLUSHALL",)]]:
@@ -101,22 +101,22 @@ def test_however_a_log_ends_its_owner_gets_the_quota_back(place):
         until(lambda: ada.left() == whole, f"pages stay after {ending}", pause=0.05)
 
 
-def test_pages_go_although_the_node_is_killed_right_after_the_delete(place):
-    node = place.node(*QUOTA)
+def test_pages_go_although_the_node_is_killed_right_after_the_delete(sandbox):
+    node = sandbox.node(*QUOTA)
     ada = User(node)
     whole = ada.left()
     fill(ada, "log", 200, 1000)
     ada.pipeline(("SET", "log", 1), ("DEL", "log"))
     node.kill()
-    ada = User(place.node(*QUOTA, shards=3))
+    ada = User(sandbox.node(*QUOTA, shards=3))
     until(lambda: ada.left() == whole, "pages stay", pause=0.05)
 
 
-def test_each_record_takes_64_more_bytes_of_the_quota(place):
+def test_each_record_takes_64_more_bytes_of_the_quota(sandbox):
     options = ["--quota-keys", "100", "--quota-bytes", str(10 * (2 + 1 + 64))]
-    node = place.node(*options)
+    node = sandbox.node(*options)
     ada = User(node)
-    eleven = [word for letter in "abcdefghijk" for word in ("k" + letter, "v")]
+    eleven = [argument for letter in "abcdefghijk" for argument in ("k" + letter, "v")]
     assert ("quota" in refusal(ada, "MSET", *eleven), ada.left()) == (True, (100, 670))
     ada("MSET", *eleven[:20])
     assert "quota" in refusal(ada, "SET", "k", "")
@@ -124,18 +124,18 @@ def test_each_record_takes_64_more_bytes_of_the_quota(place):
     ada("DEL", "kb")
     assert ada.left() == (91, 67)
     node.kill()
-    assert User(place.node(*options)).left() == (91, 67)
+    assert User(sandbox.node(*options)).left() == (91, 67)
 
 
-def test_a_quota_above_a_quarter_of_a_shard_gives_a_warning(place):
+def test_a_quota_above_a_quarter_of_a_shard_gives_a_warning(sandbox):
     for quota, warns in ("8MiB", False), ("9MiB", True):
-        node = place.node("--max-memory", "64MiB", "--quota-bytes", quota, shards=2)
+        node = sandbox.node("--max-memory", "64MiB", "--quota-bytes", quota, shards=2)
         assert ("warn one quota can fill" in node.log()) == warns
         node.kill()
 
 
-def test_a_log_stops_at_the_quota_and_goes_on_when_it_is_trimmed(place):
-    ada = User(place.node(*QUOTA))
+def test_a_log_stops_at_the_quota_and_goes_on_when_it_is_trimmed(sandbox):
+    ada = User(sandbox.node(*QUOTA))
     fill(ada, "log", 10, 100_000)
     assert "quota" in refusal(ada, "XADD", "log", "*", "n", f"{10:100000}")
     for n in range(10, 30):
@@ -143,8 +143,8 @@ def test_a_log_stops_at_the_quota_and_goes_on_when_it_is_trimmed(place):
     assert numbers(ada, "log") == list(range(20, 30))
 
 
-def test_a_log_stops_at_the_memory_limit_and_loses_nothing(place):
-    redis, count = Redis(place.node("--max-memory", "8MiB", shards=1)), 0
+def test_a_log_stops_at_the_memory_limit_and_loses_nothing(sandbox):
+    redis, count = Redis(sandbox.node("--max-memory", "8MiB", shards=1)), 0
     try:
         while count < 1000:
             redis("XADD", "log", "*", "n", f"{count:10000}")
@@ -157,16 +157,16 @@ def test_a_log_stops_at_the_memory_limit_and_loses_nothing(place):
     until(lambda: accepts(redis), "the memory of trimmed entries does not come back", pause=0.05)
 
 
-def test_a_log_that_is_deleted_or_overwritten_can_be_filled_again_at_once(place):
-    redis = Redis(place.node("--max-memory", "48MiB"))
+def test_a_log_that_is_deleted_or_overwritten_can_be_filled_again_at_once(sandbox):
+    redis = Redis(sandbox.node("--max-memory", "48MiB"))
     # With keys of both shards, DEL is a transaction.
     others = [f"other{n}" for n in range(16)]
     for ending in [[("DEL", "log", *others)], [("SET", "log", 1), ("DEL", "log")]]:
         for _ in range(12):
             fill(redis, "log", 400, 10_000)
             assert redis("XLEN", "log") == 400
-            for words in ending:
-                redis(*words)
+            for arguments in ending:
+                redis(*arguments)
 
 
 def accepts(redis):
@@ -176,8 +176,8 @@ def accepts(redis):
         return False
 
 
-def test_eviction_takes_whole_logs_and_never_a_part(place):
-    redis = Redis(place.node("--max-memory", "8MiB", "--eviction", "lru", shards=1))
+def test_eviction_takes_whole_logs_and_never_a_part(sandbox):
+    redis = Redis(sandbox.node("--max-memory", "8MiB", "--eviction", "lru", shards=1))
     keys = [f"log{n}" for n in range(60)]
     for key in keys:
         for n in range(15):
@@ -190,8 +190,8 @@ def test_eviction_takes_whole_logs_and_never_a_part(place):
         assert redis("XLEN", key) == len(found)
 
 
-def test_a_short_log_can_be_renamed_and_a_long_one_says_why_not(place):
-    redis = Redis(place.node(shards=3))
+def test_a_short_log_can_be_renamed_and_a_long_one_says_why_not(sandbox):
+    redis = Redis(sandbox.node(shards=3))
     fill(redis, "short", 3, 10)
     fill(redis, "long", 30, 1000)
     for target in ["{short}1", "a", "b", "c"]:
@@ -199,36 +199,36 @@ def test_a_short_log_can_be_renamed_and_a_long_one_says_why_not(place):
         redis("RENAME", target, "moved")
         redis("XADD", "moved", "*", "n", 3)
         assert (numbers(redis, "moved"), numbers(redis, "short")) == ([0, 1, 2, 3], [0, 1, 2])
-    for words in [("MOVE", "long", 1)] + [
+    for arguments in [("MOVE", "long", 1)] + [
         (verb, "long", to) for verb in ["COPY", "RENAME"] for to in ["{long}1", "a", "b", "c"]
     ]:
-        assert "cannot be renamed" in refusal(redis, *words)
+        assert "cannot be renamed" in refusal(redis, *arguments)
     assert (redis("TYPE", "long"), numbers(redis, "long"), redis("DBSIZE")) == ("stream", list(range(30)), 3)
-    for words in [
+    for arguments in [
         ("GET", "long"),
         ("LPUSH", "long", 1),
         ("HGETALL", "long"),
         ("SORT", "long"),
         ("ZUNION", 2, "a", "long"),
     ]:
-        assert refusal(redis, *words)[:9] == "WRONGTYPE"
+        assert refusal(redis, *arguments)[:9] == "WRONGTYPE"
 
 
-def test_old_entries_go_although_nobody_writes(place):
-    node = place.node(*QUOTA)
+def test_old_entries_go_although_nobody_writes(sandbox):
+    node = sandbox.node(*QUOTA)
     ada = User(node)
     whole = ada.left()
     for _ in range(50):
-        assert node.ask("POST", "/default/append/log?keep_for=2s", {"value": "x" * 2000}, ada.token).status == 201
+        assert node.request("POST", "/default/append/log?keep_for=2s", {"value": "x" * 2000}, ada.token).status == 201
     node.kill()
-    ada = User(place.node(*QUOTA))
+    ada = User(sandbox.node(*QUOTA))
     until(lambda: ada("XLEN", "log") == 0 and whole[1] - ada.left()[1] < 1000, "old entries stay", pause=0.05)
 
 
 @pytest.mark.gate
 @pytest.mark.measure
-def test_deleted_entries_cost_only_the_reader_who_passes_them(place):
-    node, count = place.node(), 10_500
+def test_deleted_entries_cost_only_the_reader_who_passes_them(sandbox):
+    node, count = sandbox.node(), 10_500
     ada = User(node)
     for start in range(1, count, 500):
         ada.pipeline(*[("XADD", "s", n, "f", "") for n in range(start, start + 500)])
@@ -236,11 +236,11 @@ def test_deleted_entries_cost_only_the_reader_who_passes_them(place):
         ada("XDEL", "s", *range(start, min(start + 5000, count)))
     ada("XGROUP", "CREATE", "s", "g", 0)
 
-    def processor_s(*words):
+    def processor_s(*arguments):
         threads = list(pathlib.Path(f"/proc/{node.process.pid}/task").glob("*/schedstat"))
         used = lambda: sum(int(thread.read_text().split()[0]) for thread in threads) / 1e9
         before = used()
-        assert ada(*words) == []
+        assert ada(*arguments) == []
         return used() - before
 
     # Both ids are equally hard to find, but only the first is deleted.
@@ -255,8 +255,8 @@ def test_deleted_entries_cost_only_the_reader_who_passes_them(place):
     assert ada("XTRIM", "s", "MINID", "~", count) == 1
 
 
-def test_a_group_that_the_quota_refuses_leaves_nothing_behind(place):
-    ada = User(place.node(*QUOTA))
+def test_a_group_that_the_quota_refuses_leaves_nothing_behind(sandbox):
+    ada = User(sandbox.node(*QUOTA))
     ada("XADD", "old", "*", "f", 1)
     ada("SET", "ballast", "x" * (ada.left()[1] - 1000))
     for key in "new", "old":
@@ -265,8 +265,8 @@ def test_a_group_that_the_quota_refuses_leaves_nothing_behind(place):
     assert (ada("EXISTS", "new"), info[info.index("groups") + 1]) == (0, 0)
 
 
-def test_a_restore_that_the_quota_refuses_keeps_the_old_value(place):
-    ada = User(place.node(*QUOTA))
+def test_a_restore_that_the_quota_refuses_keeps_the_old_value(sandbox):
+    ada = User(sandbox.node(*QUOTA))
     ada("XADD", "s", "*", "f", "x" * 20_000)
     payload = ada("DUMP", "s").encode(errors="surrogateescape")
     ada("SET", "k", "old")
@@ -278,11 +278,11 @@ def test_a_restore_that_the_quota_refuses_keeps_the_old_value(place):
 
 
 @pytest.mark.manual
-def test_the_memory_of_an_entry(place):
+def test_the_memory_of_an_entry(sandbox):
     """It only prints what an entry takes beyond its own bytes."""
     for size, count in [(16, 2_000_000), (256, 500_000), (1024, 200_000)]:
-        node = place.node("--fsync", "no", name=f"data{size}", shards=1)
-        redis, before = Redis(node), node.ask("GET", "/metrics").json["keyspace_bytes"]
+        node = sandbox.node("--fsync", "no", name=f"data{size}", shards=1)
+        redis, before = Redis(node), node.request("GET", "/metrics").json["keyspace_bytes"]
         # The field `n` and the two lengths take 3 bytes, or 4 from 128 bytes on.
         batch = resp.encoded("XADD", "log", "*", "n", "x" * (size - 3 - (size > 130))) * 1000
         for _ in range(count // 1000):
@@ -290,6 +290,6 @@ def test_the_memory_of_an_entry(place):
             for _ in range(1000):
                 redis.reply()
         time.sleep(2)
-        taken = node.ask("GET", "/metrics").json["keyspace_bytes"] - before
+        taken = node.request("GET", "/metrics").json["keyspace_bytes"] - before
         print(f"{count} entries of {size} bytes: {taken / count - size:.1f} bytes more for each", flush=True)
         node.kill()

@@ -10,11 +10,11 @@ from urllib.parse import quote
 import pytest
 
 from harness import until
-from harness.http1 import Connection, request
-from harness.listeners import EventReader, Socket, Stream
+from harness.http1 import Connection, encode_request
 from harness.machine import engine
-from harness.members import ADMIN, PATIENCE_S, Member, Redis, eventually
+from harness.members import ADMIN, LONG_TIMEOUT_S, Member, Redis, eventually
 from harness.node import Node, binary
+from harness.subscribers import EventReader, Socket, Stream
 
 ZERO = "0" * 16 + "_" + "0" * 16
 
@@ -25,7 +25,7 @@ def start(home, *options, shards=2):
 
 class Writer(Connection):
     def __init__(self, node, user="alice"):
-        super().__init__(node, PATIENCE_S)
+        super().__init__(node, LONG_TIMEOUT_S)
         self.own = self.token(user, ADMIN)
 
     def do(self, status, method, path, body=None, headers=()):
@@ -53,7 +53,7 @@ class Writer(Connection):
             batch = entries[first : first + 100]
             self.send(
                 b"".join(
-                    request("POST", "/" + path.replace("/", "/append/", 1), {"value": value}, self.own)
+                    encode_request("POST", "/" + path.replace("/", "/append/", 1), {"value": value}, self.own)
                     for path, value in batch
                 )
             )
@@ -111,7 +111,7 @@ class Talk(Reader):
     def __init__(self, node, path="/ws", token=None):
         super().__init__(Socket(node, token, path))
 
-    def ask(self, op, **members):
+    def request(self, op, **members):
         return self.link.reply(op, table="t", **members)
 
 
@@ -149,8 +149,8 @@ def test_a_log_shows_its_size_and_offsets_but_no_entries(home):
         assert record["value"] == {"count": 4, "bytes": 17, "first": ZERO, "last": offsets[3], "closed": False}
         assert alice.do(200, "GET", "/t/store") == {"a/b": record}
         assert alice.do(200, "POST", "/t/keys", ["a/b"]) == {"a/b": record}
-        for word, offset in [("start", ZERO), ("end", offsets[3]), ("-1", offsets[2]), ("-9", ZERO)]:
-            assert alice.do(200, "GET", f"/t/key/a/b?from={word}") == record | {"offset": offset}
+        for position, offset in [("start", ZERO), ("end", offsets[3]), ("-1", offsets[2]), ("-9", ZERO)]:
+            assert alice.do(200, "GET", f"/t/key/a/b?from={position}") == record | {"offset": offset}
 
 
 def test_a_wrong_append_is_refused_and_adds_nothing(home):
@@ -351,7 +351,7 @@ def test_retention_drops_old_entries_and_a_reader_of_them_is_told(home):
         until(lambda: alice.do(200, "GET", "/t/key/age")["value"]["count"] == 0, "an old entry stays", pause=0.05)
 
 
-def test_a_reader_hears_that_its_log_is_gone_and_follows_the_next(home):
+def test_a_reader_learns_that_its_log_is_gone_and_follows_the_next(home):
     with start(home, "--test-routes") as node:
         alice = Writer(node)
         alice.append("t/k", 1)
@@ -414,27 +414,27 @@ def test_after_reset_a_reader_gets_no_entry_before_its_offset(home):
 
 def test_one_websocket_appends_and_follows_many_logs(home):
     with start(home) as node:
-        assert Talk(node).ask("append", key="a", value=1)["status"] == 401
+        assert Talk(node).request("append", key="a", value=1)["status"] == 401
         talk = Talk(node, token=Writer(node).own)
         answers = [
-            talk.ask("append", key=key, value=number, keep=5, keepFor="1h", ttl="1h")
+            talk.request("append", key=key, value=number, keep=5, keepFor="1h", ttl="1h")
             for number in range(8)
             for key in "abcd"
         ]
         assert {answer["status"] for answer in answers} == {201}
         for members in [{"keep": "x"}, {"keepBytes": -1}, {"from": "start"}]:
-            assert talk.ask("append", key="a", value=1, **members)["status"] == 400
+            assert talk.request("append", key="a", value=1, **members)["status"] == 400
         for members in [{"prefix": "a", "from": "start"}, {"keys": ["a", "b"], "from": ZERO}, {"key": "a", "from": 1}]:
-            assert talk.ask("subscribe", **members)["status"] == 400
-        talk.ask("subscribe", key="a", **{"from": answers[-8]["offset"]})
+            assert talk.request("subscribe", **members)["status"] == 400
+        talk.request("subscribe", key="a", **{"from": answers[-8]["offset"]})
         assert talk.backlog() == [7]
-        talk.ask("subscribe", keys=["b", "c"], **{"from": -2})
+        talk.request("subscribe", keys=["b", "c"], **{"from": -2})
         assert talk.by_key(4) == {"b": [6, 7], "c": [6, 7]}
         talk.expect("following")
-        talk.ask("subscribe", prefix="a", initial=False)
-        talk.ask("unsubscribe", key="b")
+        talk.request("subscribe", prefix="a", initial=False)
+        talk.request("unsubscribe", key="b")
         for key in "bacc":
-            offset = talk.ask("append", key=key, value=key)["offset"]
+            offset = talk.request("append", key=key, value=key)["offset"]
             if key != "b":
                 talk.expect("Appended", key=key, offset=offset)
 
@@ -482,7 +482,7 @@ def test_idempotency_keys_count_against_the_quota_until_they_expire(home):
     with start(home, "--quota-bytes", "32KiB", "--test-routes") as node:
 
         def append(writer, key):
-            return writer.ask(
+            return writer.request(
                 "POST", "/t/append/k?keep=1", {"value": 1}, writer.own, [f"Idempotency-Key: {key}"]
             ).status
 
@@ -509,9 +509,9 @@ def test_only_those_who_may_read_a_log_get_its_entries(home):
             bob.do(403, "GET", f"/t/subscribe/{key}?from=start")
             bob.do(403, "GET", f"/t/key/{key}?from=start")
             bob.expect(401, "GET", f"/t/subscribe/{key}?from=start")
-            talk.ask("subscribe", key=key, **{"from": "start"})
+            talk.request("subscribe", key=key, **{"from": "start"})
             assert Events(node, f"/t/subscribe/{key}?from=-2", token=alice.own).values(1) == ["secret"]
-        talk.ask("subscribe", key="mine", **{"from": "start"})
+        talk.request("subscribe", key="mine", **{"from": "start"})
         talk.expect("following", key="mine")
         bob.append("t/mine", "his")
         for reader in [early, under, talk]:
@@ -592,7 +592,7 @@ def test_in_a_cluster_all_nodes_append_and_an_id_resumes_on_any(home):
             node.start(None if node is nodes[0] else nodes[0]).wait_ready()
         admin = Writer(nodes[0], "admin")
         eventually(
-            lambda: admin.ask("PUT", "/strong", {"consistency": "strong"}, admin.own).status == 200,
+            lambda: admin.request("PUT", "/strong", {"consistency": "strong"}, admin.own).status == 200,
             "the table does not become strong",
         )
         writers = [Writer(node, "admin") for node in nodes]

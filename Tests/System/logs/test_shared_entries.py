@@ -8,9 +8,9 @@ import subprocess
 import pytest
 
 from harness import until
-from harness.http1 import Connection, Origin, request
-from harness.listeners import Socket, Stream
+from harness.http1 import Connection, Origin, encode_request
 from harness.node import binary
+from harness.subscribers import Socket, Stream
 from live.scene import Scene
 
 LOG = "/t/subscribe/log?from=end"
@@ -37,7 +37,7 @@ def appends(values, key="log"):
 def send(scene, requests, token=None):
     """As one pipeline, so that their events meet in a round."""
     http = Connection(scene.node)
-    http.send(b"".join(request(*one, token or scene.alice) for one in requests))
+    http.send(b"".join(encode_request(*one, token or scene.alice) for one in requests))
     assert {http.read().status for _ in requests} - {200, 201, 202} == set()
     http.close()
 
@@ -65,7 +65,7 @@ def entries(reader, count):
     return found
 
 
-def hear(readers, values):
+def expect_values(readers, values):
     for reader in readers:
         assert [entry["value"] for entry in entries(reader, len(values))] == values
 
@@ -77,7 +77,7 @@ def subscribed(node):
 
 
 def memory(scene):
-    metrics = scene.node.ask("GET", "/metrics", None, scene.admin, ["Accept: text/plain"]).body
+    metrics = scene.node.request("GET", "/metrics", None, scene.admin, ["Accept: text/plain"]).body
     return int(re.search(rb"^needletail_client_memory_used_bytes\S* (\d+)", metrics, re.M)[1])
 
 
@@ -126,7 +126,7 @@ def test_each_kind_of_reader_gets_ids_that_resume_it(scene, shards):
             assert [entry["id"] for entry in got if not re.fullmatch(shape, entry["id"])] == []
             if path and count > 1:
                 resumed = Stream(node, path, last_id=got[count // 2 - 1]["id"])
-                hear([resumed], values[count // 2 :])
+                expect_values([resumed], values[count // 2 :])
                 resumed.close()
     # Streams with different logs never get each other's ids.
     second, third = (
@@ -147,14 +147,14 @@ def test_readers_that_are_slow_or_late_go_on_from_their_own_offsets(scene):
         send(scene, appends(some))
         if lap % 7 == 0:
             behind.append(Stream(node, WHOLE))
-        hear(fast, some)
+        expect_values(fast, some)
         values += some
-    hear(behind, values)
+    expect_values(behind, values)
     for count in 20, 1, 20:
-        hear(fast + behind, append(scene, count))
+        expect_values(fast + behind, append(scene, count))
 
 
-def test_messages_a_deletion_and_a_replacement_keep_their_places_among_entries(scene):
+def test_messages_a_deletion_and_a_replacement_keep_their_order_among_entries(scene):
     node = scene.start(shards=1)
     readers = [following(kind(node, path=LOG)) for kind in (Stream, Socket) * COPIES]
     steps = {
@@ -177,11 +177,11 @@ def test_messages_a_deletion_and_a_replacement_keep_their_places_among_entries(s
         ),
     ):
         send(scene, [steps[name] for name in names])
-        heard = [
+        received = [
             [{**(event := reader.event()), "id": event.get("id") or reader.id} for _ in names] for reader in readers
         ]
-        assert [event["event"] for event in heard[0]] == names
-        assert heard == [heard[0]] * len(readers)
+        assert [event["event"] for event in received[0]] == names
+        assert received == [received[0]] * len(readers)
 
 
 def test_a_reader_at_the_same_offset_gets_no_entry_that_it_may_not_read(scene):
@@ -189,11 +189,11 @@ def test_a_reader_at_the_same_offset_gets_no_entry_that_it_may_not_read(scene):
     scene.rules("t", read="owner")
     readers = [following(Stream(node, LOG, token)) for token in (scene.alice, scene.bob) * COPIES]
     for count in 20, 1:
-        hear(readers[::2], append(scene, count))
+        expect_values(readers[::2], append(scene, count))
         send(scene, [("DELETE", "/t/key/log", None)])
     values = fresh(20)
     send(scene, appends(values), scene.bob)
-    hear(readers[1::2], values)
+    expect_values(readers[1::2], values)
 
 
 def test_the_unsent_entries_of_many_readers_are_in_memory_once(scene):
@@ -202,7 +202,7 @@ def test_the_unsent_entries_of_many_readers_are_in_memory_once(scene):
     stopped = [following(kind(Origin(node, "127.0.0.1", is_slow=True), path=LOG)) for kind in (Stream, Socket) * 20]
     last, before = following(Stream(node, LOG)), memory(scene)
     for _ in range(50):
-        hear([first, last], append(scene, 20, 1000))
+        expect_values([first, last], append(scene, 20, 1000))
     # Each of them is a megabyte behind.
     grown = memory(scene) - before
     assert grown < len(stopped) * 400_000
@@ -216,11 +216,11 @@ def test_each_kind_of_reader_gets_pages_with_its_own_ids(scene):
     both = following(Stream(node, "/t/subscribe?key=log&key=second"), 2)
     sockets = [subscribed(node) for _ in range(COPIES)]
     for values in fresh(1, 2000), fresh(300), fresh(20, 5000) + fresh(2, 20_000) + fresh(20):
-        assert node.ask("POST", "/t/log/log", values, scene.alice).status == 204
+        assert node.request("POST", "/t/log/log", values, scene.alice).status == 204
         # The first reader has a form, so its bytes are made for it alone.
-        heard = [entries(reader, len(values)) for reader in alike]
-        assert [entry["value"] for entry in heard[0]] == values
-        assert heard == [heard[0]] * len(alike)
+        received = [entries(reader, len(values)) for reader in alike]
+        assert [entry["value"] for entry in received[0]] == values
+        assert received == [received[0]] * len(alike)
         assert {entry["id"].count("~") for entry in entries(both, len(values))} == {2}
         for socket in sockets:
             got = entries(socket, len(values))
@@ -234,11 +234,11 @@ def test_pages_of_readers_at_nearby_offsets_are_in_memory_once_and_then_gone(sce
     offsets = [entry["offset"] for entry in entries(Stream(node, WHOLE), len(values))]
     before = memory(scene)
     pairs = [stalled(node, f"/t/subscribe/log?from={offset}") for offset in offsets[:40]]
-    hear([Stream(node, WHOLE)], values)
+    expect_values([Stream(node, WHOLE)], values)
     grown = memory(scene) - before
     assert 64_000 < grown < 2 * len(pairs) * 25_000
-    for place, pair in enumerate(pairs):
-        hear(pair, values[place + 1 :])
+    for index, pair in enumerate(pairs):
+        expect_values(pair, values[index + 1 :])
         for reader in pair:
             reader.close()
     until(lambda: memory(scene) - before < 30_000, "pages stay in memory")
@@ -254,7 +254,7 @@ def test_unsent_pages_bring_back_no_entry_that_is_gone(scene):
     def check():
         holders.extend(stalled(node, path, scene.admin))
         values = [{"text": fields[1]} for _, fields in redis("XRANGE", "log", "-", "+")]
-        hear([kind(node, path=path, token=scene.admin) for kind in (Stream, Socket)], values)
+        expect_values([kind(node, path=path, token=scene.admin) for kind in (Stream, Socket)], values)
 
     fill()
     check()
@@ -273,25 +273,25 @@ def test_unsent_pages_do_not_reach_a_reader_that_may_not_read_them(scene):
     readers = [following(Stream(node, LOG, token)) for token in (scene.alice, scene.bob)]
     holders = [following(reader) for reader in stalled(node, LOG, scene.alice)]
     values = append(scene, 300, 2000)
-    hear(readers[:1], values)
+    expect_values(readers[:1], values)
     Stream(node, WHOLE, scene.bob, status=403)
-    hear(holders, values)
+    expect_values(holders, values)
     send(scene, [("DELETE", "/t/key/log", None)])
     values = fresh(20, 2000)
     send(scene, appends(values), scene.bob)
-    hear(readers[1:], values)
+    expect_values(readers[1:], values)
 
 
 def test_a_reader_that_loses_its_right_gets_no_further_pages(scene):
     node = scene.start(shards=1)
     values = append(scene, 1000, 1000)
     owner, other = (stalled(node, WHOLE, token)[1] for token in (scene.alice, scene.bob))
-    hear([owner, other], values[:1])
+    expect_values([owner, other], values[:1])
     scene.rules("t", read="owner")
-    hear([owner], values[1:100])
+    expect_values([owner], values[1:100])
     # The owner's unsent pages now follow those of the other reader, which gets only what it had.
     assert any(other.receive() == 1008 for _ in range(400))
-    hear([owner], values[100:])
+    expect_values([owner], values[100:])
 
 
 def test_over_tls_a_reader_gets_its_waiting_entries_in_one_record(scene):
@@ -303,7 +303,7 @@ def test_over_tls_a_reader_gets_its_waiting_entries_in_one_record(scene):
     kinds = (Stream, LOG), (Socket, LOG), (Stream, LOG + "&event=entry")
     readers = [following(kind(secure, path=path)) for kind, path in kinds * COPIES]
     # The entries of one write wait together, however busy the machine is.
-    assert node.ask("POST", "/t/log/log", fresh(16), scene.alice).status == 204
+    assert node.request("POST", "/t/log/log", fresh(16), scene.alice).status == 204
     for reader in readers:
         # OpenSSL returns at most one record for each read.
         while b"Appended" not in (record := reader.socket.recv(1 << 16)):

@@ -3,17 +3,17 @@
 from contextlib import suppress
 
 from harness import channels, until
-from harness.http1 import Connection, Origin, request
-from harness.listeners import SIGNING_KEY, UPGRADE, Socket, Stream, granted
+from harness.http1 import Connection, Origin, encode_request
 from harness.node import Node, binary
 from harness.resp import Redis, Refusal
 from harness.spread import Spread
+from harness.subscribers import SIGNING_KEY, UPGRADE, Socket, Stream, make_token
 
 SECRET = "hunter2-hunter2"
 SHOP = "https://shop.example"
 PRIVATE = ("--table-read", "granted", "--table-write", "granted")
-ADMIN = granted("operator", 999_999, needletail="admin")
-BACKEND = granted("shop", 999_999, needletail="backend", write=["*"])
+ADMIN = make_token("operator", 999_999, needletail="admin")
+BACKEND = make_token("shop", 999_999, needletail="backend", write=["*"])
 NOT_IN_READ_LIST = "The token's read list does not name this"
 #: Enough to reach both shards.
 KEYS = [f"k{number}" for number in range(6)]
@@ -35,11 +35,11 @@ def start(home, *options):
 
 
 def write(node, key, value=1):
-    assert node.ask("PUT", f"/orders/key/{key}", {"value": value}, BACKEND).status == 201
+    assert node.request("PUT", f"/orders/key/{key}", {"value": value}, BACKEND).status == 201
 
 
 def customer(name, seconds=3600):
-    return granted(name, seconds, read=[f"orders/{name}/*"])
+    return make_token(name, seconds, read=[f"orders/{name}/*"])
 
 
 def columns(rows, names):
@@ -47,15 +47,15 @@ def columns(rows, names):
 
 
 def activity(node, query="", names="kind user topic status"):
-    return columns(node.ask("GET", "/admin/activity?" + query, token=ADMIN).json["events"], names)
+    return columns(node.request("GET", "/admin/activity?" + query, token=ADMIN).json["events"], names)
 
 
 def connections(node, query, names="user topics"):
-    return columns(node.ask("GET", "/admin/connections?" + query, token=ADMIN).json["connections"], names)
+    return columns(node.request("GET", "/admin/connections?" + query, token=ADMIN).json["connections"], names)
 
 
 def stall(node, user):
-    """A listener that has stopped reading, and has missed events."""
+    """A subscriber that has stopped reading, and has missed events."""
     stream = Stream(Origin(node, "127.0.0.1", is_slow=True), f"/subscribe?topic=orders/{user}/*", customer(user))
 
     def lags():
@@ -70,9 +70,9 @@ def test_a_wrong_topic_is_named_beside_the_lists_of_the_token(home):
     with start(home) as node:
         token = customer("51")
         # This is how the console asks for local mode.
-        assert node.ask("POST", "/auth/admin", {}).status == 400
+        assert node.request("POST", "/auth/admin", {}).status == 400
         for _ in range(3):
-            answer = node.ask("GET", f"/subscribe?topic=orders/51/*&topic=orders/52/*&access_token={token}")
+            answer = node.request("GET", f"/subscribe?topic=orders/51/*&topic=orders/52/*&access_token={token}")
             assert answer.json["error"] == NOT_IN_READ_LIST + " (topic orders/52/*)"
         row = (
             "refused",
@@ -91,42 +91,44 @@ def test_a_wrong_topic_is_named_beside_the_lists_of_the_token(home):
         for query in ["user=5", "topic=orders/51/7", "topic=order", "topic=orders&user=52"]:
             assert activity(node, query) == []
         for typo in ["/subscribe?topic=orders/51/*?access_token=", "/orders/subscribe/a&access_token="]:
-            assert node.ask("GET", typo + token).status == 401
-        assert token[:20] not in node.ask("GET", "/admin/activity", token=ADMIN).body.decode()
-        assert [node.ask("GET", "/admin/activity", token=one).status for one in (None, token, BACKEND)] == [
+            assert node.request("GET", typo + token).status == 401
+        assert token[:20] not in node.request("GET", "/admin/activity", token=ADMIN).body.decode()
+        assert [node.request("GET", "/admin/activity", token=one).status for one in (None, token, BACKEND)] == [
             401,
             403,
             403,
         ]
-        assert node.ask("GET", "/admin/activity?limit=0", token=ADMIN).status == 400
+        assert node.request("GET", "/admin/activity?limit=0", token=ADMIN).status == 400
 
 
 def test_a_refused_token_names_its_user_only_if_its_signature_is_good(home):
     with start(home) as node:
         path = "/subscribe?topic=orders/51/*"
-        expired = granted("a+b@shop", exp=1_700_000_000, read=["orders/51/*"])
+        expired = make_token("a+b@shop", exp=1_700_000_000, read=["orders/51/*"])
         reason = "The token expired at 2023-11-14T22:13:20.000Z"
-        assert node.ask("GET", path, token=expired).json["error"] == reason
+        assert node.request("GET", path, token=expired).json["error"] == reason
         Socket(node, path=f"/ws?access_token={expired}")
         assert Socket(node)("auth", token=expired) == 401
         assert activity(node, "user=a%2Bb@shop", "request reason read") == [
             (sent, reason, ["orders/51/*"]) for sent in ["ws:auth", "GET /ws", "GET /subscribe"]
         ]
-        node.ask("GET", path, token=granted("52", nbf=4_000_000_000))
+        node.request("GET", path, token=make_token("52", nbf=4_000_000_000))
         assert activity(node, "user=52") == [("refused", "app:52", "orders/51/*", 401)]
-        node.ask("GET", path, token=customer("53").rpartition(".")[0] + "." + expired.rpartition(".")[2])
+        node.request("GET", path, token=customer("53").rpartition(".")[0] + "." + expired.rpartition(".")[2])
         assert activity(node, "user=53") == []
         assert (None, None) in activity(node, "topic=orders/51/1", "user read")
         login = Connection(node).token("alice", SECRET)
         node.advance_clock(7200)
-        node.ask("GET", path, token=login)
+        node.request("GET", path, token=login)
         assert activity(node, "user=alice") == [("refused", "alice", "orders/51/*", 401)]
 
 
 def test_refusals_from_any_shard_keep_their_user_and_key(home):
     with start(home) as node:
         http, socket = Connection(node), Socket(node, customer("ws"))
-        http.send(b"".join(request("PUT", f"/orders/key/{key}", {"value": SECRET}, customer(key)) for key in KEYS))
+        http.send(
+            b"".join(encode_request("PUT", f"/orders/key/{key}", {"value": SECRET}, customer(key)) for key in KEYS)
+        )
         for key in KEYS:
             assert http.read().json["error"].endswith(f"(topic orders/{key})")
             assert socket.reply("get", table="orders", key=key)["error"] == f"{NOT_IN_READ_LIST} (topic orders/{key})"
@@ -140,7 +142,7 @@ def test_refusals_from_any_shard_keep_their_user_and_key(home):
         http.expect(400, "GET", f"/orders/key/k?{SECRET}=1", token=BACKEND)
         http.expect(404, "DELETE", "/orders/key/absent", token=BACKEND)
         assert activity(node, "user=shop", "status") == [(400,), (400,)]
-        assert SECRET not in node.ask("GET", "/admin/activity", token=ADMIN).body.decode()
+        assert SECRET not in node.request("GET", "/admin/activity", token=ADMIN).body.decode()
 
 
 def test_a_shared_connection_blames_no_earlier_user(home):
@@ -163,7 +165,7 @@ def test_a_shared_connection_blames_no_earlier_user(home):
 def test_a_stream_shows_its_age_its_last_event_and_its_token(home):
     with start(home) as node:
         expiry = int(node.now()) + 3600
-        stream = Stream(node, "/subscribe?topic=orders/51/*", granted("51", exp=expiry, read=["orders/51/*"]))
+        stream = Stream(node, "/subscribe?topic=orders/51/*", make_token("51", exp=expiry, read=["orders/51/*"]))
         other = Stream(node, "/subscribe?topic=orders/52/7", customer("52"))
         write(node, "15/1")
         assert connections(node, "user=51", "topics last_event token_expires read") == [
@@ -188,7 +190,7 @@ def test_a_stream_that_the_node_ends_is_recorded_once(home):
             path = f"/subscribe?topic=orders/{user}/*"
             streams += [Stream(node, path, customer(user, seconds)), Socket(node, customer(user, seconds), path)]
         Stream(node, "/subscribe?topic=orders/leaves/*", customer("leaves")).close()
-        assert node.ask("POST", "/token/revoke", {"sub": "revoked"}, ADMIN).status == 200
+        assert node.request("POST", "/token/revoke", {"sub": "revoked"}, ADMIN).status == 200
         until(lambda: activity(node, names="count") == [(2,)], "the revocation is missing", node)
         node.advance_clock(601)
         until(lambda: not connections(node, "topic=orders"), "a stream is open", node)
@@ -198,7 +200,7 @@ def test_a_stream_that_the_node_ends_is_recorded_once(home):
         ]
 
 
-def test_a_slow_listener_lags_and_is_then_ended(home):
+def test_a_slow_subscriber_lags_and_is_then_ended(home):
     with start(home) as node:
         stream = stall(node, "51")
 
@@ -227,13 +229,13 @@ def test_a_stream_that_is_told_to_come_back_later_is_a_refusal(home):
 def test_a_page_of_a_wrong_origin_is_recorded_and_logged_once_a_minute(home):
     with start(home) as node:
         path, wrong = "/subscribe?topic=orders/51/*", "Origin: https://www.shop.example"
-        assert Stream(node, path, customer("51"), [f"Origin: {SHOP}"]).answer.headers["timing-allow-origin"] == SHOP
-        node.ask("GET", "/needletail.js", headers=["Origin: https://proxy.example", "Sec-Fetch-Site: same-origin"])
+        assert Stream(node, path, customer("51"), [f"Origin: {SHOP}"]).reply.headers["timing-allow-origin"] == SHOP
+        node.request("GET", "/needletail.js", headers=["Origin: https://proxy.example", "Sec-Fetch-Site: same-origin"])
         assert activity(node) == []
-        assert "timing-allow-origin" not in Stream(node, path, customer("51"), [wrong]).answer.headers
+        assert "timing-allow-origin" not in Stream(node, path, customer("51"), [wrong]).reply.headers
         for _ in range(5):
-            node.ask("OPTIONS", path, headers=[wrong, "Access-Control-Request-Method: GET"])
-        assert node.ask("GET", channels.PATH, headers=[wrong, *UPGRADE]).status == 403
+            node.request("OPTIONS", path, headers=[wrong, "Access-Control-Request-Method: GET"])
+        assert node.request("GET", channels.PATH, headers=[wrong, *UPGRADE]).status == 403
         reason = "A page of the origin https://www.shop.example may not connect: add it to --cors-origin"
         assert set(activity(node, names="user topic status count reason")) == {
             ("app:51", "orders/51/*", None, 1, reason),
@@ -264,9 +266,9 @@ def test_pusher_and_redis_clients_are_found_too(home):
 
 def test_a_flood_of_refusals_pushes_out_no_other_row(home):
     with start(home) as node:
-        node.ask("GET", "/subscribe?topic=orders/52/*", token=customer("51"))
-        node.ask("GET", "/subscribe?topic=orders/53/*", token=customer("53", -1))
-        node.ask("OPTIONS", "/subscribe?topic=orders/54/*", headers=["Origin: https://wrong.example"])
+        node.request("GET", "/subscribe?topic=orders/52/*", token=customer("51"))
+        node.request("GET", "/subscribe?topic=orders/53/*", token=customer("53", -1))
+        node.request("OPTIONS", "/subscribe?topic=orders/54/*", headers=["Origin: https://wrong.example"])
         stall(node, "55").close()
         before = set(activity(node))
         # The anonymous flood has the address of the page.
@@ -275,7 +277,8 @@ def test_a_flood_of_refusals_pushes_out_no_other_row(home):
             for batch in range(1000):
                 http.send(
                     b"".join(
-                        request("GET", f"/subscribe?topic=orders/{batch}-{one}", token=token) for one in range(100)
+                        encode_request("GET", f"/subscribe?topic=orders/{batch}-{one}", token=token)
+                        for one in range(100)
                     )
                 )
                 assert {http.read().status for _ in range(100)} == {status}
@@ -314,19 +317,19 @@ def test_the_history_has_what_happened_before_anybody_looked(home):
         started = node.now()
         node.advance_clock(3600)
         write(node, "second")
-        points = node.ask("GET", "/metrics?history=1").json["points"]
+        points = node.request("GET", "/metrics?history=1").json["points"]
         assert (points[0]["time"] / 1000 <= started + 1, points[0]["keys"], points[-1]["keys"]) == (True, 0, 2)
 
 
 def test_a_cluster_answers_for_all_its_nodes(home):
     with Spread(binary(), home, 3, *PRIVATE, env={"JWT_SECRET": SIGNING_KEY}) as cluster:
         first = cluster.nodes[0]
-        assert first.ask("PUT", "/money", {"consistency": "strong"}, ADMIN).status == 200
+        assert first.request("PUT", "/money", {"consistency": "strong"}, ADMIN).status == 200
         write(first, "first")
         streams = [Stream(node, "/subscribe?topic=orders/51/*", customer("51")) for node in cluster.nodes]
         for table in ["orders", "money"]:
             for node in cluster.nodes:
-                answer = node.ask("PUT", f"/{table}/key/first", {"value": 1}, customer("51"))
+                answer = node.request("PUT", f"/{table}/key/first", {"value": 1}, customer("51"))
                 assert answer.json["error"].endswith(f"(topic {table}/first)")
             assert sorted(activity(first, f"user=51&topic={table}", "node read")) == sorted(
                 (node.address, ["orders/51/*"]) for node in cluster.nodes
@@ -335,4 +338,4 @@ def test_a_cluster_answers_for_all_its_nodes(home):
         assert activity(first, "user=51&limit=2", "time") == sorted(times, reverse=True)[:2]
         assert len(connections(first, "all=1&user=51")) == len(streams)
         cluster.nodes[2].kill()
-        assert first.ask("GET", "/admin/activity", token=ADMIN).json["silent"] == [cluster.nodes[2].address]
+        assert first.request("GET", "/admin/activity", token=ADMIN).json["silent"] == [cluster.nodes[2].address]

@@ -15,8 +15,8 @@ from harness import TOP
 pytestmark = pytest.mark.all
 
 
-def promtool(*words):
-    subprocess.run(["promtool", *words], cwd=TOP, check=True)
+def promtool(*arguments):
+    subprocess.run(["promtool", *arguments], cwd=TOP, check=True)
 
 
 def alerts_in(path):
@@ -38,8 +38,8 @@ def test_the_queries_of_the_dashboard_are_valid(tmp_path):
     panels = json.loads(pathlib.Path(TOP, "deploy/grafana.json").read_text())["panels"]
     queries = [target["expr"] for panel in panels for target in panel.get("targets", [])]
     rules = [
-        {"record": f"query{place}", "expr": query.replace("$__rate_interval", "1m")}
-        for place, query in enumerate(queries)
+        {"record": f"query{index}", "expr": query.replace("$__rate_interval", "1m")}
+        for index, query in enumerate(queries)
     ]
     assert rules
     file = tmp_path / "rules.json"

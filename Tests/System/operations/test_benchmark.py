@@ -29,9 +29,9 @@ pytestmark = pytest.mark.usefixtures("network")
 
 SECRET = "the-secret-of-the-benchmark"
 BRIEF = ["--duration", "1s", "--warmup", "0", "--timeout", "60s", "--drain", "60s"]
-FEW_LISTENERS = ["--listeners", "20"]
+FEW_SUBSCRIBERS = ["--listeners", "20"]
 #: The options of `measure`.
-LOAD = [] if MEASURING else [*FEW_LISTENERS, *BRIEF]
+LOAD = [] if MEASURING else [*FEW_SUBSCRIBERS, *BRIEF]
 #: A busy machine can add 50 ms of jitter, so the gate needs a larger fault.
 EVENT_DELAY_MS = 50 if MEASURING else 500
 #: How far the median of a healthy node may be from the round trip.
@@ -66,8 +66,18 @@ def started_node(home, launcher=()):
 
 
 def link_to(node, distance, *faults):
-    words = [0, node.port, "--round-trip", distance.round_trip_ms, "--jitter", distance.jitter, "--seed", SEED, *faults]
-    return Server([sys.executable, slow_link.__file__, *map(str, words)], node.directory + "-link.log")
+    arguments = [
+        0,
+        node.port,
+        "--round-trip",
+        distance.round_trip_ms,
+        "--jitter",
+        distance.jitter,
+        "--seed",
+        SEED,
+        *faults,
+    ]
+    return Server([sys.executable, slow_link.__file__, *map(str, arguments)], node.directory + "-link.log")
 
 
 @contextmanager
@@ -81,10 +91,10 @@ def quota(name, cores):
         yield launcher
 
 
-def bench(*words, launcher=()):
+def bench(*arguments, launcher=()):
     variables = {"PATH": os.environ["PATH"], "NEEDLETAIL_BENCH_SECRET": SECRET}
     return subprocess.run(
-        [*launcher, binary() + "-bench", *words],
+        [*launcher, binary() + "-bench", *arguments],
         env=variables,
         stdin=subprocess.DEVNULL,
         capture_output=True,
@@ -100,8 +110,8 @@ def url(server):
 class Result:
     """One run with --json. A failed check shows all of it."""
 
-    def __init__(self, *words, launcher=()):
-        ran = bench(*words, "--json", "--quiet", launcher=launcher)
+    def __init__(self, *arguments, launcher=()):
+        ran = bench(*arguments, "--json", "--quiet", launcher=launcher)
         if not ran.stdout:
             raise AssertionError(f"it ended with {ran.returncode}, and without a result: {ran.stderr}")
         self.code = ran.returncode
@@ -124,8 +134,8 @@ class Result:
         row = "by the kernel" if target == "push" else "latency"
         return self.lines[target]["latencies_ns"][row]["p50"] / 1e6
 
-    def blames(self, word):
-        return any(word in sentence for sentence in self.json["bottlenecks"])
+    def blames(self, text):
+        return any(text in sentence for sentence in self.json["bottlenecks"])
 
     def expect(self, holds, what):
         if not holds:
@@ -139,19 +149,19 @@ class Result:
     def expect_verdict(self, target, verdict):
         self.expect(self.lines[target]["verdict"] == verdict, f"the verdict for {target} is not {verdict}")
 
-    def expect_bottleneck(self, word):
-        self.expect(self.blames(word), f"no bottleneck has {word!r}")
+    def expect_bottleneck(self, text):
+        self.expect(self.blames(text), f"no bottleneck has {text!r}")
 
-    def expect_own_limit(self, word):
+    def expect_own_limit(self, text):
         self.expect_answer(0, OWN_LIMIT)
-        self.expect_bottleneck(word)
+        self.expect_bottleneck(text)
 
-    def expect_no_verdict(self, word):
+    def expect_no_verdict(self, text):
         """On a busy machine, GET may fail beside it."""
         has_failure = not MEASURING and self.lines["get"]["verdict"] == "FAIL"
         self.expect_answer(1 if has_failure else 2, NO_VERDICT)
         self.expect_verdict("push", "NONE")
-        self.expect_bottleneck(word)
+        self.expect_bottleneck(text)
 
     def expect_push_to_fail(self):
         """A busy machine may starve the generator, which then rightly gives no verdict."""
@@ -244,9 +254,9 @@ def test_other_commands_blame_too_few_connections(home):
     with started_node(home) as node, link_to(node, FAR) as link:
         link.wait_listening()
         get = ["get", url(link) + "/health", *BRIEF]
-        push = ["push", url(link), "--user", "me", *FEW_LISTENERS, *BRIEF]
-        for words in ([*get, "--rate", "20"], [*push, "--rate", "20"], get):
-            result = Result(*words, "--connections", "1")
+        push = ["push", url(link), "--user", "me", *FEW_SUBSCRIBERS, *BRIEF]
+        for arguments in ([*get, "--rate", "20"], [*push, "--rate", "20"], get):
+            result = Result(*arguments, "--connections", "1")
             result.expect_own_limit("--connections")
 
 
@@ -275,7 +285,7 @@ def test_a_generator_without_processor_time_blames_itself(home):
     with quota("generator", 0.02) as launcher, started_node(home, priority) as node:
         result = Result("get", url(node) + "/health", *BRIEF, *load, launcher=launcher)
         result.expect_own_limit("processor")
-        result = measure(node, *FEW_LISTENERS, *load, "--rate", "5000", "--drain", "1s", launcher=launcher)
+        result = measure(node, *FEW_SUBSCRIBERS, *load, "--rate", "5000", "--drain", "1s", launcher=launcher)
         result.expect_no_verdict("processor")
 
 
@@ -308,7 +318,7 @@ def test_a_link_on_which_the_metrics_take_seconds_is_still_blamed(home):
         node.start().wait_ready()
         limit_link(node, "rate 400kbit burst 8kb latency 800ms")
         result = Result(
-            url(node), "--user", "me", *FEW_LISTENERS, "--duration", "2s", "--drain", "1s", "--timeout", "60s"
+            url(node), "--user", "me", *FEW_SUBSCRIBERS, "--duration", "2s", "--drain", "1s", "--timeout", "60s"
         )
     result.expect_verdict("get", "NONE")
     result.expect_bottleneck("link")
@@ -321,7 +331,7 @@ def test_a_link_on_which_the_metrics_take_seconds_is_still_blamed(home):
 @pytest.mark.measure
 @pytest.mark.root
 def test_a_node_in_a_tiny_quota_fails_and_the_quota_is_the_cause(home):
-    # Without thousands of listeners, it takes more writes to use up the quota.
+    # Without thousands of subscribers, it takes more writes to use up the quota.
     more_writes = [] if MEASURING else ["--rate", "2000"]
     with quota("node", 0.02) as launcher, started_node(home, launcher) as node:
         result = measure(node, *more_writes)
@@ -377,7 +387,7 @@ def test_a_mistake_gets_one_line_and_no_crash(home):
         ["--compare", home + "/missing.json", home + "/missing.json"],
         ["--compare", home + "/cut.json", home + "/cut.json"],
     ]
-    for words in mistakes:
-        ran = bench(*words, "--quiet")
+    for arguments in mistakes:
+        ran = bench(*arguments, "--quiet")
         if ran.returncode not in (1, 64) or ran.stdout or ran.stderr.count("\n") != 1:
-            raise AssertionError(f"{words} ended with {ran.returncode}:\n{ran.stdout}{ran.stderr}")
+            raise AssertionError(f"{arguments} ended with {ran.returncode}:\n{ran.stdout}{ran.stderr}")

@@ -12,11 +12,11 @@ from contextlib import suppress
 import pytest
 
 from harness import TOP, until
-from harness.http1 import Connection, request
-from harness.listeners import Socket
+from harness.http1 import Connection, encode_request
 from harness.node import Node, binary
 from harness.ports import free_port
 from harness.resp import Redis, Refusal
+from harness.subscribers import Socket
 
 #: Every secret of these tests contains it.
 SECRET = "hunter2-hunter2"
@@ -55,16 +55,16 @@ def with_records_of_alice(node):
     return http, http.token("bob", SECRET)
 
 
-def status(*words, **environment):
-    ran = subprocess.run([binary(), "status", *words], env=environment, capture_output=True, text=True, timeout=60)
+def status(*arguments, **environment):
+    ran = subprocess.run([binary(), "status", *arguments], env=environment, capture_output=True, text=True, timeout=60)
     return ran.returncode, (ran.stdout + ran.stderr).splitlines()
 
 
 def test_the_metrics_tell_how_full_the_disk_is(home):
     def agrees():
-        text = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
+        text = node.request("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
         gauges = dict(re.findall(r"^needletail_disk_(\w+) (\d+)", text, re.M))
-        fields = node.ask("GET", "/metrics").json["disk"]
+        fields = node.request("GET", "/metrics").json["disk"]
         disk = shutil.disk_usage(home)
         # Other programs write to this disk meanwhile.
         return all(
@@ -85,11 +85,11 @@ def test_pipelined_refusals_are_logged_with_their_own_request(home):
             requests, expected = [], []
             for key in KEYS:
                 requests += [
-                    request("PUT", f"/default/key/{key}", {"value": SECRET}, bob),
-                    request("PUT", f"/default/key/own-{key}", {"value": 1}, bob),
-                    request("GET", f"/default/key/absent-{key}"),
-                    request("GET", f"/default/key/{key}?{SECRET}=1"),
-                    request("PUT", f"/default/key/own-{key}", {"value": 2}, bob, ['If-Match: "9"']),
+                    encode_request("PUT", f"/default/key/{key}", {"value": SECRET}, bob),
+                    encode_request("PUT", f"/default/key/own-{key}", {"value": 1}, bob),
+                    encode_request("GET", f"/default/key/absent-{key}"),
+                    encode_request("GET", f"/default/key/{key}?{SECRET}=1"),
+                    encode_request("PUT", f"/default/key/own-{key}", {"value": 2}, bob, ['If-Match: "9"']),
                 ]
                 expected += [
                     ("PUT", f"/default/key/{key}", "bob", "401"),
@@ -133,8 +133,11 @@ def test_refused_commands_are_logged_once(home):
                 for key in KEYS
                 for command in [("SET", f"own-{key}", 1), ("set", key, SECRET), ("LPUSH", f"own-{key}", 1)]
             ]
-            commands += [("MSET", *[word for key in KEYS for word in (key, SECRET)]), ("CONFIG", "SET", "x", SECRET)]
-            redis.post(*commands)
+            commands += [
+                ("MSET", *[argument for key in KEYS for argument in (key, SECRET)]),
+                ("CONFIG", "SET", "x", SECRET),
+            ]
+            redis.send_only(*commands)
             for _ in commands:
                 with suppress(Refusal):
                     redis.reply()
@@ -173,7 +176,7 @@ def test_a_flood_of_refusals_is_a_hundred_lines_a_second(home):
         def has_skipped():
             nonlocal sent
             for http in connections:
-                http.send(request("GET", "/admin/users") * 100)
+                http.send(encode_request("GET", "/admin/users") * 100)
                 sent += sum(http.read().status == 401 for _ in range(100))
             return any(event["skipped"] for event in refusals(node))
 
@@ -186,7 +189,7 @@ def test_a_flood_of_refusals_is_a_hundred_lines_a_second(home):
 
 def test_refusals_are_not_logged_at_info(home):
     with start(home).wait_ready() as node:
-        assert node.ask("GET", "/admin/users").status == 401
+        assert node.request("GET", "/admin/users").status == 401
         assert " refused " not in node.log()
 
 
@@ -245,12 +248,12 @@ def test_beside_a_public_listener_a_redis_client_of_the_operations_listener_must
         def wait_ready():
             node.wait_listening()
             http = Connection(types.SimpleNamespace(port=port))
-            until(lambda: http.ask("GET", "/ready").status == 200, "the node is not ready", node)
+            until(lambda: http.request("GET", "/ready").status == 200, "the node is not ready", node)
 
         wait_ready()
         assert Redis(types.SimpleNamespace(port=port))("SET", "k", 1) == "OK"
         node.kill()
-        node.words[1] = "0.0.0.0:0"
+        node.argv[1] = "0.0.0.0:0"
         node.listening = r"listening.*0\.0\.0\.0:(\d+)"
         node.start()
         wait_ready()

@@ -12,10 +12,10 @@ from select import select
 
 from harness import SEED, until
 from harness.ftp import make_certificate
-from harness.http1 import Connection, Origin, request
-from harness.listeners import Stream
+from harness.http1 import Connection, Origin, encode_request
 from harness.node import Node, binary
 from harness.resp import Redis, Refusal
+from harness.subscribers import Stream
 from harness.threads import stopped_thread
 
 SECRET = "a secret of the tests"
@@ -47,11 +47,11 @@ def key_on(shard, stem):
 
 
 def get(key, token=None):
-    return request("GET", f"/default/key/{key}", token=token)
+    return encode_request("GET", f"/default/key/{key}", token=token)
 
 
 def put(node, key, value):
-    return request("PUT", f"/default/key/{key}", {"value": value}, node.token)
+    return encode_request("PUT", f"/default/key/{key}", {"value": value}, node.token)
 
 
 def store(node, values):
@@ -64,8 +64,8 @@ def store(node, values):
 def connect(node):
     """A connection and its shard. The shard has seen the table and the header fields, as plain reads need."""
     http = Connection(node)
-    shard = http.ask("GET", "/_test/shard").json["shard"]
-    http.ask("GET", "/default/key/none")
+    shard = http.request("GET", "/_test/shard").json["shard"]
+    http.request("GET", "/default/key/none")
     return http, shard
 
 
@@ -84,7 +84,7 @@ def read(http):
 
 
 def metric(node, name):
-    text = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
+    text = node.request("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
     return sum(map(int, re.findall(rf"^needletail_{name}\S* (\d+)$", text, re.M)))
 
 
@@ -93,13 +93,13 @@ def locked(node, key):
     """A script holds the key. Once it is overdue, -BUSY shows that, while requests over HTTP wait."""
     holder, admin = log_in(node), log_in(node)
     admin("CONFIG", "SET", "lua-time-limit", 1)
-    holder.post(["EVAL", "while true do end", 1, key])
+    holder.send_only(["EVAL", "while true do end", 1, key])
     probes = []
 
     def is_busy():
         # A probe that comes before the script is overdue gets no reply.
         probes.append(log_in(node))
-        probes[-1].post(["EXISTS", key])
+        probes[-1].send_only(["EXISTS", key])
         answered, _, _ = select([probe.socket for probe in probes], [], [], 0.1)
         return any(one.recv(1024).startswith(b"-BUSY") for one in answered)
 
@@ -211,7 +211,7 @@ def test_the_longest_keys_and_replies_pass_full_mailboxes(home):
         clients = [connect(node) for _ in range(24)]
         # The keys' shard reads no mail meanwhile.
         busy = next(http for http, shard in clients if shard == 0)
-        busy.send(request("GET", "/_test/compute?ms=100"))
+        busy.send(encode_request("GET", "/_test/compute?ms=100"))
         for http, _ in clients:
             http.send(b"".join(map(get, values)) * 5)
         busy.read()
@@ -245,7 +245,7 @@ def test_redis_replies_pass_a_muted_command_and_do_not_wait_for_a_blocked_one(ho
         redis.pipeline(*(["SET", key, key] for key in keys))
         for key in keys:
             for queue in (key_on(shard, "queue") for shard in range(SHARDS)):
-                redis.post(
+                redis.send_only(
                     ["GET", key],
                     ["ECHO", "a"],
                     ["CLIENT", "REPLY", "SKIP"],
@@ -266,9 +266,9 @@ def test_a_drain_waits_for_accepted_messages_that_have_not_reached_their_shard(h
         publisher, key = connect_to(node, 0), key_on(0, "busy")
         store(node, {key: "first"})
         path = f"/default/subscribe/{key}"
-        listeners = [Stream(node, path) for _ in range(SHARDS)]
-        for listener in listeners:
-            assert listener.event()["value"]["value"] == "first"
+        subscribers = [Stream(node, path) for _ in range(SHARDS)]
+        for subscriber in subscribers:
+            assert subscriber.event()["value"]["value"] == "first"
         # A shard takes fewer than these from its mailbox in one turn.
         numbers = list(range(100))
         with stopped_thread(node, "shard-1"):
@@ -276,9 +276,9 @@ def test_a_drain_waits_for_accepted_messages_that_have_not_reached_their_shard(h
                 publisher.expect(202, "POST", f"/default/publish/{key}", {"value": [number, "x" * 60_000]}, node.token)
             node.process.terminate()
             until(lambda: " draining " in node.log(), "the node does not drain", node)
-        for listener in listeners:
-            assert [event["value"]["value"][0] for event in iter(listener.event, {"event": "bye"})] == numbers
-            listener.close()
+        for subscriber in subscribers:
+            assert [event["value"]["value"][0] for event in iter(subscriber.event, {"event": "bye"})] == numbers
+            subscriber.close()
         node.process.wait(node.timeout_s)
 
 
@@ -292,7 +292,9 @@ def test_a_plain_read_that_is_too_long_for_a_redirect_is_refused(home):
             # The earlier replies leave less and less of the block.
             for earlier in range(20):
                 http.send(
-                    b"".join(request("GET", one, headers=[f"Origin: {origin}"]) for one in ["/"] * earlier + [path])
+                    b"".join(
+                        encode_request("GET", one, headers=[f"Origin: {origin}"]) for one in ["/"] * earlier + [path]
+                    )
                 )
                 replies = [http.read() for _ in range(earlier + 1)]
                 assert [reply.status for reply in replies] == [308] * earlier + [status]

@@ -26,7 +26,7 @@ from harness.receiver import PUSH_KEYS, Receiver
 from harness.resp import Redis, Refusal
 from harness.spread import ADMIN, Spread
 
-PATIENCE_S = 150
+LONG_TIMEOUT_S = 150
 #: Enough to reach both shards.
 KEYS = [f"k{number}" for number in range(8)]
 
@@ -35,7 +35,7 @@ def start(home, *options, env=None, shards=2):
     node = Node(
         binary(), home + "/data", "--test-routes", *options, env={"ADMIN_PASSWORD": ADMIN, **(env or {})}, shards=shards
     )
-    node.timeout_s = PATIENCE_S
+    node.timeout_s = LONG_TIMEOUT_S
     return node
 
 
@@ -46,13 +46,13 @@ def log_in(node, user="admin"):
 
 
 def admin_redis(node):
-    redis = Redis(node, PATIENCE_S)
+    redis = Redis(node, LONG_TIMEOUT_S)
     redis("AUTH", ADMIN)
     return redis
 
 
 def wait(condition, what, node):
-    return until(condition, what, node, PATIENCE_S, pause=0.2)
+    return until(condition, what, node, LONG_TIMEOUT_S, pause=0.2)
 
 
 def hurry(condition, what, node):
@@ -80,7 +80,7 @@ def status(node):
 
 
 def metrics(node):
-    return node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
+    return node.request("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
 
 
 def begins(node, *names):
@@ -112,7 +112,7 @@ def is_well(node):
 
 
 def listed(node, token):
-    return node.ask("GET", "/admin/problems", token=token).json["problems"]
+    return node.request("GET", "/admin/problems", token=token).json["problems"]
 
 
 def test_the_reference_has_a_row_for_each_problem():
@@ -138,7 +138,7 @@ def test_writes_refused_for_memory_are_a_problem_for_a_minute(home):
         assert list(problem) == ["name", "since", "message", "remedy", "node"]
         assert problem["node"] == f"{node.host}:{node.port}"
         assert before_ms - 1 <= problem["since"] <= time.time() * 1000
-        assert (node.ask("GET", "/ready").status, node.ask("GET", "/admin/problems").status) == (200, 401)
+        assert (node.request("GET", "/ready").status, node.request("GET", "/admin/problems").status) == (200, 401)
         redis("FLUSHALL")
         ends_a_minute_after(refused, node, "memory_full")
         is_well(node)
@@ -146,20 +146,20 @@ def test_writes_refused_for_memory_are_a_problem_for_a_minute(home):
 
 def test_a_slow_turn_is_a_problem_for_a_minute(home):
     with start(home, "--test-turn", "1s").wait_ready() as node:
-        node.ask("GET", "/_test/compute?ms=1200", token=log_in(node, "ann"))
+        node.request("GET", "/_test/compute?ms=1200", token=log_in(node, "ann"))
         assert "ann" not in begins(node, "slow_turn")
         node.advance_clock(60)
         ends(node, "slow_turn")
         is_well(node)
 
 
-def test_a_full_disk_is_a_problem_until_a_minute_after_it_has_room(home):
+def test_a_full_disk_is_a_problem_until_a_minute_after_it_has_space(home):
     faults = Faults(home)
     with start(home, env=faults.environment, shards=1).wait_ready() as node:
         token = log_in(node)
         faults.arm("pwrite", errno.ENOSPC)
         with suppress(OSError):
-            node.ask("PUT", "/t/key/k", {"value": 1}, token)
+            node.request("PUT", "/t/key/k", {"value": 1}, token)
         assert "no space" in begins(node, "disk_refuses_writes")
         faults.disarm("pwrite")
         node.wait_ready()
@@ -184,7 +184,7 @@ def test_a_disk_is_low_under_a_twentieth_or_without_space_for_the_next_snapshot(
         assert "under 5 %" in begins(node, "disk_low")
         os.remove(disk + "/ballast")
         ends(node, "disk_low")
-        with closing(Redis(node, PATIENCE_S)) as redis:
+        with closing(Redis(node, LONG_TIMEOUT_S)) as redis:
             for number in range(24):
                 redis("SET", number, random.Random(SEED + number).randbytes(1 << 19))
         is_well(node)
@@ -199,7 +199,7 @@ def test_an_upload_that_declares_more_than_the_disk_has_is_no_problem(home):
         start(home, "--max-file", "32TiB", "--file-quota", "32TiB").wait_ready() as node,
         closing(Connection(node)) as link,
     ):
-        token = node.ask("POST", "/auth/alice", {"secret": ADMIN}).json["token"]
+        token = node.request("POST", "/auth/alice", {"secret": ADMIN}).json["token"]
         link.send(
             f"PUT /file/alice/a HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {token}\r\n"
             f"Content-Length: {31 << 40}\r\n\r\n".encode()
@@ -212,10 +212,10 @@ def test_an_upload_that_declares_more_than_the_disk_has_is_no_problem(home):
 def test_a_disk_that_hangs_stalls_syncs_locks_snapshots_and_backups(home):
     faults, names = Faults(home), ["sync_stalled", "lock_stalled", "snapshot_stalled", "backup_stalled"]
     with start(home, "--fsync", "always", env=faults.environment).wait_ready() as node:
-        redis, token, backup = admin_redis(node), log_in(node), Connection(node, PATIENCE_S)
+        redis, token, backup = admin_redis(node), log_in(node), Connection(node, LONG_TIMEOUT_S)
         faults.arm("sync", HANG)
         armed = node.now()
-        redis.post(["MULTI"], *(["SET", key, 1] for key in KEYS), ["EXEC"])
+        redis.send_only(["MULTI"], *(["SET", key, 1] for key in KEYS), ["EXEC"])
         until(lambda: faults.hits("sync"), "nothing is synced", node)
         backup.send(f"GET /admin/backup HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {token}\r\n\r\n".encode())
         hurry(lambda: logged(node), "nothing stalls", node)
@@ -232,11 +232,11 @@ def test_a_failed_snapshot_is_a_problem_until_one_succeeds(home):
     with start(home).wait_ready() as node:
         token = log_in(node)
         os.mkdir(node.directory + "/storage.db.new")
-        assert node.ask("POST", "/admin/snapshot", token=token).status == 503
+        assert node.request("POST", "/admin/snapshot", token=token).status == 503
         begins(node, "snapshot_failed")
         os.rmdir(node.directory + "/storage.db.new")
         node.advance_clock(60)
-        wait(lambda: node.ask("POST", "/admin/snapshot", token=token).status == 200, "no snapshot", node)
+        wait(lambda: node.request("POST", "/admin/snapshot", token=token).status == 200, "no snapshot", node)
         ends(node, "snapshot_failed")
         is_well(node)
 
@@ -244,21 +244,21 @@ def test_a_failed_snapshot_is_a_problem_until_one_succeeds(home):
 def test_a_backup_is_overdue_after_two_days_also_after_a_restart(home):
     with start(home).wait_ready() as node:
         mark = node.directory + "/last-backup"
-        assert node.ask("GET", "/admin/backup", token=log_in(node)).status == 200
+        assert node.request("GET", "/admin/backup", token=log_in(node)).status == 200
         until(lambda: os.path.exists(mark), "the time is not stored", node)
         is_well(node)
         node.drain()
     os.utime(mark, (time.time() - 2 * 86400 + 5,) * 2)
     with start(home).wait_ready() as node:
         begins(node, "backup_overdue")
-        assert node.ask("GET", "/admin/backup", token=log_in(node)).status == 200
+        assert node.request("GET", "/admin/backup", token=log_in(node)).status == 200
         ends(node, "backup_overdue")
         until(lambda: time.time() - os.path.getmtime(mark) < 3600, "the time is not stored", node)
 
 
 def make_certificate(home, days_past, days_left):
-    def openssl(*words):
-        subprocess.run(["openssl", *words], cwd=home, check=True, capture_output=True)
+    def openssl(*arguments):
+        subprocess.run(["openssl", *arguments], cwd=home, check=True, capture_output=True)
 
     def day(offset):
         return time.strftime("%Y%m%d%H%M%SZ", time.gmtime(time.time() + offset * 86400))
@@ -334,7 +334,7 @@ def test_few_connections_are_a_problem_only_when_a_client_within_its_share_is_re
             is_well(node)
         with ExitStack() as clients:
             fill(lambda number: f"127.0.2.{number + 1}")
-        until(lambda: node.ask("GET", "/health").status == 200, "no connection is free", node)
+        until(lambda: node.request("GET", "/health").status == 200, "no connection is free", node)
         begins(node, "few_connections")
         node.advance_clock(60)
         ends(node, "few_connections")
@@ -343,10 +343,10 @@ def test_few_connections_are_a_problem_only_when_a_client_within_its_share_is_re
 def test_a_webhook_that_fails_for_one_key_is_a_problem_while_it_delivers_others(home):
     with Receiver() as receiver, start(home).wait_ready() as node, closing(Connection(node)) as http:
         token = log_in(node)
-        receiver.answers["/w"] = lambda post: (500, {"Retry-After": "3600"}) if post.json["key"] == "bad" else (204, {})
+        receiver.replies["/w"] = lambda post: (500, {"Retry-After": "3600"}) if post.json["key"] == "bad" else (204, {})
 
         def state():
-            hook = node.ask("GET", "/hooks/w", token=token).json
+            hook = node.request("GET", "/hooks/w", token=token).json
             return hook["owed"], hook["last_error"]
 
         http.expect(201, "PUT", "/hooks/w", {"topics": ["t/*"], "url": receiver.url + "/w"}, token)
@@ -362,16 +362,16 @@ def test_a_webhook_that_fails_for_one_key_is_a_problem_while_it_delivers_others(
 def test_a_webhook_that_fails_is_a_problem_until_it_delivers(home):
     with Receiver() as receiver, start(home).wait_ready() as node, closing(Connection(node)) as http:
         token, hook = log_in(node), {"topics": ["t/*"], "url": receiver.url + "/orders"}
-        receiver.answers["/orders"] = 500
+        receiver.replies["/orders"] = 500
         http.expect(201, "PUT", "/hooks/orders", hook, token)
         http.expect(201, "PUT", "/t/key/k", {"value": 1}, token)
         first = receiver.wait("/orders", 1)[0]
         hurry(lambda: "webhook_stalled" in logged(node), "the webhook is no problem", node)
         assert node.now() - first.at > 29
         assert "orders" not in begins(node, "webhook_stalled")
-        receiver.answers["/orders"] = 204
+        receiver.replies["/orders"] = 204
         # This makes it try at once.
-        assert node.ask("PUT", "/hooks/orders", hook, token).status == 200
+        assert node.request("PUT", "/hooks/orders", hook, token).status == 200
         ends(node, "webhook_stalled")
         is_well(node)
 
@@ -379,7 +379,7 @@ def test_a_webhook_that_fails_is_a_problem_until_it_delivers(home):
 def test_client_memory_is_a_problem_only_when_the_admin_is_refused(home):
     def refuses(token):
         with closing(Connection(node)) as http, suppress(OSError):
-            return http.ask("PUT", "/t/key/k", {"value": "x" * 900_000}, token).status == 503
+            return http.request("PUT", "/t/key/k", {"value": "x" * 900_000}, token).status == 503
         return True
 
     with start(home, "--body-budget", "2MiB", "--max-value", "1MiB").wait_ready() as node:
@@ -391,12 +391,12 @@ def test_client_memory_is_a_problem_only_when_the_admin_is_refused(home):
                 + b" " * 900_000
             )
         until(
-            lambda: node.ask("GET", "/metrics").json["body_budget"]["used_bytes"] > 1_800_000,
+            lambda: node.request("GET", "/metrics").json["body_budget"]["used_bytes"] > 1_800_000,
             "no bodies",
             node,
             pause=0.05,
         )
-        assert (refuses(alice), node.ask("GET", "/metrics").json["problems"]) == (True, [])
+        assert (refuses(alice), node.request("GET", "/metrics").json["problems"]) == (True, [])
         assert refuses(admin)
         begins(node, "client_memory_full")
         for connection in slow:
@@ -421,14 +421,14 @@ def test_a_user_cannot_turn_the_status_red_by_quota_rate_or_push_hook(home):
     with (
         Receiver() as receiver,
         start(home, *options).wait_ready() as node,
-        closing(Connection(node, PATIENCE_S)) as http,
+        closing(Connection(node, LONG_TIMEOUT_S)) as http,
     ):
         alice, bob = http.token("alice", ADMIN), log_in(node, "bob")
-        receiver.answers["/phone"] = 500
+        receiver.replies["/phone"] = 500
         push = {"endpoint": receiver.url + "/phone", "keys": PUSH_KEYS}
         # What a push hook owes counts against its maker's quota.
         http.expect(201, "PUT", "/hooks/phone", {"topics": ["t/k0"], "push": push}, log_in(node, "carol"))
-        over_quota = [http.ask("PUT", f"/t/key/{key}", {"value": 1}, alice).status for key in KEYS].count(507)
+        over_quota = [http.request("PUT", f"/t/key/{key}", {"value": 1}, alice).status for key in KEYS].count(507)
         with closing(Connection(node)) as upload:
             upload.send(
                 f"PUT /file/alice/big HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {alice}\r\n"
@@ -437,9 +437,9 @@ def test_a_user_cannot_turn_the_status_red_by_quota_rate_or_push_hook(home):
             assert upload.read().status == 507
         over_rate = 0
         while over_rate < 5:
-            over_rate += http.ask("GET", "/t/key/k0", token=bob).status == 429
+            over_rate += http.request("GET", "/t/key/k0", token=bob).status == 429
         assert over_quota > 1
-        assert node.ask("GET", "/metrics").json["over_limit"] == {"quota": over_quota + 1, "rate": 5}
+        assert node.request("GET", "/metrics").json["over_limit"] == {"quota": over_quota + 1, "rate": 5}
         assert "needletail_requests_refused_for_rate_total 5\n" in metrics(node)
         assert re.findall(r"warn (user over .*)", node.log()) == [
             "user over quota user=alice",
@@ -454,11 +454,14 @@ def test_a_user_cannot_turn_the_status_red_by_quota_rate_or_push_hook(home):
 
 
 def test_the_keys_of_tenants_are_counted(home):
-    with start(home).wait_ready() as node, closing(Connection(node, PATIENCE_S)) as http:
+    with start(home).wait_ready() as node, closing(Connection(node, LONG_TIMEOUT_S)) as http:
         token = http.token("alice", ADMIN)
         for key in KEYS:
-            assert http.ask("PUT", f"/v1/kv/{key}", b"1", token).status // 100 == 2
-        assert (http.ask("GET", "/metrics").json["key_count"], http.ask("GET", "/stats").json["total_keys"]) == (8, 0)
+            assert http.request("PUT", f"/v1/kv/{key}", b"1", token).status // 100 == 2
+        assert (
+            http.request("GET", "/metrics").json["key_count"],
+            http.request("GET", "/stats").json["total_keys"],
+        ) == (8, 0)
 
 
 def skip_start(node):
@@ -532,7 +535,7 @@ def test_a_cluster_lists_dead_members_lost_groups_and_refused_writes(home):
 
 def test_a_cluster_lists_a_map_that_keeps_changing_and_slows_it_down(home):
     def weight_at(node):
-        return node.ask("GET", "/membership?detail=1").json[first.address]["weight"]
+        return node.request("GET", "/membership?detail=1").json[first.address]["weight"]
 
     def changes_too_often():
         weight = next(weights)
@@ -542,7 +545,7 @@ def test_a_cluster_lists_a_map_that_keeps_changing_and_slows_it_down(home):
             lambda: weight_at(first) == weight_at(second) == weight,
             "the map does not change",
             first,
-            PATIENCE_S,
+            LONG_TIMEOUT_S,
             pause=0.02,
         )
         return "map_keeps_changing" in logged(first)
@@ -551,7 +554,7 @@ def test_a_cluster_lists_a_map_that_keeps_changing_and_slows_it_down(home):
     weights = itertools.cycle([1.01, 1])
     with Spread(binary(), home, 3, shards=1) as cluster:
         first, second, _ = cluster.nodes
-        until(changes_too_often, "the problem should begin", first, PATIENCE_S)
+        until(changes_too_often, "the problem should begin", first, LONG_TIMEOUT_S)
         began = time.monotonic()
         for _ in range(3):
             changes_too_often()
@@ -563,9 +566,9 @@ def test_a_cluster_lists_a_map_that_keeps_changing_and_slows_it_down(home):
 def test_tcp_memory_under_pressure_is_a_problem(home):
     """The real limit is the whole machine's, so the node gets a copy of the kernel's file."""
 
-    def set_pressure(word):
+    def set_pressure(pressure):
         with open("/proc/net/protocols") as real, open(home + "/net/next", "w") as copy:
-            copy.write(re.sub(r"(?m)^(TCP( +\d+){3} +)\w+", rf"\g<1>{word}", real.read()))
+            copy.write(re.sub(r"(?m)^(TCP( +\d+){3} +)\w+", rf"\g<1>{pressure}", real.read()))
         os.rename(home + "/net/next", home + "/net/protocols")
 
     os.mkdir(home + "/net")
@@ -586,11 +589,11 @@ def test_a_cluster_lists_a_member_that_is_behind_and_an_engine_that_is_away(home
     with Spread(binary(), home, 1, shards=1) as cluster:
         cluster.env.update(faults.environment)
         first, second = cluster.nodes[0], cluster.add()
-        cluster.settle()
+        cluster.await_stable()
         # A member has no lag until it has reported its first sync.
-        wait(lambda: first.ask("GET", "/membership?detail=1").json[second.address]["lag_ms"], "no sync", first)
+        wait(lambda: first.request("GET", "/membership?detail=1").json[second.address]["lag_ms"], "no sync", first)
         faults.arm("sync", HANG)
-        second.ask("POST", "/t/store", dict.fromkeys(KEYS, 1), cluster.token)
+        second.request("POST", "/t/store", dict.fromkeys(KEYS, 1), cluster.token)
         assert f"{second.address} is unable to write to disk" in begins(first, "member_behind")
         faults.disarm("sync")
         ends(first, "member_behind")

@@ -14,7 +14,7 @@ import pytest
 
 from harness import until
 from harness.faults import HANG, Faults
-from harness.http1 import Connection, Link, Origin, request
+from harness.http1 import Connection, Link, Origin, encode_request
 from harness.machine import engine
 from harness.members import ADMIN, ENVIRONMENT, eventually
 from harness.node import binary
@@ -73,7 +73,7 @@ def admin_token(node):
 
 
 def put(node, token, key, value=1):
-    return node.ask("PUT", f"/t/key/{key}", {"value": value}, token)
+    return node.request("PUT", f"/t/key/{key}", {"value": value}, token)
 
 
 def is_refused(port):
@@ -93,10 +93,10 @@ def queued_clients(node):
 
 def test_a_single_node_on_all_addresses_starts_without_a_warning(scene):
     node = scene.service(*scene.tls_options(), NEEDLETAIL_SIGNUP="closed").wait_started()
-    node.words[1] = f"0.0.0.0:{node.port}"
+    node.argv[1] = f"0.0.0.0:{node.port}"
     node.restart()
-    node.refuse_lines(" warn ", "the start has a warning")
-    assert node.ask("GET", "/ready").status == 200
+    node.forbid_log_lines(" warn ", "the start has a warning")
+    assert node.request("GET", "/ready").status == 200
 
 
 def test_a_node_has_started_while_it_waits_for_its_cluster(scene):
@@ -116,23 +116,23 @@ def test_clients_are_refused_after_a_start_that_failed(scene):
     node = scene.service().wait_started()
     node.drain()
     assert not is_refused(node.port)
-    node.words += ["--tls-cert", "/none", "--tls-key", "/none"]
+    node.argv += ["--tls-cert", "/none", "--tls-key", "/none"]
     node.start()
     assert node.process.wait(node.timeout_s) == 1
     assert is_refused(node.port)
     assert not node.has_started()
-    del node.words[-4:]
+    del node.argv[-4:]
     node.start()
-    assert node.wait_started().ask("GET", "/ready").status == 200
+    assert node.wait_started().request("GET", "/ready").status == 200
 
 
 def test_a_new_port_closes_the_old_one(scene):
     node = scene.service().wait_started()
     old, node.port = node.port, free_port()
-    node.words[1] = f"127.0.0.1:{node.port}"
+    node.argv[1] = f"127.0.0.1:{node.port}"
     node.restart()
     assert is_refused(old)
-    assert node.ask("GET", "/ready").status == 200
+    assert node.request("GET", "/ready").status == 200
 
 
 # Restarts.
@@ -176,7 +176,7 @@ def test_clients_wait_while_the_node_loads_and_get_no_error(scene):
     put(node, token, "k", "kept")
     with scene.loading(node):
         http, redis = Connection(node), Link(node)
-        http.send(request("GET", "/t/key/k", token=token))
+        http.send(encode_request("GET", "/t/key/k", token=token))
         redis.send(encoded("AUTH", ADMIN) + encoded("SET", "k", "v"))
         until(lambda: queued_clients(node) == 0, "the kernel's queue fills up", node)
     assert http.read().json["value"] == "kept"
@@ -187,14 +187,14 @@ def test_a_flood_of_connections_drops_no_waiting_client(scene):
     node = scene.service("--max-connections", "100").wait_started()
     with scene.loading(node):
         client = Connection(node)
-        client.send(request("GET", "/health"))
+        client.send(encode_request("GET", "/health"))
         for _ in range(200):
             scene.enter_context(Origin(node, "127.0.0.2").connect(node.timeout_s))
         until(lambda: queued_clients(node) == 0, "the flood is not accepted", node)
     assert client.read().status == 200
 
 
-def test_a_backends_handshake_passes_those_of_returning_listeners(scene):
+def test_a_backends_handshake_passes_those_of_returning_subscribers(scene):
     node = scene.service(*scene.tls_options(), shards=1).wait_started()
     backend = "127.0.0.9"
     assert put(Origin(node, backend, trusting()), admin_token(node), "k").status == 201
@@ -217,32 +217,32 @@ def test_a_backends_handshake_passes_those_of_returning_listeners(scene):
         return len(order) == len(clients)
 
     until(are_all_answered, "a handshake is not answered", node)
-    if (place := order.index(clients[-1].fileno())) > len(clients) // 3:
-        raise AssertionError(f"the backend waited for {place} other handshakes")
+    if (position := order.index(clients[-1].fileno())) > len(clients) // 3:
+        raise AssertionError(f"the backend waited for {position} other handshakes")
 
 
 # A full disk. `storage/test_disk_faults.py` has real ones.
 
 
-def test_a_node_starts_on_a_full_disk_and_takes_writes_when_there_is_room(scene):
+def test_a_node_starts_on_a_full_disk_and_takes_writes_when_there_is_space(scene):
     node = scene.service().wait_started()
     token = admin_token(node)
     put(node, token, "old")
     scene.faults.arm("allocate", errno.ENOSPC)
     for _ in range(2):
         node.drain()
-        node.refuse_lines("cut short", "the stop waited for space")
+        node.forbid_log_lines("cut short", "the stop waited for space")
         node.start()
-        assert node.wait_started().ask("GET", "/t/key/old", token=admin_token(node)).status == 200
+        assert node.wait_started().request("GET", "/t/key/old", token=admin_token(node)).status == 200
         assert b"The disk is full" in put(node, token, "refused").body
-        assert node.ask("GET", "/ready").status == 503
+        assert node.request("GET", "/ready").status == 503
     scene.faults.disarm("allocate")
     node.wait_ready()
     keys = ["old", *"abcdefgh"]
     assert {put(node, token, key).status for key in keys[1:]} == {201}
     node.kill()
     node.start()
-    assert set(node.wait_started().ask("GET", "/t/store", token=token).json) == set(keys)
+    assert set(node.wait_started().request("GET", "/t/store", token=token).json) == set(keys)
 
 
 def test_a_backup_on_a_full_disk_fails_instead_of_waiting(scene):
@@ -250,17 +250,17 @@ def test_a_backup_on_a_full_disk_fails_instead_of_waiting(scene):
     token = admin_token(node)
     put(node, token, "k")
     scene.faults.arm("allocate", errno.ENOSPC)
-    assert node.ask("POST", "/admin/snapshot", b"", token).status == 503
+    assert node.request("POST", "/admin/snapshot", b"", token).status == 503
     for _ in range(2):
-        assert b"no room for a snapshot" in node.ask("GET", "/admin/backup", token=token).body
+        assert b"no room for a snapshot" in node.request("GET", "/admin/backup", token=token).body
         node.restart()
     scene.faults.disarm("allocate")
-    assert node.wait_ready().ask("GET", "/admin/backup", token=token).status == 200
+    assert node.wait_ready().request("GET", "/admin/backup", token=token).status == 200
 
 
-def test_a_member_starts_on_a_full_disk_and_joins_when_there_is_room(scene):
+def test_a_member_starts_on_a_full_disk_and_joins_when_there_is_space(scene):
     def is_ready(node):
-        return node.ask("GET", "/ready").status == 200
+        return node.request("GET", "/ready").status == 200
 
     first = scene.service("--engine", engine(), name="first", shards=1, **ENVIRONMENT).wait_started()
     node = scene.service("--engine", engine(), NEEDLETAIL_JOIN=f"127.0.0.1:{first.port}", **ENVIRONMENT)
@@ -271,14 +271,14 @@ def test_a_member_starts_on_a_full_disk_and_joins_when_there_is_room(scene):
     scene.faults.arm("allocate", errno.ENOSPC)
     scene.faults.arm("cluster_sync", errno.ENOSPC)
     node.start()
-    assert node.wait_started().ask("GET", "/t/key/old", token=token).status == 200
+    assert node.wait_started().request("GET", "/t/key/old", token=token).status == 200
     assert put(node, token, "refused").status == 503
     assert put(first, token, "meanwhile").status == 201
     scene.faults.disarm("cluster_sync")
     scene.faults.disarm("allocate")
     eventually(
-        lambda: is_ready(node) and node.ask("GET", "/t/key/meanwhile", token=token).status == 200,
+        lambda: is_ready(node) and node.request("GET", "/t/key/meanwhile", token=token).status == 200,
         "it does not catch up",
     )
     assert put(node, token, "new").status == 201
-    eventually(lambda: first.ask("GET", "/t/key/new", token=token).status == 200, "its write does not spread")
+    eventually(lambda: first.request("GET", "/t/key/new", token=token).status == 200, "its write does not spread")

@@ -9,15 +9,15 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 
 from harness import until
-from harness.http1 import Connection, Link, request
-from harness.listeners import Stream
+from harness.http1 import Connection, Link, encode_request
 from harness.node import Node, binary
 from harness.resp import Redis
+from harness.subscribers import Stream
 
 
 def ask_for_admin(node, *fields, host=None, body=b"{}"):
     """The harness names another host, so its requests are not local."""
-    text = request("POST", "/auth/admin", body, headers=fields)
+    text = encode_request("POST", "/auth/admin", body, headers=fields)
     with closing(Connection(node)) as http:
         http.send(text.replace(b"Host: node", f"Host: {host or f'127.0.0.1:{node.port}'}".encode()))
         return http.read()
@@ -83,7 +83,7 @@ def test_a_slash_is_part_of_the_key_on_every_route(scene):
         scene.http.expect(201, "PUT", f"/inbox/key/{key}", {"value": key}, scene.alice)
     assert next(events)["key"] == "zoe/1"
     # Repeated reads take the shortcut for plain reads.
-    scene.http.send(b"".join(request("GET", f"/inbox/key/{key}") for key in keys * 40))
+    scene.http.send(b"".join(encode_request("GET", f"/inbox/key/{key}") for key in keys * 40))
     assert [scene.http.read().json["value"] for _ in keys * 40] == keys * 40
     assert scene.ok("GET", "/inbox/key/zoe%2F1")["value"] == "zoe/1"
     scene.ok("DELETE", "/inbox/key/zo%65/1", token=scene.alice)
@@ -134,7 +134,7 @@ def test_a_crowd_of_counts_does_not_keep_me_from_deleting(scene):
     scene.store("crowd", [f"k{n}" for n in range(30_000)], scene.alice)
     crowd = [Connection(scene.node) for _ in range(300)]
     for http in crowd:
-        http.send(request("GET", "/crowd/count?prefix=k"))
+        http.send(encode_request("GET", "/crowd/count?prefix=k"))
     assert scene.delete("crowd", "other", scene.alice) == 0
     for http in crowd:
         with closing(http):
@@ -149,13 +149,13 @@ def test_a_stranger_who_asks_for_counts_and_leaves_does_not_keep_me_from_countin
     scene.store("small", ["a"], scene.alice)
     crowd = [Connection(scene.node) for _ in range(900)]
     for http in crowd:
-        http.send(request("GET", "/left/count"))
+        http.send(encode_request("GET", "/left/count"))
     for http in crowd:
         http.close()
     for _ in range(3):
         with closing(Connection(scene.node)) as http:
             assert http.expect(200, "GET", "/small/count", token=scene.alice).json == {"count": 1}
-    until(lambda: scene.http.ask("GET", "/small/count").status == 200, "the stranger's counts do not end")
+    until(lambda: scene.http.request("GET", "/small/count").status == 200, "the stranger's counts do not end")
 
 
 def test_a_delete_by_prefix_stops_when_its_api_key_is_revoked(scene):
@@ -165,9 +165,9 @@ def test_a_delete_by_prefix_stops_when_its_api_key_is_revoked(scene):
         201, "POST", "/apikeys", {"name": "r", "scopes": ["read", "write", "admin"]}, scene.admin
     ).json
     with closing(Connection(scene.node)) as http:
-        http.send(request("DELETE", "/revoked/keys?prefix=", token=made["key"]))
-        until(lambda: scene.http.ask("GET", "/revoked/key/0/0").status == 404, "the delete does not begin")
-        assert scene.http.ask("DELETE", f"/apikeys/{made['id']}", token=scene.admin).status // 100 == 2
+        http.send(encode_request("DELETE", "/revoked/keys?prefix=", token=made["key"]))
+        until(lambda: scene.http.request("GET", "/revoked/key/0/0").status == 404, "the delete does not begin")
+        assert scene.http.request("DELETE", f"/apikeys/{made['id']}", token=scene.admin).status // 100 == 2
         left = scene.count("revoked", "9/")
         status = http.read().status
     # On a busy machine the delete may have ended before the key did.
@@ -190,10 +190,10 @@ def test_a_large_delete_gives_each_key_its_event_keeps_the_order_of_a_pipeline_a
     scene.store("large", ["old/0"], scene.alice)
     assert next(events)["event"] == "Updated"
     scene.http.send(
-        request("PUT", "/large/key/old/last", {"value": 1}, scene.alice)
-        + request("GET", "/large/count")
-        + request("DELETE", "/large/keys?prefix=old/", token=scene.alice)
-        + request("GET", "/large/count")
+        encode_request("PUT", "/large/key/old/last", {"value": 1}, scene.alice)
+        + encode_request("GET", "/large/count")
+        + encode_request("DELETE", "/large/keys?prefix=old/", token=scene.alice)
+        + encode_request("GET", "/large/count")
     )
     missing = keys | {"old/last"}
     while missing:
@@ -309,7 +309,7 @@ def test_what_the_admin_got_in_local_mode_is_valid_only_there_and_nothing_else_i
         return [token, made.json["key"]]
 
     def statuses(credentials):
-        return [scene.http.ask("GET", "/admin/tables", token=each).status for each in credentials]
+        return [scene.http.request("GET", "/admin/tables", token=each).status for each in credentials]
 
     local = with_key(scene.admin)
     assert statuses(local) == [200, 200]

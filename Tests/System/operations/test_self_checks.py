@@ -12,10 +12,10 @@ import time
 import pytest
 
 from harness import MEASURING, TIMEOUT_S, ftp, until
-from harness.http1 import Connection, request
-from harness.listeners import SIGNING_KEY, Socket, Stream, granted
+from harness.http1 import Connection, encode_request
 from harness.node import Node, binary
 from harness.resp import Redis, Refusal
+from harness.subscribers import SIGNING_KEY, Socket, Stream, make_token
 
 SECRET = "a long secret"
 #: In the gate, no ordinary request reaches this limit of a turn.
@@ -49,19 +49,19 @@ def logged_in(node, user):
     return redis
 
 
-def error_of(call, *words):
+def error_of(call, *arguments):
     try:
-        return call(*words)
+        return call(*arguments)
     except (Refusal, ftplib.Error) as error:
         return str(error)
 
 
 def problems(node, admin):
-    return [problem["name"] for problem in node.ask("GET", "/admin/problems", token=admin).json["problems"]]
+    return [problem["name"] for problem in node.request("GET", "/admin/problems", token=admin).json["problems"]]
 
 
 def unexplained_bytes(node):
-    return node.ask("GET", "/metrics").json["memory"]["unexplained_bytes"]
+    return node.request("GET", "/metrics").json["memory"]["unexplained_bytes"]
 
 
 def stranger(node, address):
@@ -93,7 +93,7 @@ def test_a_leak_refuses_users_but_no_backend_or_admin_closes_nobody_and_ends_by_
             Socket(node, ann),
             ftp.connect(node, "ann", SECRET),
         )
-        listener = Stream(node, "/t/subscribe/k")
+        subscriber = Stream(node, "/t/subscribe/k")
         assert redis("MULTI") == "OK"
         http.expect(200, "GET", f"/_test/leak?n={100 << 20}", token=admin)
         # Nobody asks meanwhile: the node wakes by itself while the memory is above the margin.
@@ -108,15 +108,17 @@ def test_a_leak_refuses_users_but_no_backend_or_admin_closes_nobody_and_ends_by_
         assert error_of(files.mkd, "folder")[:3] == "451"
         # A browser gives up after any other status than 200.
         assert [message for message in iter(Stream(node, "/t/subscribe/k").message, None) if message[0] != "bye"] == []
-        assert [node.ask("GET", path).status for path in ["/health", "/ready", "/membership"]] == [200] * 3
+        assert [node.request("GET", path).status for path in ["/health", "/ready", "/membership"]] == [200] * 3
         assert operator("SET", "b", 1) == "OK"
-        http.expect(201, "POST", "/inbox/append/7", {"value": 1}, granted("backend", needletail="backend", write=["*"]))
+        http.expect(
+            201, "POST", "/inbox/append/7", {"value": 1}, make_token("backend", needletail="backend", write=["*"])
+        )
         http.expect(201, "PUT", "/t/key/k", {"value": 1}, http.token("admin", SECRET))
-        assert listener.next() == ("Updated", "k")
+        assert subscriber.next() == ("Updated", "k")
 
         http.expect(200, "GET", "/_test/leak?n=0", token=admin)
         until(
-            lambda: http.ask("PUT", "/t/key/a", {"value": 1}, ann).status == 201,
+            lambda: http.request("PUT", "/t/key/a", {"value": 1}, ann).status == 201,
             "users are still refused",
             node,
             seconds=10 if MEASURING else TIMEOUT_S,
@@ -136,10 +138,10 @@ def test_records_and_password_hashes_are_no_leak(home):
         most = 0
         # Together they outlast several samples of the memory.
         for number in range(20):
-            node.ask("POST", f"/auth/user{number}", {"secret": SECRET})
+            node.request("POST", f"/auth/user{number}", {"secret": SECRET})
             most = max(most, unexplained_bytes(node))
         assert most < 16 << 20
-        node.check_books()
+        node.assert_self_checks()
         node.drain()
 
 
@@ -161,7 +163,7 @@ def test_after_a_long_step_a_user_rests_twice_as_long_on_every_protocol(home):
         http, redis, socket_ = Connection(node), logged_in(node, "ann"), Socket(node, ann)
         other = stranger(node, "127.0.0.3")
         for next_request in [
-            lambda: http.ask("GET", "/t/count", token=ann),
+            lambda: http.request("GET", "/t/count", token=ann),
             lambda: redis("PING"),
             lambda: socket_("ping"),
         ]:
@@ -212,8 +214,8 @@ def test_a_stranger_rests_by_address_while_others_are_served(home):
             began = time.monotonic()
             slow.expect(200, "GET", EARNS_A_SECOND)
             other.expect(200, "GET", "/stats")
-            same_address.send(request("GET", "/stats"))
-            slow.send(request("GET", "/stats"))
+            same_address.send(encode_request("GET", "/stats"))
+            slow.send(encode_request("GET", "/stats"))
             # After this reply, the node has seen both requests.
             other.expect(200, "GET", "/stats")
             # A waiting client that leaves must not pass its wait on to the next one in its slot.
@@ -238,7 +240,7 @@ def test_a_stranger_rests_by_address_while_others_are_served(home):
 def test_the_admin_is_no_problem_however_slow(home):
     with start(home) as node:
         admin = Connection(node).token("admin", SECRET)
-        assert node.ask("GET", SLOW, token=admin).status == 200
+        assert node.request("GET", SLOW, token=admin).status == 200
         until(lambda: "slow turn of the admin" in node.log(), "the turn is not logged", node)
         assert [slow_turns(node), problems(node, admin)] == [[], []]
         node.drain()
@@ -252,7 +254,7 @@ def test_time_in_which_the_process_is_stopped_counts_against_nobody(home):
 
         def ask():
             while not is_over.is_set():
-                node.ask("GET", "/_test/compute?ms=20", token=ann)
+                node.request("GET", "/_test/compute?ms=20", token=ann)
 
         asking = threading.Thread(target=ask)
         asking.start()
@@ -263,7 +265,7 @@ def test_time_in_which_the_process_is_stopped_counts_against_nobody(home):
             node.process.send_signal(signal.SIGCONT)
         is_over.set()
         asking.join()
-        node.check_books()
+        node.assert_self_checks()
         node.drain()
 
 
@@ -277,8 +279,8 @@ def test_the_shards_and_the_default_limits_fit_a_small_machine(home):
             pytest.skip("it needs the right to mount")
         return Node(binary(), home + "/data", *options, launcher=launcher)
 
-    def chosen(*words):
-        with start_in(*words) as node:
+    def chosen(*arguments):
+        with start_in(*arguments) as node:
             log = node.wait_listening().log()
             return [int(re.search(rf" {name}=(\d+)", log)[1]) for name in ["shards", "memory", "client_memory"]]
 
@@ -293,6 +295,6 @@ def test_the_shards_and_the_default_limits_fit_a_small_machine(home):
 
 def test_memory_that_is_not_given_back_fails_a_clean_stop(home):
     with start(home) as node:
-        node.ask("GET", "/_test/unbalance")
+        node.request("GET", "/_test/unbalance")
         with pytest.raises(AssertionError, match="left=client_memory_bytes:1 "):
             node.drain()

@@ -30,9 +30,9 @@ def start(home, *options, **variables):
     return node
 
 
-def run(home, *words, **variables):
+def run(home, *arguments, **variables):
     return subprocess.run(
-        [binary(), *words],
+        [binary(), *arguments],
         cwd=home,
         env={"NEEDLETAIL_SETTINGS": home + "/settings", **variables},
         capture_output=True,
@@ -41,15 +41,15 @@ def run(home, *words, **variables):
     )
 
 
-def succeeds(home, *words):
-    ran = run(home, *words)
+def succeeds(home, *arguments):
+    ran = run(home, *arguments)
     assert ran.returncode == 0, ran.stderr
     return ran.stdout.strip()
 
 
-def fails(ran, words):
+def fails(ran, text):
     assert ran.returncode != 0, ran.stderr
-    assert words in ran.stderr
+    assert text in ran.stderr
 
 
 def get(node, path, **headers):
@@ -73,8 +73,8 @@ def test_commands_need_no_arguments_for_a_service_that_speaks_only_tls(home):
         "NEEDLETAIL_TLS_ONLY": "1",
     }
     with start(home, **tls) as node:
-        for place in [[], ["--dir", node.directory + "/"]]:
-            get(node, "/admin/users", Authorization="Bearer " + succeeds(home, "token", "--admin", *place))
+        for options in [[], ["--dir", node.directory + "/"]]:
+            get(node, "/admin/users", Authorization="Bearer " + succeeds(home, "token", "--admin", *options))
         assert metric(node, "last_backup_time_seconds") == 0
         began = int(time.time())
         succeeds(home, "backup", "night.backup")
@@ -107,7 +107,9 @@ def test_the_secrets_of_the_service_are_not_used_for_another_node(home):
         with Node(binary(), home + "/data", shards=1).wait_ready() as own:
             ran = run(home, "token", "--admin")
             assert "not for the service" in ran.stderr
-            assert [node.ask("GET", "/admin/users", token=ran.stdout.strip()).status for node in (own, service)] == [
+            assert [
+                node.request("GET", "/admin/users", token=ran.stdout.strip()).status for node in (own, service)
+            ] == [
                 200,
                 401,
             ]

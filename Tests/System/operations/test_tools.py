@@ -52,9 +52,9 @@ def service(home, *options, **variables):
 
 
 @contextmanager
-def started(home, program, *words, **variables):
+def started(home, program, *arguments, **variables):
     with subprocess.Popen(
-        [binary() + program, *words],
+        [binary() + program, *arguments],
         cwd=home,
         env={"NEEDLETAIL_SETTINGS": home + "/settings", **variables},
         stdin=subprocess.PIPE,
@@ -68,9 +68,9 @@ def started(home, program, *words, **variables):
             process.kill()
 
 
-def run(home, program, *words, text="", **variables):
+def run(home, program, *arguments, text="", **variables):
     """The exit code, and stdout followed by stderr."""
-    with started(home, program, *words, **variables) as process:
+    with started(home, program, *arguments, **variables) as process:
         output = "".join(process.communicate(text, timeout=200))
         return process.returncode, output
 

@@ -30,14 +30,14 @@ SCRIPTS = {
 LEFT_OUT = ("check", "measure", "sanitize", "soak", "clean")
 
 
-def serves(home, port, *words):
+def serves(home, port, *arguments):
     """The command brings up a node that is ready on that port, and ends cleanly at SIGTERM."""
-    server = Server(["./dev", *words], home + "/dev.log", port)
+    server = Server(["./dev", *arguments], home + "/dev.log", port)
 
     def is_ready():
         assert server.process.poll() is None
         with suppress(OSError):
-            return server.ask("GET", "/ready").status == 200
+            return server.request("GET", "/ready").status == 200
 
     try:
         until(is_ready, "no node becomes ready", seconds=600, pause=0.2)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from harness.listeners import Stream
 from harness.node import Node, binary
+from harness.subscribers import Stream
 
 
 def test_heartbeats_do_not_keep_a_reader_waiting_for_an_event(home):

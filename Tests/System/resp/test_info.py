@@ -52,7 +52,7 @@ def test_each_error_counts_once_for_its_own_command(home):
             redis.pipeline(*[("SET", key, "text") for key in KEYS])
             for commands, expected in examples:
                 redis("CONFIG", "RESETSTAT")
-                redis.post(*commands, ("ECHO", "done"))
+                redis.send_only(*commands, ("ECHO", "done"))
                 until(lambda: redis.reply() == "done", "the replies do not end", pause=0)
                 assert redis.errors() == expected, (shards, fsync, commands)
 
@@ -64,14 +64,16 @@ def test_a_channel_counts_once_however_many_listen(home):
 
     with Node(binary(), home + "/data", shards=2).wait_ready() as node:
         redis = Monitor(node)
-        listeners = [Redis(node) for _ in KEYS]
-        for listener, key in zip(listeners, KEYS):
-            listener.pipeline(("SUBSCRIBE", "all"), ("SUBSCRIBE", key), ("PSUBSCRIBE", "a*"), ("SSUBSCRIBE", "sharded"))
+        subscribers = [Redis(node) for _ in KEYS]
+        for subscriber, key in zip(subscribers, KEYS):
+            subscriber.pipeline(
+                ("SUBSCRIBE", "all"), ("SUBSCRIBE", key), ("PSUBSCRIBE", "a*"), ("SSUBSCRIBE", "sharded")
+            )
         assert counts() == ("9", "1")
-        for listener in listeners[1:]:
-            listener.close()
+        for subscriber in subscribers[1:]:
+            subscriber.close()
         until(lambda: counts() == ("2", "1"), "closed connections still count")
-        listeners[0].close()
+        subscribers[0].close()
         until(lambda: counts() == ("0", "0"), "the last connection still counts")
 
 

@@ -63,16 +63,16 @@ OPTIONS = {"unit/type/stream-cgroups": ["--fsync", "always"]}
 DIFFERENCES = os.path.join(TOP, "docs/reference/differences-from-redis.md")
 
 
-def start(binary, place, unit):
+def start(binary, folder, unit):
     """The server, and its port for Redis' protocol."""
     if os.path.basename(binary) == "redis-server":
-        server = RedisServer(place, "--enable-debug-command", "yes", binary=binary)
+        server = RedisServer(folder, "--enable-debug-command", "yes", binary=binary)
         return server.wait_ready(), server.port
     # Inline commands are read on a listener of RESP's own; some tests send long values.
     port = free_port()
     return Node(
         binary,
-        place + "/data",
+        folder + "/data",
         "--resp",
         f"127.0.0.1:{port}",
         "--max-value",
@@ -100,7 +100,7 @@ def run_suite(unit, tests, binary, port):
             "--baseport",
             str(11000 + port % 9000),
             *([] if listed_units(tests) else ["--ignore-encoding"]),
-            *(word for name in skipped for word in ("--skiptest", name)),
+            *(argument for name in skipped for argument in ("--skiptest", name)),
         ],
         cwd=tests,
         stdout=subprocess.PIPE,

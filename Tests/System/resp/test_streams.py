@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from harness.http1 import Connection, request
+from harness.http1 import Connection, encode_request
 from harness.node import Node, RedisServer, binary
 from harness.resp import Redis, Refusal
 
@@ -27,19 +27,19 @@ def eventually(is_so):
         time.sleep(0.01)
 
 
-def blocked(node, *words):
+def blocked(node, *arguments):
     """A new connection, once it waits."""
     client, observer = Redis(node), Redis(node)
     count = lambda: int(observer("INFO", "clients").split("blocked_clients:")[1].split()[0])
     before = count()
-    client.post(words)
+    client.send_only(arguments)
     eventually(lambda: count() > before)
     return client
 
 
-def refusal(ask, *words):
+def refusal(ask, *arguments):
     try:
-        return f"accepted: {ask(*words)}"
+        return f"accepted: {ask(*arguments)}"
     except Refusal as error:
         return str(error)
 
@@ -137,7 +137,7 @@ def test_waiting_consumers_share_the_entries_and_each_group_gets_all(home):
 def test_a_consumer_stops_waiting_when_its_group_or_stream_goes(home):
     with start(home) as node:
         redis = Redis(node)
-        for words, error in [
+        for arguments, error in [
             (["XGROUP", "DESTROY", "s2", "g"], "NOGROUP"),
             (["DEL", "s2"], "NOGROUP"),
             (["SET", "s2", 1], "WRONGTYPE"),
@@ -147,20 +147,20 @@ def test_a_consumer_stops_waiting_when_its_group_or_stream_goes(home):
             redis("FLUSHALL")
             redis.pipeline(*[("XGROUP", "CREATE", key, "g", "$", "MKSTREAM") for key in KEYS])
             # So many keys are flushed in another way than a few.
-            redis("MSET", *range(20_000 if words == ["FLUSHALL"] else 2))
+            redis("MSET", *range(20_000 if arguments == ["FLUSHALL"] else 2))
             clients = [
                 blocked(node, "XREADGROUP", "GROUP", "g", "ann", "BLOCK", 0, "STREAMS", *keys, *">" * len(keys))
                 for keys in (KEYS, ["s2"], KEYS)
             ]
-            redis(*words)
-            assert [refusal(client.reply).split()[0] for client in clients] == [error] * 3, words
+            redis(*arguments)
+            assert [refusal(client.reply).split()[0] for client in clients] == [error] * 3, arguments
 
 
 def test_each_change_of_a_stream_is_notified(home):
     with start(home) as node:
-        redis, listener = Redis(node), Redis(node)
+        redis, subscriber = Redis(node), Redis(node)
         redis("CONFIG", "SET", "notify-keyspace-events", "Kt")
-        listener("SUBSCRIBE", "__keyspace@0__:s")
+        subscriber("SUBSCRIBE", "__keyspace@0__:s")
         for line in [
             "XADD s 1 a 1",
             "XADD s MAXLEN 1 2 a 1",
@@ -175,7 +175,7 @@ def test_each_change_of_a_stream_is_notified(home):
         ]:
             redis(*line.split())
         events = "xadd xadd xtrim xgroup-create xgroup-createconsumer xgroup-setid xgroup-delconsumer xgroup-destroy xdel xsetid".split()
-        assert [listener.reply()[2] for _ in events] == events
+        assert [subscriber.reply()[2] for _ in events] == events
 
 
 def test_a_long_range_is_whole_and_a_long_read_goes_on_where_it_ended(home):
@@ -204,7 +204,7 @@ def test_http_and_redis_clients_share_one_stream(home):
         reader = blocked(node, "XREAD", "BLOCK", 0, "STREAMS", "s", "$")
         web.expect(201, "POST", "/default/append/s", {"value": [1]}, token)
         assert reader.reply()[0][1][0][1] == ["data", "[1]"]
-        web.send(request("GET", "/default/subscribe?key=s&from=start", token=token))
+        web.send(encode_request("GET", "/default/subscribe?key=s&from=start", token=token))
         lines = web.lines(web.head())
         values = []
         while len(values) < 2:

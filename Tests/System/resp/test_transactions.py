@@ -57,7 +57,7 @@ def test_commands_across_shards_on_hidden_records_change_nothing_and_end_no_node
                 for command in commands:
                     mallory("SET", keys["B"], 2)
                     with suppress(Refusal):
-                        mallory(*(keys.get(word, word) for word in command.split()))
+                        mallory(*(keys.get(argument, argument) for argument in command.split()))
                     assert owner("GET", keys["A"]) == "1", command
         node.drain()
 
@@ -120,7 +120,7 @@ def test_no_message_follows_the_reply_to_quit(home):
         publisher = Redis(node)
         for number in range(50):
             with closing(Redis(node)) as leaver:
-                leaver.post(["SET", number, 1], ["PSUBSCRIBE", "*"], ["QUIT"])
+                leaver.send_only(["SET", number, 1], ["PSUBSCRIBE", "*"], ["QUIT"])
                 publisher.pipeline(*[["PUBLISH", "news", "late"]] * 50)
                 assert leaver.reply() == "OK"
                 while leaver.reply() != "OK":
@@ -134,7 +134,7 @@ def test_a_range_of_scores_in_a_large_set_or_hash_is_refused(home):
     with start(home) as node:
         redis = log_in(node, "mallory")
         redis("SADD", "set", *names)
-        redis("HSET", "hash", *(word for name in names for word in (name, name)))
+        redis("HSET", "hash", *(argument for name in names for argument in (name, name)))
         for key in "set", "hash":
             for name, *bounds in map(
                 str.split,
@@ -147,7 +147,7 @@ def test_a_range_of_scores_in_a_large_set_or_hash_is_refused(home):
                     "ZREMRANGEBYRANK 1 5",
                 ],
             ):
-                redis.post([name, key, *bounds])
+                redis.send_only([name, key, *bounds])
                 assert redis.line()[:10] == b"-WRONGTYPE", (name, key)
 
 
@@ -160,7 +160,7 @@ def test_a_client_that_waits_for_a_slow_exec_is_not_taken_for_a_slow_reader(home
         with Node(binary(), f"{home}/{io}", *options, shards=1).wait_ready() as node:
             redis = Redis(node)
             redis.pipeline(["SET", "key", value], ["MULTI"], *commands)
-            redis.post(["EXEC"])
+            redis.send_only(["EXEC"])
             assert redis.line() == b"*%d" % len(commands)
             replies = set()
             for _ in commands:

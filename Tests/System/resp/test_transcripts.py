@@ -20,12 +20,12 @@ pytestmark = pytest.mark.basic
 FOLDER = Path(TOP, "Tests/Commands")
 NOT_REDIS = "! not Redis"
 ANY_ORDER = "(any order) "
-WORD = re.compile(r'"((?:[^"\\]|\\.)*)"|(\S+)')
+TOKEN = re.compile(r'"((?:[^"\\]|\\.)*)"|(\S+)')
 
 
 @dataclasses.dataclass
 class Step:
-    place: str
+    location: str
     client: str
     command: str  # Empty: only read.
     reply: str | None = None  # None: only send.
@@ -46,7 +46,7 @@ def as_name(sentence):
 def read_tests(path):
     tests, is_for_redis = [], True
     for number, line in enumerate(path.read_text().splitlines(), 1):
-        place = f"{os.path.relpath(path)}:{number}"
+        location = f"{os.path.relpath(path)}:{number}"
         steps = tests[-1].steps if tests else None
         if not line or line.startswith("//"):
             continue
@@ -57,11 +57,11 @@ def read_tests(path):
         elif line.startswith(NOT_REDIS):
             is_for_redis = False
         elif tests and (match := re.fullmatch(r"([a-z]?)(?:> (.+)|<)", line)):
-            steps.append(Step(place, match[1], match[2] or ""))
+            steps.append(Step(location, match[1], match[2] or ""))
         elif steps and steps[-1].reply is None:
             steps[-1].reply = line
         else:
-            raise ValueError(f"{place}: expected a test (# …) or a command (> …), not: {line}")
+            raise ValueError(f"{location}: expected a test (# …) or a command (> …), not: {line}")
     for test in tests:
         if not test.steps or test.steps[-1].reply is None:
             raise ValueError(f"{path}: this test does not end with a reply: {test.name}")
@@ -70,10 +70,10 @@ def read_tests(path):
     return tests
 
 
-def words_of(command):
+def arguments_of(command):
     return [
         match[2].encode() if match[2] else match[1].encode().decode("unicode_escape").encode("latin-1")
-        for match in WORD.finditer(command)
+        for match in TOKEN.finditer(command)
     ]
 
 
@@ -117,13 +117,13 @@ def play(transcript, server):
                 if step.client not in clients:
                     clients[step.client] = stack.enter_context(closing(Client(server)))
                 if step.command:
-                    clients[step.client].post(words_of(step.command))
+                    clients[step.client].send_only(arguments_of(step.command))
                 if step.reply is None or matches(reply := clients[step.client].reply(), step.reply):
                     continue
             except (OSError, AssertionError) as error:
                 reply = f"no reply: {error}"
             raise AssertionError(
-                f"{step.place}: > {step.command[:200]}\nexpected: {step.reply}\ngot:      {reply[:2000]}"
+                f"{step.location}: > {step.command[:200]}\nexpected: {step.reply}\ngot:      {reply[:2000]}"
             )
 
 

@@ -17,10 +17,10 @@ from contextlib import closing, contextmanager, suppress
 import pytest
 
 from harness import until
-from harness.http1 import Connection, request
-from harness.listeners import Stream
+from harness.http1 import Connection, encode_request
 from harness.node import binary
-from harness.spread import PATIENCE_S, Spread
+from harness.spread import LONG_TIMEOUT_S, Spread
+from harness.subscribers import Stream
 
 
 def pipeline(node, requests):
@@ -34,22 +34,30 @@ def pipeline(node, requests):
 
 def put_all(cluster, node, table, values):
     answers = pipeline(
-        node, [request("PUT", f"/{table}/key/{key}", {"value": value}, cluster.token) for key, value in values.items()]
+        node,
+        [
+            encode_request("PUT", f"/{table}/key/{key}", {"value": value}, cluster.token)
+            for key, value in values.items()
+        ],
     )
     assert [answer for answer in answers if answer.status > 201] == []
 
 
 def get_all(cluster, node, table, keys):
-    answers = pipeline(node, [request("GET", f"/{table}/key/{key}", token=cluster.token) for key in keys])
+    answers = pipeline(node, [encode_request("GET", f"/{table}/key/{key}", token=cluster.token) for key in keys])
     return {key: answer.json["value"] if answer.status == 200 else answer.status for key, answer in zip(keys, answers)}
 
 
-class Listener(threading.Thread):
+class Subscriber(threading.Thread):
     """Keeps the state of a table as its event stream tells it."""
 
     def __init__(self, cluster, node, path):
         super().__init__(daemon=True)
-        self.link, self.state, self.heard = Stream(node, path, cluster.token, timeout=None), {}, threading.Semaphore(0)
+        self.link, self.state, self.received = (
+            Stream(node, path, cluster.token, timeout=None),
+            {},
+            threading.Semaphore(0),
+        )
         self.start()
 
     def run(self):
@@ -63,25 +71,25 @@ class Listener(threading.Thread):
             self.state = {}
         elif event.get("value"):
             self.state[event["key"]] = event["value"]["value"]
-            self.heard_at = time.perf_counter()
-            self.heard.release()
+            self.received_at = time.perf_counter()
+            self.received.release()
 
 
 def key_count(node):
-    return node.ask("GET", "/stats").json["total_keys"]
+    return node.request("GET", "/stats").json["total_keys"]
 
 
 @contextmanager
 def under_load(cluster, nodes, count):
-    """Each of these nodes has a writer and a listener. No request may fail, and every node and every listener must
+    """Each of these nodes has a writer and a subscriber. No request may fail, and every node and every subscriber must
     end with the last values. Yields a list that gets the seconds of each write."""
     values, stop, times = {f"k{key}": 0 for key in range(count)}, threading.Event(), []
     put_all(cluster, nodes[0], "shop", values)
     until(lambda: all(get_all(cluster, node, "shop", values) == values for node in nodes), "the writes do not arrive")
-    listeners = [Listener(cluster, node, "/shop/subscribe") for node in nodes]
+    subscribers = [Subscriber(cluster, node, "/shop/subscribe") for node in nodes]
 
     def write(number):
-        with closing(Connection(nodes[number], PATIENCE_S)) as link:
+        with closing(Connection(nodes[number], LONG_TIMEOUT_S)) as link:
             for key in itertools.takewhile(
                 lambda _: not stop.is_set(), itertools.cycle(list(values)[number :: len(nodes)])
             ):
@@ -103,11 +111,11 @@ def under_load(cluster, nodes, count):
     for writer in writers:
         writer.result()
     for node in cluster.living:
-        until(lambda: get_all(cluster, node, "shop", values) == values, "a write is lost", node, PATIENCE_S, 0.1)
+        until(lambda: get_all(cluster, node, "shop", values) == values, "a write is lost", node, LONG_TIMEOUT_S, 0.1)
     until(
-        lambda: all(listener.state == values for listener in listeners),
+        lambda: all(subscriber.state == values for subscriber in subscribers),
         "a listener ends wrong",
-        seconds=PATIENCE_S,
+        seconds=LONG_TIMEOUT_S,
         pause=0.1,
     )
 
@@ -130,7 +138,7 @@ def damage_and_mend(cluster, victim_of):
     until(lambda: get_all(cluster, victim_of("2"), "audited", values) == values, "the writes do not arrive")
     assert audit(cluster.nodes[0]) == 0
     for key, drop, found in [("1", 0, 1000), ("2", 1, 404)]:
-        assert victim_of(key).ask("GET", f"/_test/damage?n={key}&drop={drop}").status == 200
+        assert victim_of(key).request("GET", f"/_test/damage?n={key}&drop={drop}").status == 200
         until(lambda: get_all(cluster, victim_of(key), "audited", [key]) == {key: found}, "the record is not damaged")
     # An audit compares only what all members have confirmed, which takes some seconds.
     until(
@@ -157,7 +165,7 @@ def test_the_audit_finds_no_difference_in_long_collections(home):
     with Spread(binary(), home, 3, "--test-routes", replicas=None) as cluster:
         # Each node lays out by itself a short collection that one command makes long.
         names = [f"member-{number}" for number in range(8000)]
-        pairs = [word for pair in enumerate(names) for word in pair]
+        pairs = [argument for pair in enumerate(names) for argument in pair]
         for name, first, rest in [
             ("SADD", ["a"], names),
             ("ZADD", [1, "a"], pairs),
@@ -169,7 +177,7 @@ def test_the_audit_finds_no_difference_in_long_collections(home):
         # Once the audit finds this later record, it also compares the collections.
         put_all(cluster, cluster.nodes[0], "audited", {"1": 1})
         until(lambda: get_all(cluster, cluster.nodes[1], "audited", ["1"]) == {"1": 1}, "the write does not arrive")
-        cluster.nodes[1].ask("GET", "/_test/damage?n=1&drop=1")
+        cluster.nodes[1].request("GET", "/_test/damage?n=1&drop=1")
         assert until(lambda: audit(cluster.nodes[0]), "nothing is found", pause=1) == 1
 
 
@@ -191,26 +199,28 @@ def test_a_node_joins_under_load_and_then_each_node_has_its_share_and_answers_fo
     with Spread(binary(), home, 3, "--ttl", "10s") as cluster:
         with under_load(cluster, cluster.living, 500):
             cluster.add()
-            cluster.settle()
+            cluster.await_stable()
         for node in cluster.nodes:
             share = sum(node in cluster.holders(f"k{key}", "shop") for key in range(500))
-            until(lambda: key_count(node) == share, f"it should have {share} keys", node, PATIENCE_S, 0.1)
+            until(lambda: key_count(node) == share, f"it should have {share} keys", node, LONG_TIMEOUT_S, 0.1)
 
 
 @pytest.mark.all
 @pytest.mark.alone
-def test_every_key_is_read_written_and_heard_through_every_node(home):
+def test_every_key_is_read_written_and_subscribed_to_through_every_node(home):
     with Spread(binary(), home, 6, replicas=3) as cluster:
-        listeners = [Listener(cluster, node, "/shop/subscribe") for node in cluster.nodes]
+        subscribers = [Subscriber(cluster, node, "/shop/subscribe") for node in cluster.nodes]
         for number, node in enumerate(cluster.nodes):
             values = {f"k{key}": number for key in range(2000)}
             put_all(cluster, node, "shop", values)
             assert get_all(cluster, node, "shop", values) == values
             until(
-                lambda: all(listener.state == values for listener in listeners), "a listener misses a change", pause=0.1
+                lambda: all(subscriber.state == values for subscriber in subscribers),
+                "a listener misses a change",
+                pause=0.1,
             )
         for node in cluster.nodes:
-            until(lambda: get_all(cluster, node, "shop", values) == values, "a write is lost", node, PATIENCE_S)
+            until(lambda: get_all(cluster, node, "shop", values) == values, "a write is lost", node, LONG_TIMEOUT_S)
         until(
             lambda: all(900 <= key_count(node) <= 1100 for node in cluster.nodes),
             "a node does not hold its half",
@@ -218,7 +228,7 @@ def test_every_key_is_read_written_and_heard_through_every_node(home):
         )
         print("keys:", *map(key_count, cluster.nodes))
 
-        holder, stranger = cluster.holders("k1", "shop")[0], cluster.strangers("k1", "shop")[0]
+        holder, stranger = cluster.holders("k1", "shop")[0], cluster.non_holders("k1", "shop")[0]
         for name, reader in [("at a holder", holder), ("passed on", stranger)]:
             with closing(Connection(reader)) as link:
                 times = []
@@ -227,19 +237,19 @@ def test_every_key_is_read_written_and_heard_through_every_node(home):
                     link.expect(200, "GET", "/shop/key/k1", token=cluster.token)
                     times.append(time.perf_counter() - start)
             print(f"GET {name}: p50 {statistics.median(times) * 1000:.2f} ms")
-        for listener in listeners:
-            listener.link.socket.shutdown(2)
+        for subscriber in subscribers:
+            subscriber.link.socket.shutdown(2)
         # `default` is on every node, so its push takes the way that it takes without a map.
         for name, table in [("that holds the key", "default"), ("that lacks the key", "shop")]:
-            listener, times = Listener(cluster, stranger, f"/{table}/subscribe/k1?initial=false"), []
+            subscriber, times = Subscriber(cluster, stranger, f"/{table}/subscribe/k1?initial=false"), []
             time.sleep(0.5)
             with closing(Connection(holder)) as link:
                 for number in range(1000):
                     start = time.perf_counter()
-                    link.ask("PUT", f"/{table}/key/k1", {"value": number}, cluster.token)
-                    while listener.state.get("k1") != number:
-                        assert listener.heard.acquire(timeout=10)
-                    times.append(listener.heard_at - start)
+                    link.request("PUT", f"/{table}/key/k1", {"value": number}, cluster.token)
+                    while subscriber.state.get("k1") != number:
+                        assert subscriber.received.acquire(timeout=10)
+                    times.append(subscriber.received_at - start)
                     time.sleep(0.002)
             print(f"push to a node {name}: p50 {statistics.median(times) * 1000:.2f} ms")
 
@@ -255,7 +265,7 @@ def test_six_nodes_hold_nearly_twice_what_three_hold(home):
                 answers = pipeline(
                     cluster.nodes[start // 100 % size],
                     [
-                        request("PUT", f"/shop/key/k{key}", {"value": "x" * 3000}, cluster.token)
+                        encode_request("PUT", f"/shop/key/k{key}", {"value": "x" * 3000}, cluster.token)
                         for key in range(start, start + 100)
                     ],
                 )
@@ -284,23 +294,24 @@ def test_a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_h
 
 @pytest.mark.all
 @pytest.mark.alone
-def test_a_join_and_a_forget_under_load_fail_no_request_and_every_listener_ends_right(home):
-    def places():
+def test_a_join_and_a_forget_under_load_fail_no_request_and_every_subscriber_ends_right(home):
+    def assignments():
         return {(group, address) for group, holders in enumerate(cluster.map["groups"]) for address in holders}
 
     with Spread(binary(), home, 5, replicas=3) as cluster:
         with under_load(cluster, cluster.nodes[:4], 3000) as times:
-            before = places()
+            before = assignments()
             cluster.add()
-            cluster.settle()
-            joined, before = len(places() - before), places()
+            cluster.await_stable()
+            joined, before = len(assignments() - before), assignments()
             cluster.nodes[4].drain()
             until(
-                lambda: cluster.nodes[0].ask("GET", "/stats").json["cluster"]["alive"] == 5, "it still counts as alive"
+                lambda: cluster.nodes[0].request("GET", "/stats").json["cluster"]["alive"] == 5,
+                "it still counts as alive",
             )
             cluster.nodes[0].redis("CLUSTER", "FORGET", "node5")
-            cluster.settle()
-            forgotten = len(places() - before)
+            cluster.await_stable()
+            forgotten = len(assignments() - before)
         print(
             f"{len(times)} writes, the longest {max(times):.2f} s;",
             f"copies of groups moved: {joined} at the join, {forgotten} at FORGET, of a share of 64",

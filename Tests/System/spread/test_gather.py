@@ -15,12 +15,12 @@ from contextlib import closing
 import pytest
 
 from harness import ftp, until
-from harness.http1 import Connection, request
-from harness.listeners import Socket
+from harness.http1 import Connection, encode_request
 from harness.node import Node, binary
 from harness.ports import free_port
 from harness.receiver import PUSH_KEYS, Receiver
-from harness.spread import ADMIN, PATIENCE_S, Spread
+from harness.spread import ADMIN, LONG_TIMEOUT_S, Spread
+from harness.subscribers import Socket
 
 pytestmark = pytest.mark.all
 
@@ -29,7 +29,7 @@ BOOKS = {f"{'ab'[n % 2]}/{n:04}": n for n in range(3000)} | {f"long/{n}": str(n)
 
 
 def ask(node, status, method, path, body=None, token=None, headers=()):
-    with closing(Connection(node, PATIENCE_S)) as http:
+    with closing(Connection(node, LONG_TIMEOUT_S)) as http:
         return http.expect(status, method, path, body, token, headers)
 
 
@@ -58,18 +58,18 @@ class Scene:
         self.webhook("early", "early/*")
         self.store("early", {f"sent{n}": n for n in range(50)})
         self.receiver.wait("/early", 50)
-        self.receiver.answers["/early"] = 503
+        self.receiver.replies["/early"] = 503
         self.store("early", {f"owed{n}": n for n in range(50)})
         self.nodes[0].redis("CONFIG", "SET", "replicas", "2")
-        until(lambda: self.nodes[0].map()["replicas"] == 2, "no map is made", self.nodes[0], PATIENCE_S, 0.1)
-        self.cluster.settle()
+        until(lambda: self.nodes[0].map()["replicas"] == 2, "no map is made", self.nodes[0], LONG_TIMEOUT_S, 0.1)
+        self.cluster.await_stable()
         for node in self.nodes:
             eventually(lambda: self.count(node, "books"), len(BOOKS), "a count")
 
     def store(self, table, records, token=None):
         for start in range(0, len(records), 1000):
             batch = dict(list(records.items())[start : start + 1000])
-            assert self.nodes[0].ask("POST", f"/{table}/store", batch, token or self.admin).status // 100 == 2
+            assert self.nodes[0].request("POST", f"/{table}/store", batch, token or self.admin).status // 100 == 2
 
     def put(self, table, key, value, token=None, node=None):
         return ask(node or self.nodes[0], 201, "PUT", f"/{table}/key/{key}", {"value": value}, token or self.admin)
@@ -98,22 +98,24 @@ class Scene:
         self.files[name] = (entry["id"], content)
 
     def await_bytes_on_holders(self):
-        def places():
+        def locations():
             return {
                 name: {node.address for node in self.cluster.living if os.path.exists(f"{node.directory}/files/{id}")}
                 for name, (id, _) in self.files.items()
             }
 
         groups = self.cluster.map["groups"]
-        eventually(places, {name: set(groups[int(id, 16) % 128]) for name, (id, _) in self.files.items()}, "the bytes")
+        eventually(
+            locations, {name: set(groups[int(id, 16) % 128]) for name, (id, _) in self.files.items()}, "the bytes"
+        )
 
     def check_files(self, node, token):
         for name, (_, content) in self.files.items():
             assert ask(node, 200, "GET", f"/file/ada/{name}", token=token).body == content
 
-    def run(self, *words, code=0, says=""):
+    def run(self, *arguments, code=0, says=""):
         ended = subprocess.run(
-            [binary(), *words],
+            [binary(), *arguments],
             cwd=self.home,
             env={"ADMIN_PASSWORD": ADMIN, "TMPDIR": self.home},
             capture_output=True,
@@ -121,7 +123,7 @@ class Scene:
             timeout=600,
         )
         if ended.returncode != code or says not in ended.stderr:
-            raise AssertionError(f"{words[0]} ended with {ended.returncode}: {ended.stderr}")
+            raise AssertionError(f"{arguments[0]} ended with {ended.returncode}: {ended.stderr}")
 
 
 @pytest.fixture(scope="module")
@@ -134,7 +136,7 @@ def scene(tmp_path_factory):
 def test_files_and_debts_from_before_the_map_go_to_their_holders(scene):
     scene.await_bytes_on_holders()
     eventually(lambda: scene.owed(scene.nodes[3], "early"), 50, "what is owed")
-    del scene.receiver.answers["/early"]
+    del scene.receiver.replies["/early"]
     eventually(lambda: scene.owed(scene.nodes[3], "early"), 0, "what is owed")
     assert scene.sent("early") == Counter(f"{kind}{n}" for kind in ("sent", "owed") for n in range(50))
 
@@ -155,7 +157,7 @@ def test_every_node_lists_each_record_once_and_in_order(scene):
 def test_a_node_finds_a_table_of_which_it_has_never_had_a_record(scene):
     def stranger(table):
         scene.put(table, "k", 1, node=scene.cluster.holders("k", table)[0])
-        return scene.cluster.strangers("k", table)[0]
+        return scene.cluster.non_holders("k", table)[0]
 
     assert ask(stranger("rare1"), 200, "GET", "/rare1/keys").json == ["k"]
     assert scene.count(stranger("rare2"), "rare2") == 1
@@ -233,12 +235,12 @@ def test_each_change_is_sent_once_and_any_node_shows_all_that_is_owed(scene):
     scene.webhook("orders", "orders/*")
     scene.webhook("plain", "default/*")
     keys = [f"k{n}" for n in range(200)]
-    scene.receiver.answers["/orders"] = 503
+    scene.receiver.replies["/orders"] = 503
     scene.store("orders", dict.fromkeys(keys, 1))
     scene.store("default", dict.fromkeys(keys, 1))
     for node in scene.nodes:
         eventually(lambda: scene.owed(node, "orders"), 200, "what is owed")
-    del scene.receiver.answers["/orders"]
+    del scene.receiver.replies["/orders"]
     for path in "/orders", "/plain":
         scene.receiver.wait(path, 200, accepted=True)
     eventually(lambda: [scene.owed(node, "orders") for node in scene.nodes], [0] * 4, "what is owed")
@@ -258,9 +260,9 @@ def test_no_push_goes_to_a_user_who_is_online_at_another_node(scene):
     )
     scene.webhook("witness", "inbox/*")
     with closing(Connection(scene.cluster.holders("ada", "online")[0])) as page:
-        page.send(request("GET", "/subscribe?hold=online/ada&linger=1s", token=scene.ada))
+        page.send(encode_request("GET", "/subscribe?hold=online/ada&linger=1s", token=scene.ada))
         assert page.head().status == 200
-        # This answer comes after all nodes have heard of the hold.
+        # This answer comes after all nodes have learned of the hold.
         scene.webhook("later", "nothing/*")
         scene.store("inbox", {f"k{n}": n for n in range(30)})
         scene.receiver.wait("/witness", 30)
@@ -272,7 +274,7 @@ def test_no_push_goes_to_a_user_who_is_online_at_another_node(scene):
 
 def check_restored(scene, node, admin, expected):
     ada = log_in(node, "ada")
-    assert node.ask("POST", "/auth/bob", {"secret": "not his secret"}).status == 401
+    assert node.request("POST", "/auth/bob", {"secret": "not his secret"}).status == 401
     for table, records in expected.items():
         eventually(lambda: values(node, table, admin), records, "a restored table")
     assert ask(node, 200, "GET", "/v1/kv/mine", token=ada).body == b"private"
@@ -360,7 +362,7 @@ def test_a_backup_of_one_node_has_the_whole_cluster_and_restores_into_a_director
 def test_during_a_join_lists_stay_whole_and_no_hook_is_lost(scene):
     scene.webhook("moving", "moving/*")
     scene.webhook("stuck", "stuck/*")
-    scene.receiver.answers["/stuck"] = 503
+    scene.receiver.replies["/stuck"] = 503
     scene.store("stuck", {f"k{n}": n for n in range(100)})
     written, errors, ends = [], [], threading.Event()
 
@@ -386,7 +388,7 @@ def test_during_a_join_lists_stay_whole_and_no_hook_is_lost(scene):
         worker.start()
     try:
         scene.cluster.add()
-        scene.cluster.settle()
+        scene.cluster.await_stable()
         # The old senders hand their groups over after the map has changed.
         time.sleep(2)
     finally:
@@ -394,7 +396,7 @@ def test_during_a_join_lists_stay_whole_and_no_hook_is_lost(scene):
         for worker in workers:
             worker.join()
     assert errors == []
-    del scene.receiver.answers["/stuck"]
+    del scene.receiver.replies["/stuck"]
     eventually(lambda: set(written) - set(scene.sent("moving")), set(), "the changes")
     eventually(lambda: len(scene.sent("stuck")), 100, "the debts")
     repeated = sum(scene.sent("moving").values()) - len(written)
@@ -413,15 +415,15 @@ def test_after_a_death_the_other_holders_list_and_send_and_without_a_holder_the_
     scene.store("death", {f"old{n}": n for n in range(100)})
     scene.receiver.wait("/death", 100)
     time.sleep(1.5)
-    scene.receiver.answers["/death"] = 503
+    scene.receiver.replies["/death"] = 503
     scene.store("death", {f"owed{n}": n for n in range(100)})
     eventually(lambda: scene.owed(scene.nodes[0], "death"), 100, "what is owed")
     first, second = scene.cluster.holders("a/0000", "books")
-    node = scene.cluster.strangers("a/0000", "books")[0]
+    node = scene.cluster.non_holders("a/0000", "books")[0]
     first.kill()
     assert ask(node, 200, "GET", "/books/keys").json == sorted(BOOKS)
     scene.check_files(node, scene.ada)
-    del scene.receiver.answers["/death"]
+    del scene.receiver.replies["/death"]
     eventually(lambda: len(scene.sent("death")), 200, "the debts")
     assert {count for key, count in scene.sent("death").items() if key.startswith("old")} == {1}
 

@@ -14,32 +14,32 @@ from contextlib import closing
 import pytest
 
 from harness import SEED, until
-from harness.http1 import Connection, request
+from harness.http1 import Connection, encode_request
 from harness.node import Node, binary
 from harness.receiver import Receiver
 from harness.resp import Refusal
 from harness.small_disk import Mount
-from harness.spread import PATIENCE_S, Spread, group_of
+from harness.spread import LONG_TIMEOUT_S, Spread, group_of
 
 HOOKS = ("--push-allow", "127.0.0.0/8")
 
 
 def eventually(condition, what, node=None):
-    return until(condition, what, node, PATIENCE_S, 0.2)
+    return until(condition, what, node, LONG_TIMEOUT_S, 0.2)
 
 
 def pipeline(node, requests):
     answers = []
-    with closing(Connection(node, PATIENCE_S)) as link:
+    with closing(Connection(node, LONG_TIMEOUT_S)) as link:
         for start in range(0, len(requests), 50):
             link.send(b"".join(requests[start : start + 50]))
             answers += [link.read() for _ in requests[start : start + 50]]
     return answers
 
 
-def refusal(node, *words):
+def refusal(node, *arguments):
     try:
-        return node.redis(*words)
+        return node.redis(*arguments)
     except Refusal as error:
         return str(error)
 
@@ -47,7 +47,7 @@ def refusal(node, *words):
 def wait_dead(cluster):
     for node in cluster.living:
         eventually(
-            lambda: node.ask("GET", "/stats").json["cluster"]["alive"] == len(cluster.living),
+            lambda: node.request("GET", "/stats").json["cluster"]["alive"] == len(cluster.living),
             "a dead node counts as alive",
         )
 
@@ -63,8 +63,8 @@ class Scene:
         nodes = self.cluster.nodes if table in self.unspread else self.cluster.holders(key, table)
         return [node for node in nodes if node.is_running]
 
-    def ask(self, *words):
-        return self.cluster.living[0].ask(*words, token=self.cluster.token)
+    def request(self, *arguments):
+        return self.cluster.living[0].request(*arguments, token=self.cluster.token)
 
     def write(self, table, values):
         """None deletes."""
@@ -73,9 +73,9 @@ class Scene:
             answers = pipeline(
                 node,
                 [
-                    request("DELETE", f"/{table}/key/{key}", token=self.cluster.token)
+                    encode_request("DELETE", f"/{table}/key/{key}", token=self.cluster.token)
                     if values[key] is None
-                    else request("PUT", f"/{table}/key/{key}", {"value": values[key]}, self.cluster.token)
+                    else encode_request("PUT", f"/{table}/key/{key}", {"value": values[key]}, self.cluster.token)
                     for key in own
                 ],
             )
@@ -95,7 +95,7 @@ class Scene:
     def upload(self, count, size, node=None):
         for _ in range(count):
             path, body = f"/file/admin/f{len(self.files)}", random.Random(f"{SEED} {len(self.files)}").randbytes(size)
-            answer = (node or self.cluster.living[0]).ask("PUT", path, body, self.cluster.token)
+            answer = (node or self.cluster.living[0]).request("PUT", path, body, self.cluster.token)
             assert answer.status == 201
             self.files[path], self.versions[path] = body, answer.json["id"]
         return self
@@ -114,7 +114,7 @@ class Scene:
             assert [
                 path
                 for path, body in self.files.items()
-                if node.ask("GET", path, None, self.cluster.token).body != body
+                if node.request("GET", path, None, self.cluster.token).body != body
             ] == []
             with closing(node.connect()) as redis:
                 redis("READONLY")
@@ -132,7 +132,7 @@ class Scene:
         answers = pipeline(
             node,
             [
-                request("GET", f"/{table}/key/{key}", None, self.cluster.token, ["X-Consistency: eventual"])
+                encode_request("GET", f"/{table}/key/{key}", None, self.cluster.token, ["X-Consistency: eventual"])
                 for table, key in names
             ],
         )
@@ -168,7 +168,9 @@ class Scene:
             count = sum(node in self.holders(*name) for name in names)
             if is_swept:
                 eventually(
-                    lambda: node.ask("GET", "/stats").json["total_keys"] == count, f"it should have {count} keys", node
+                    lambda: node.request("GET", "/stats").json["total_keys"] == count,
+                    f"it should have {count} keys",
+                    node,
                 )
 
     def check_through_every_node(self):
@@ -186,10 +188,10 @@ class Scene:
     def set_replicas(self, value, count):
         assert self.cluster.living[-1].redis("CONFIG", "SET", "replicas", value) == "OK"
         self.wait_map(lambda map: all(len(group) == count for group in map["groups"]), f"groups lack {count} holders")
-        self.cluster.settle()
+        self.cluster.await_stable()
 
     def fill(self):
-        eventually(lambda: self.ask("PUT", "/bank", {"consistency": "strong"}).status == 200, "no strong table")
+        eventually(lambda: self.request("PUT", "/bank", {"consistency": "strong"}).status == 200, "no strong table")
         self.write("shop", {f"k{key}": f"{key:500}" for key in range(1500)})
         self.write("bank", {f"k{key}": key + 1 for key in range(100)})
         self.write("default", {f"k{key}": key + 1 for key in range(100)})
@@ -231,7 +233,7 @@ class TestOneCluster:
         node = scene.cluster.nodes[0]
         keys = [key for key in (f"b{number}" for number in range(2000)) if node not in scene.holders("shop", key)]
         # Every node reads all strong writes.
-        assert scene.ask("PUT", "/shop", {"logs": "eventual"}).status == 200
+        assert scene.request("PUT", "/shop", {"logs": "eventual"}).status == 200
         before = node.received()
         scene.write("shop", dict.fromkeys(keys, "x" * 3000))
         for number in range(20):
@@ -241,14 +243,14 @@ class TestOneCluster:
         grown = node.received() - before
         print(f"it received {grown} of {written} bytes")
         assert 0 < grown < written / 10
-        assert scene.ask("PUT", "/shop", {"logs": "strong"}).status == 200
+        assert scene.request("PUT", "/shop", {"logs": "strong"}).status == 200
         scene.write("shop", dict.fromkeys(keys))
 
     def test_a_new_node_copies_only_its_share_and_the_others_free_it(self, scene):
         scene.change(1)
         before = scene.cluster.map
         node = scene.cluster.add()
-        scene.cluster.settle()
+        scene.cluster.await_stable()
         assert [
             set(new) - set(old) - {node.address} for old, new in zip(before["groups"], scene.cluster.map["groups"])
         ] == [set()] * 128
@@ -271,7 +273,7 @@ class TestOneCluster:
             node.start()
         for node in scene.cluster.nodes:
             node.wait_ready()
-        scene.cluster.settle()
+        scene.cluster.await_stable()
         scene.check()
 
     def test_reshard_empties_a_node_and_what_was_deleted_meanwhile_stays_deleted(self, scene):
@@ -284,25 +286,25 @@ class TestOneCluster:
         scene.check()
         # Only a snapshot counts the pages of logs. Those of `default` stay.
         eventually(
-            lambda: node.ask("POST", "/admin/snapshot", token=scene.cluster.token).json.get("records", 999) <= 130,
+            lambda: node.request("POST", "/admin/snapshot", token=scene.cluster.token).json.get("records", 999) <= 130,
             "pages of logs stay behind",
             node,
         )
         assert first.redis("CLUSTER", "RESHARD", "node1", 1) == "OK"
-        scene.cluster.settle()
+        scene.cluster.await_stable()
         scene.check()
 
     def test_the_copies_of_a_dead_node_are_made_again_and_it_returns_without_old_records(self, scene):
         node = scene.cluster.nodes[2]
         assert node.redis("CONFIG", "SET", "heal-after", "2s") == "OK"
         node.kill()
-        scene.cluster.settle()
+        scene.cluster.await_stable()
         scene.change(3)
         scene.check(is_swept=False)
         assert scene.cluster.living[0].redis("CONFIG", "SET", "heal-after", "600") == "OK"
         node.start()
         node.wait_ready()
-        scene.cluster.settle()
+        scene.cluster.await_stable()
         scene.check()
 
     def test_a_group_without_a_living_holder_is_not_given_away_and_its_last_holder_is_not_forgotten(self, scene):
@@ -314,13 +316,13 @@ class TestOneCluster:
         wait_dead(cluster)
         first = cluster.living[0]
         assert first.redis("CLUSTER", "FORGET", names[0]) == "OK"
-        eventually(lambda: len(first.ask("GET", "/membership").json) == 4, "the node is not forgotten")
+        eventually(lambda: len(first.request("GET", "/membership").json) == 4, "the node is not forgotten")
         assert "last copy" in refusal(first, "CLUSTER", "FORGET", names[1])
         assert first.redis("CLUSTER", "RESHARD") == "OK"
         lost = sum(set(group) == {one.address, other.address} for group in cluster.map["groups"])
         eventually(lambda: held(first.map(), other) == lost, "the other groups are not healed", first)
         assert first.map()["groups"][group_of("k0", "shop")] == [other.address]
-        assert scene.ask("GET", "/shop/key/k0").status == 503
+        assert scene.request("GET", "/shop/key/k0").status == 503
         # Its disk is not mounted.
         os.rename(other.directory, other.directory + ".away")
         with Node(binary(), other.directory, first.address, env=cluster.env, shards=1, port=other.port) as empty:
@@ -330,7 +332,7 @@ class TestOneCluster:
         os.rename(other.directory + ".away", other.directory)
         other.start()
         other.wait_ready()
-        cluster.settle()
+        cluster.await_stable()
         scene.check()
 
     def test_config_set_changes_the_number_of_copies(self, scene):
@@ -340,12 +342,12 @@ class TestOneCluster:
             scene.check()
 
     def test_a_table_begins_to_be_spread_at_any_time_and_stops_only_while_it_is_empty(self, scene):
-        assert scene.ask("GET", "/default").json["spread"] is False
-        assert scene.ask("PUT", "/default", {"spread": True}).json["spread"] is True
+        assert scene.request("GET", "/default").json["spread"] is False
+        assert scene.request("PUT", "/default", {"spread": True}).json["spread"] is True
         scene.unspread = set()
         scene.check()
-        assert scene.ask("PUT", "/shop", {"spread": False}).status == 409
-        assert scene.ask("PUT", "/small", {"spread": False}).json["spread"] is False
+        assert scene.request("PUT", "/shop", {"spread": False}).status == 409
+        assert scene.request("PUT", "/small", {"spread": False}).json["spread"] is False
         scene.unspread = {"small"}
         scene.write("small", {f"k{key}": 1 for key in range(50)})
         scene.check()
@@ -357,16 +359,16 @@ def await_status(node, *texts):
         return all(text in said for text in texts) and said
 
     try:
-        return until(find, "", seconds=PATIENCE_S, pause=0.2)
+        return until(find, "", seconds=LONG_TIMEOUT_S, pause=0.2)
     except AssertionError:
         raise AssertionError(f"the status lacks {texts}:\n{node.status()}") from None
 
 
-def await_reply(node, text, *words):
+def await_reply(node, text, *arguments):
     try:
-        until(lambda: text in refusal(node, *words), "", seconds=PATIENCE_S, pause=0.2)
+        until(lambda: text in refusal(node, *arguments), "", seconds=LONG_TIMEOUT_S, pause=0.2)
     except AssertionError:
-        raise AssertionError(f"{words} gets {refusal(node, *words)}, not {text}") from None
+        raise AssertionError(f"{arguments} gets {refusal(node, *arguments)}, not {text}") from None
 
 
 def remove(cluster, node):
@@ -374,7 +376,7 @@ def remove(cluster, node):
     await_reply(cluster.living[0], "OK", "CLUSTER", "FORGET", os.path.basename(node.directory))
     shutil.rmtree(node.directory)
     eventually(
-        lambda: node.address not in cluster.living[0].ask("GET", "/membership").json, "the node is not forgotten"
+        lambda: node.address not in cluster.living[0].request("GET", "/membership").json, "the node is not forgotten"
     )
 
 
@@ -420,9 +422,9 @@ def test_forget_says_how_many_files_it_would_lose_and_lost_files_block_no_move(h
         await_status(two, "No live node has the contents of 3 files", "too few of 0 groups and 3 files")
         await_reply(two, "OK", "CONFIG", "SET", "replicas", 2)
         cluster.add()
-        cluster.settle()
+        cluster.await_stable()
         for path in lost:
-            assert scene.ask("DELETE", path).status // 100 == 2
+            assert scene.request("DELETE", path).status // 100 == 2
             del scene.files[path]
         for node in cluster.living:
             await_status(node, "All is well.", "copies   complete")
@@ -434,14 +436,14 @@ def test_an_emptied_node_takes_no_file_and_no_pending_hook_with_it_while_uploads
     with Receiver() as receiver, Spread(binary(), home, 3, *HOOKS, replicas=2, shards=1) as cluster:
         node, *others = cluster.nodes
         scene, ends = Scene(cluster), threading.Event()
-        receiver.answers["/shop"] = 503
-        assert scene.ask("PUT", "/hooks/shop", {"topics": ["shop/k*"], "url": receiver.url + "/shop"}).status == 201
+        receiver.replies["/shop"] = 503
+        assert scene.request("PUT", "/hooks/shop", {"topics": ["shop/k*"], "url": receiver.url + "/shop"}).status == 201
         scene.fill_lightly().upload(100, 300_000)
         before = list(scene.files)
 
         def upload():
             while not ends.is_set():
-                others[0].ask("PUT", f"/file/admin/steady{time.monotonic_ns() % 8}", bytes(1 << 20), cluster.token)
+                others[0].request("PUT", f"/file/admin/steady{time.monotonic_ns() % 8}", bytes(1 << 20), cluster.token)
 
         uploader = threading.Thread(target=upload)
         uploader.start()
@@ -449,13 +451,13 @@ def test_an_emptied_node_takes_no_file_and_no_pending_hook_with_it_while_uploads
             assert node.redis("CLUSTER", "RESHARD", "node1", 0) == "OK"
             await_status(node, "holds 0 of 128 groups")
             assert scene.copies_on(others, before) == 2
-            assert [one["weight"] for one in node.ask("GET", "/membership?detail=1").json.values()] == [0, 1, 1]
+            assert [one["weight"] for one in node.request("GET", "/membership?detail=1").json.values()] == [0, 1, 1]
             remove(cluster, node)
         finally:
             ends.set()
             uploader.join()
         scene.read_all()
-        del receiver.answers["/shop"]
+        del receiver.replies["/shop"]
         eventually(
             lambda: len({post.json["key"] for post in receiver.at("/shop", accepted=True)}) == 300,
             "a hook's change is lost",
@@ -463,7 +465,7 @@ def test_an_emptied_node_takes_no_file_and_no_pending_hook_with_it_while_uploads
 
 
 @pytest.mark.soak
-def test_a_node_keeps_its_groups_while_the_others_have_no_room_for_its_files(home):
+def test_a_node_keeps_its_groups_while_the_others_have_no_space_for_its_files(home):
     try:
         disk = Mount(home, "tmpfs", 64)
     except subprocess.CalledProcessError:
@@ -489,7 +491,7 @@ def test_a_node_keeps_its_groups_while_the_others_have_no_room_for_its_files(hom
 
 
 @pytest.mark.soak
-def test_a_file_that_one_of_two_nodes_has_no_room_for_is_a_problem_until_it_is_deleted(home):
+def test_a_file_that_one_of_two_nodes_has_no_space_for_is_a_problem_until_it_is_deleted(home):
     try:
         disk = Mount(home, "tmpfs", 64)
     except subprocess.CalledProcessError:
@@ -499,9 +501,9 @@ def test_a_file_that_one_of_two_nodes_has_no_room_for_is_a_problem_until_it_is_d
             cluster.folder = disk.path
             node, _ = cluster.nodes[0], cluster.add()
             await_status(node, "All is well.", "copies   complete")
-            assert node.ask("PUT", "/file/admin/large", bytes(80 << 20), cluster.token).status == 201
+            assert node.request("PUT", "/file/admin/large", bytes(80 << 20), cluster.token).status == 201
             await_status(node, "(files_missing, ")
-            assert node.ask("DELETE", "/file/admin/large", token=cluster.token).status // 100 == 2
+            assert node.request("DELETE", "/file/admin/large", token=cluster.token).status // 100 == 2
             assert "files_missing" not in await_status(node, "copies   complete")
     finally:
         disk.unmount()
@@ -521,8 +523,10 @@ def test_with_all_nodes_of_a_zone_dead_everything_is_read_and_the_status_names_w
             ),
             "a group lacks a zone",
         )
-        assert {address: one["zone"] for address, one in scene.ask("GET", "/membership?detail=1").json.items()} == zones
-        eventually(lambda: scene.ask("PUT", "/bank", {"consistency": "strong"}).status == 200, "no strong table")
+        assert {
+            address: one["zone"] for address, one in scene.request("GET", "/membership?detail=1").json.items()
+        } == zones
+        eventually(lambda: scene.request("PUT", "/bank", {"consistency": "strong"}).status == 200, "no strong table")
         scene.write("bank", {f"k{key}": key + 1 for key in range(20)})
         scene.fill_lightly().upload(100, 50_000)
         for node in cluster.nodes:
@@ -567,7 +571,7 @@ def test_with_auto_every_record_outlives_half_of_six_nodes_and_force_lets_the_re
         assert [name for name in scene.records if not scene.holders(*name)] == []
         scene.check()
         assert cluster.living[0].redis("CLUSTER", "FORGET", "node1", "FORCE") == "OK"
-        cluster.settle()
+        cluster.await_stable()
         scene.change(1)
         scene.check()
 
@@ -579,7 +583,7 @@ def force_without_holders(home, survivor_count):
         dead.kill()
         wait_dead(cluster)
         assert emptied.redis("CLUSTER", "RESHARD") == "OK"
-        cluster.settle()
+        cluster.await_stable()
         keys = [f"k{key}" for key in range(200)]
         scene.write("shop", dict.fromkeys(keys, 1))
         assert emptied.redis("CLUSTER", "RESHARD", "node1", 0) == "OK"
@@ -595,9 +599,9 @@ def force_without_holders(home, survivor_count):
         def listed():
             """A table without records may be unknown."""
             eventually(
-                lambda: scene.ask("GET", "/shop/keys").status != 503, "the lost groups do not begin again", emptied
+                lambda: scene.request("GET", "/shop/keys").status != 503, "the lost groups do not begin again", emptied
             )
-            answer = scene.ask("GET", "/shop/keys")
+            answer = scene.request("GET", "/shop/keys")
             return [] if answer.status == 404 else answer.json
 
         assert listed() == []
@@ -628,7 +632,7 @@ def test_two_of_six_nodes_die_and_their_copies_are_made_again(home):
             node.kill()
         scene.check_through_every_node()
         scene.check(is_swept=False)
-        cluster.settle()
+        cluster.await_stable()
         scene.check(is_swept=False)
 
 
@@ -646,7 +650,7 @@ def test_the_copies_of_a_record_lie_in_different_zones(home):
 
 
 @pytest.mark.soak
-def test_a_node_without_room_refuses_groups_and_they_stay_where_they_are(home):
+def test_a_node_without_space_refuses_groups_and_they_stay_where_they_are(home):
     with Spread(binary(), home, 3, replicas=2, shards=1) as cluster:
         scene = Scene(cluster)
         scene.write("shop", {f"k{key}": "x" * 20000 for key in range(2000)})

@@ -15,10 +15,10 @@ from contextlib import closing
 import pytest
 
 from harness import SEED, until
-from harness.http1 import Connection, request
-from harness.listeners import SIGNING_KEY, Socket, granted
+from harness.http1 import Connection, encode_request
 from harness.node import binary
-from harness.spread import PATIENCE_S, Spread
+from harness.spread import LONG_TIMEOUT_S, Spread
+from harness.subscribers import SIGNING_KEY, Socket, make_token
 
 QUOTA_KEYS = 20
 #: A busy machine's nodes must not pass for dead.
@@ -34,7 +34,7 @@ def cluster(tmp_path_factory):
 
 
 def link(node):
-    return closing(Connection(node, PATIENCE_S))
+    return closing(Connection(node, LONG_TIMEOUT_S))
 
 
 def key_where(condition, prefix="k"):
@@ -42,11 +42,11 @@ def key_where(condition, prefix="k"):
 
 
 def stranger(cluster, table, key="k"):
-    return cluster.strangers(key, table)[0]
+    return cluster.non_holders(key, table)[0]
 
 
 def set_rules(cluster, table, **rules):
-    assert cluster.nodes[0].ask("PUT", f"/{table}", rules, cluster.token).status == 200
+    assert cluster.nodes[0].request("PUT", f"/{table}", rules, cluster.token).status == 200
 
 
 def pipeline(node, requests):
@@ -56,7 +56,7 @@ def pipeline(node, requests):
 
 
 def test_a_record_is_written_changed_and_read_through_a_node_that_does_not_hold_it(cluster):
-    alice, bob = granted("alice"), granted("bob")
+    alice, bob = make_token("alice"), make_token("bob")
     with link(stranger(cluster, "shop")) as client:
         client.expect(404, "GET", "/shop/key/k")
         made = client.expect(201, "PUT", "/shop/key/k?ttl=1h", {"value": {"a": 1}}, alice)
@@ -65,7 +65,7 @@ def test_a_record_is_written_changed_and_read_through_a_node_that_does_not_hold_
         client.expect(401, "PUT", "/shop/key/k", {"value": 2}, bob)
         assert client.expect(412, "PUT", "/shop/key/k", {"value": 2}, alice, ['If-Match: "7"']).json == made.json
         assert client.expect(200, "PATCH", "/shop/key/k", {"b": 2}, alice).json["value"] == {"a": 1, "b": 2}
-        client.send(request("HEAD", "/shop/key/k"))
+        client.send(encode_request("HEAD", "/shop/key/k"))
         assert int(client.head().headers["content-length"]) == len(client.expect(200, "GET", "/shop/key/k").body)
         client.expect(200, "DELETE", "/shop/key/k", token=alice)
         client.expect(404, "GET", "/shop/key/k")
@@ -73,16 +73,18 @@ def test_a_record_is_written_changed_and_read_through_a_node_that_does_not_hold_
 
 def test_a_node_that_has_never_seen_a_table_finds_its_records(cluster):
     for table, read in [
-        ("new1", lambda node: node.ask("GET", "/new1/key/k").json),
-        ("new2", lambda node: node.ask("POST", "/new2/keys", ["k", "absent"]).json["k"]),
+        ("new1", lambda node: node.request("GET", "/new1/key/k").json),
+        ("new2", lambda node: node.request("POST", "/new2/keys", ["k", "absent"]).json["k"]),
         (
             "new3",
-            lambda node: Socket(node, timeout=PATIENCE_S).pipeline({"op": "get", "table": "new3", "key": "k"})[0][
+            lambda node: Socket(node, timeout=LONG_TIMEOUT_S).pipeline({"op": "get", "table": "new3", "key": "k"})[0][
                 "record"
             ],
         ),
     ]:
-        assert cluster.holders("k", table)[0].ask("PUT", f"/{table}/key/k", {"value": 5}, cluster.token).status == 201
+        assert (
+            cluster.holders("k", table)[0].request("PUT", f"/{table}/key/k", {"value": 5}, cluster.token).status == 201
+        )
         found = read(stranger(cluster, table))
         assert found["value"] == 5
 
@@ -90,10 +92,11 @@ def test_a_node_that_has_never_seen_a_table_finds_its_records(cluster):
 def test_a_token_shows_its_write_on_every_node(cluster):
     for number, (writer, reader) in enumerate(itertools.permutations(cluster.nodes, 2)):
         for path, body in [("PUT /seen/key/k", {"value": number}), ("POST /seen/store", {"j": number, "l": 0, "m": 0})]:
-            token = writer.ask(*path.split(), body, cluster.token).headers["x-needletail-token"]
+            token = writer.request(*path.split(), body, cluster.token).headers["x-needletail-token"]
             key = "k" if "value" in body else "j"
             assert (
-                reader.ask("GET", f"/seen/key/{key}", headers=["X-Needletail-Token: " + token]).json["value"] == number
+                reader.request("GET", f"/seen/key/{key}", headers=["X-Needletail-Token: " + token]).json["value"]
+                == number
             )
 
 
@@ -102,9 +105,9 @@ def test_a_pipeline_keeps_its_order(cluster):
     for number in range(60):
         path = f"/order/key/k{number % 7}"
         requests += [
-            request("PUT", path, {"value": {"a": number}}, cluster.token),
-            request("PATCH", path, {"b": number}, cluster.token),
-            request("GET", path),
+            encode_request("PUT", path, {"value": {"a": number}}, cluster.token),
+            encode_request("PATCH", path, {"b": number}, cluster.token),
+            encode_request("GET", path),
         ]
         expected += [{"a": number}, {"a": number, "b": number}, {"a": number, "b": number}]
     assert [answer.json.get("value", answer) for answer in pipeline(cluster.nodes[1], requests)] == expected
@@ -112,15 +115,17 @@ def test_a_pipeline_keeps_its_order(cluster):
 
 def test_a_pipeline_of_long_reads_costs_the_holder_little(cluster):
     node, holder = stranger(cluster, "long"), cluster.holders("k", "long")[0]
-    assert node.ask("PUT", "/long/key/k", {"value": "x" * (1 << 20)}, cluster.token).status == 201
+    assert node.request("PUT", "/long/key/k", {"value": "x" * (1 << 20)}, cluster.token).status == 201
     before = holder.peak_mib()
-    assert {answer.status for answer in pipeline(node, [request("GET", "/long/key/k")] * 100)} == {200}
+    assert {answer.status for answer in pipeline(node, [encode_request("GET", "/long/key/k")] * 100)} == {200}
     assert holder.peak_mib() - before <= 30
 
 
 def test_patches_through_all_nodes_lose_nothing(cluster):
-    cluster.holders("k", "sum")[0].ask("PUT", "/sum/key/k", {"value": {}}, cluster.token)
-    until(lambda: all(node.ask("GET", "/sum/key/k").status == 200 for node in cluster.nodes), "the record is missing")
+    cluster.holders("k", "sum")[0].request("PUT", "/sum/key/k", {"value": {}}, cluster.token)
+    until(
+        lambda: all(node.request("GET", "/sum/key/k").status == 200 for node in cluster.nodes), "the record is missing"
+    )
 
     def patch(node):
         with link(node) as client:
@@ -129,20 +134,21 @@ def test_patches_through_all_nodes_lose_nothing(cluster):
 
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(patch, cluster.nodes))
-    until(lambda: len(cluster.nodes[0].ask("GET", "/sum/key/k").json["value"]) == 60, "a patch is lost")
+    until(lambda: len(cluster.nodes[0].request("GET", "/sum/key/k").json["value"]) == 60, "a patch is lost")
 
 
 def test_the_holder_checks_rules_owners_and_topic_lists(cluster):
     set_rules(cluster, "mine", read="owner")
     set_rules(cluster, "rooms", read="granted", write="granted")
     with link(stranger(cluster, "mine")) as client:
-        client.expect(201, "PUT", "/mine/key/k", {"value": 1}, granted("alice"))
+        client.expect(201, "PUT", "/mine/key/k", {"value": 1}, make_token("alice"))
         for path in ["/mine/key/k", "/mine/subscribers/k"]:
             assert [
-                client.ask("GET", path, token=token).status for token in (None, granted("bob"), granted("alice"))
+                client.request("GET", path, token=token).status
+                for token in (None, make_token("bob"), make_token("alice"))
             ] == [401, 403, 200]
-        client.expect(401, "POST", "/mine/publish/k", {"value": 1}, granted("bob"))
-        client.expect(202, "POST", "/mine/publish/k", {"value": 1}, granted("alice"))
+        client.expect(401, "POST", "/mine/publish/k", {"value": 1}, make_token("bob"))
+        client.expect(202, "POST", "/mine/publish/k", {"value": 1}, make_token("alice"))
     with link(stranger(cluster, "rooms")) as client:
         for method, path, body, status in [
             ("PUT", "key/k", {"value": 1}, 201),
@@ -151,18 +157,20 @@ def test_the_holder_checks_rules_owners_and_topic_lists(cluster):
             ("PUT", "log/k", [], 201),
             ("GET", "log/k", None, 200),
         ]:
-            client.expect(403, method, "/rooms/" + path, body, granted("eve", read=["rooms/j"], write=["rooms/j"]))
-            client.expect(status, method, "/rooms/" + path, body, granted("eve", read=["rooms/k"], write=["rooms/k"]))
+            client.expect(403, method, "/rooms/" + path, body, make_token("eve", read=["rooms/j"], write=["rooms/j"]))
+            client.expect(
+                status, method, "/rooms/" + path, body, make_token("eve", read=["rooms/k"], write=["rooms/k"])
+            )
 
 
 def test_subscribers_are_counted_once_on_every_node(cluster):
-    cluster.nodes[0].ask("PUT", "/crowd/key/k", {"value": 1}, cluster.token)
-    listeners = [Connection(node, PATIENCE_S) for node in cluster.nodes]
-    for listener in listeners:
-        listener.send(request("GET", "/crowd/subscribe/k"))
-        assert listener.head().status == 200
+    cluster.nodes[0].request("PUT", "/crowd/key/k", {"value": 1}, cluster.token)
+    subscribers = [Connection(node, LONG_TIMEOUT_S) for node in cluster.nodes]
+    for subscriber in subscribers:
+        subscriber.send(encode_request("GET", "/crowd/subscribe/k"))
+        assert subscriber.head().status == 200
     until(
-        lambda: [node.ask("GET", "/crowd/subscribers/k").json for node in cluster.nodes] == [{"count": 4}] * 4,
+        lambda: [node.request("GET", "/crowd/subscribers/k").json for node in cluster.nodes] == [{"count": 4}] * 4,
         "the counts are not 4",
         pause=0.1,
     )
@@ -172,19 +180,19 @@ def test_a_private_value_keeps_its_bytes_and_its_type_and_stays_private(cluster)
     value = random.Random(SEED).randbytes(3 << 20)
     for number, node in enumerate(cluster.nodes):
         with link(node) as client:
-            put = request("PUT", "/v1/kv/k", value, granted("tenant"))
+            put = encode_request("PUT", "/v1/kv/k", value, make_token("tenant"))
             client.send(put.replace(b"application/json", b"image/x-%d" % number, 1))
             assert client.read().json["success"] is True
-            found = client.expect(200, "GET", "/v1/kv/k", token=granted("tenant"))
+            found = client.expect(200, "GET", "/v1/kv/k", token=make_token("tenant"))
             assert [found.headers["content-type"], found.body == value] == [f"image/x-{number}", True]
-            client.expect(404, "GET", "/v1/kv/k", token=granted("other"))
+            client.expect(404, "GET", "/v1/kv/k", token=make_token("other"))
 
 
 def test_a_quota_holds_on_the_holder(cluster):
     answers = pipeline(
         stranger(cluster, "quota", "{q}"),
         [
-            request("PUT", f"/quota/key/%7Bq%7D{number}", {"value": 1}, granted("greedy"))
+            encode_request("PUT", f"/quota/key/%7Bq%7D{number}", {"value": 1}, make_token("greedy"))
             for number in range(QUOTA_KEYS + 2)
         ],
     )
@@ -199,26 +207,26 @@ def test_a_batch_stores_and_reads_keys_of_all_nodes_or_none(cluster):
         found = client.expect(200, "POST", "/many/keys", [*values, "absent"]).json
         assert {key: record["value"] for key, record in found.items()} == values
         taken = key_where(lambda key: cluster.nodes[2] not in cluster.holders(key, "many"))
-        client.expect(401, "POST", "/many/store", {"free": 1, taken: 1}, granted("bob"))
+        client.expect(401, "POST", "/many/store", {"free": 1, taken: 1}, make_token("bob"))
         client.expect(404, "GET", "/many/key/free")
 
 
 def test_appends_on_a_websocket_keep_their_order(cluster):
     node = stranger(cluster, "chat")
-    with closing(Socket(node, cluster.token, timeout=PATIENCE_S)) as socket:
+    with closing(Socket(node, cluster.token, timeout=LONG_TIMEOUT_S)) as socket:
         answers = socket.pipeline(
             *[{"op": "append", "table": "chat", "key": "k", "value": number, "keep": 150} for number in range(200)]
         )
     assert {answer["status"] for answer in answers} == {201}
-    assert node.ask("GET", "/chat/log/k").json == list(range(50, 200))
+    assert node.request("GET", "/chat/log/k").json == list(range(50, 200))
 
 
 def test_a_strong_table_answers_through_every_node(cluster):
     set_rules(cluster, "bank", consistency="strong")
     for number, (writer, reader) in enumerate(itertools.permutations(cluster.nodes, 2)):
         condition = f'If-Match: "{number}"' if number else "If-None-Match: *"
-        assert writer.ask("PUT", "/bank/key/k", {"value": number}, cluster.token, [condition]).status == 201
-        assert reader.ask("GET", "/bank/key/k").json["value"] == number
+        assert writer.request("PUT", "/bank/key/k", {"value": number}, cluster.token, [condition]).status == 201
+        assert reader.request("GET", "/bank/key/k").json["value"] == number
 
 
 def test_a_durable_stream_is_polled_and_followed_through_a_node_that_does_not_hold_it(cluster):
@@ -227,16 +235,20 @@ def test_a_durable_stream_is_polled_and_followed_through_a_node_that_does_not_ho
         made = writer.expect(201, "PUT", path, [1], cluster.token)
         assert made.headers["location"] == "http://node" + path
         query = f"?offset={made.headers['stream-next-offset']}&live="
-        poller.send(request("GET", path + query + "long-poll"))
-        follower.send(request("GET", path + query + "sse"))
+        poller.send(encode_request("GET", path + query + "long-poll"))
+        follower.send(encode_request("GET", path + query + "sse"))
         events = follower.lines(follower.head())
-        writer.send(request("POST", path, [2], cluster.token) + request("GET", "/story/key/k") + request("GET", path))
+        writer.send(
+            encode_request("POST", path, [2], cluster.token)
+            + encode_request("GET", "/story/key/k")
+            + encode_request("GET", path)
+        )
         assert [writer.read().status, writer.read().json["value"]["count"], writer.read().json] == [204, 2, [1, 2]]
         assert poller.read().json == [2]
         assert poller.expect(200, "GET", path).json == [1, 2]
         next(line for line in events if line.replace(b" ", b"") == b"data:[2]")
         follower.close()
-        until(lambda: node.ask("GET", "/story/subscribers/k").json == {"count": 0}, "the reader stays", pause=0.1)
+        until(lambda: node.request("GET", "/story/subscribers/k").json == {"count": 0}, "the reader stays", pause=0.1)
 
 
 def test_a_log_is_forked_to_other_nodes_and_keeps_its_name_until_the_fork_is_deleted(cluster):
@@ -252,7 +264,7 @@ def test_a_log_is_forked_to_other_nodes_and_keeps_its_name_until_the_fork_is_del
             found, offset = found + page.json, page.headers["stream-next-offset"]
         assert found == entries + ["own"]
         client.expect(204, "DELETE", fork, token=cluster.token)
-        until(lambda: client.ask("GET", "/tree/log/k").status == 404, "the source stays")
+        until(lambda: client.request("GET", "/tree/log/k").status == 404, "the source stays")
 
 
 @pytest.mark.manual
@@ -292,7 +304,7 @@ def test_no_request_fails_while_a_holder_stops(cluster):
             stop.set()
             holder.start()
             holder.wait_ready()
-            cluster.settle()
+            cluster.await_stable()
         writer.result()
 
 
@@ -302,16 +314,16 @@ def test_when_a_holder_falls_silent_a_read_is_repeated_and_a_write_is_not(cluste
     with link(node) as reader, link(node) as writer:
         writer.expect(201, "PUT", "/quiet/key/k", {"value": 1}, cluster.token)
         other = cluster.holders("k", "quiet")[1]
-        until(lambda: other.ask("GET", "/quiet/key/k").status == 200, "the copy is missing")
+        until(lambda: other.request("GET", "/quiet/key/k").status == 200, "the copy is missing")
         holder.freeze_machine()
         try:
             # A passed request waits for 10 s. The holder must count as dead in the middle of that time.
             time.sleep(TTL_S / 2)
-            reader.send(request("GET", "/quiet/key/k"))
-            writer.send(request("PUT", "/quiet/key/k", {"value": 2}, cluster.token))
+            reader.send(encode_request("GET", "/quiet/key/k"))
+            writer.send(encode_request("PUT", "/quiet/key/k", {"value": 2}, cluster.token))
             failure = writer.read()
             assert [failure.status, b"may still take effect" in failure.body] == [503, True]
-            assert [reader.read().json["value"], other.ask("GET", "/quiet/key/k").json["value"]] == [1, 1]
+            assert [reader.read().json["value"], other.request("GET", "/quiet/key/k").json["value"]] == [1, 1]
         finally:
             holder.kill()
 
@@ -323,7 +335,7 @@ def test_a_key_without_a_living_holder_is_unavailable_and_not_missing(cluster):
         if holder.is_running:
             holder.kill()
     # Until then a write is sent to a holder, and the node can't promise that it did not run.
-    until(lambda: node.hears() == len(cluster.living), "the holders do not count as dead", node, PATIENCE_S)
+    until(lambda: node.alive_count() == len(cluster.living), "the holders do not count as dead", node, LONG_TIMEOUT_S)
     with link(node) as client:
         for method, path, body in [
             ("GET", "key/k", None),

@@ -23,7 +23,7 @@ from redis.cluster import RedisCluster
 from harness import until
 from harness.node import binary
 from harness.resp import Redis, Refusal
-from harness.spread import ADMIN, PATIENCE_S, Spread, group_of
+from harness.spread import ADMIN, LONG_TIMEOUT_S, Spread, group_of
 
 pytestmark = pytest.mark.all
 
@@ -36,14 +36,14 @@ def cluster(tmp_path_factory):
         yield started
 
 
-def refused(start, call, *words):
+def refused(start, call, *arguments):
     with pytest.raises(Refusal) as refusal:
-        call(*words)
-    assert str(refusal.value).startswith(start), words
+        call(*arguments)
+    assert str(refusal.value).startswith(start), arguments
 
 
 def connect(node, table="shop", login=(ADMIN,), version=2):
-    redis = Redis(node, PATIENCE_S)
+    redis = Redis(node, LONG_TIMEOUT_S)
     redis.kinds = Redis.RESP3
     redis.pipeline(("AUTH", *login), ("HELLO", version), ("SELECT", table))
     return redis
@@ -65,7 +65,7 @@ def led_by(cluster, primary, stranger):
 
 
 def set_rules(cluster, table, **rules):
-    reply = cluster.living[0].ask("PUT", f"/{table}", rules, headers=[f"Authorization: Bearer {cluster.token}"])
+    reply = cluster.living[0].request("PUT", f"/{table}", rules, headers=[f"Authorization: Bearer {cluster.token}"])
     assert reply.status // 100 == 2
 
 
@@ -102,11 +102,11 @@ def emptied(cluster, node):
         return all(not one["moving"] and not any(node.address in group for group in one["groups"]) for one in maps)
 
     try:
-        until(is_empty, "the node keeps groups", node, PATIENCE_S, 0.2)
+        until(is_empty, "the node keeps groups", node, LONG_TIMEOUT_S, 0.2)
         yield
     finally:
         node.redis("CLUSTER", "RESHARD", name, 1)
-        cluster.settle()
+        cluster.await_stable()
 
 
 @contextmanager
@@ -166,7 +166,7 @@ def test_replies_of_every_shape_and_size_come_back(cluster):
         [["1-1", ["a", "b"]]],
     ]
     refused("WRONGTYPE", redis, "LPUSH", key, 1)
-    redis.post(("CLIENT", "REPLY", "SKIP"), ("SET", key, "quiet"))
+    redis.send_only(("CLIENT", "REPLY", "SKIP"), ("SET", key, "quiet"))
     assert redis("GET", key) == "quiet"
 
 
@@ -175,7 +175,7 @@ def test_a_client_that_reads_long_replies_late_gets_them_all_and_costs_its_node_
     redis, key = connect(node), foreign(cluster, node)
     redis("SET", key, value)
     before = node.peak_mib()
-    redis.post(*[("GETEX", key)] * 100)
+    redis.send_only(*[("GETEX", key)] * 100)
     time.sleep(3)
     assert node.peak_mib() - before <= 30
     assert [redis.reply() == value for _ in range(100)] == [True] * 100
@@ -184,7 +184,7 @@ def test_a_client_that_reads_long_replies_late_gets_them_all_and_costs_its_node_
 def test_keys_of_two_slots_are_refused_on_every_node(cluster):
     for node in cluster.nodes:
         redis = connect(node)
-        for words in (
+        for command in (
             "RENAME a b",
             "SUNION a b",
             "MSETNX a 1 b 2",
@@ -193,7 +193,7 @@ def test_keys_of_two_slots_are_refused_on_every_node(cluster):
             "COPY a a DB 1",
             "MOVE a 1",
         ):
-            refused("CROSSSLOT", redis, *words.split())
+            refused("CROSSSLOT", redis, *command.split())
         refused("CROSSSLOT", redis, "EVAL", "return 1", 2, "a", "b")
         refused("CROSSSLOT", redis.pipeline, ("MULTI",), ("SET", "a", 1), ("SET", "b", 1), ("EXEC",))
         refused("EXECABORT", redis.pipeline, ("MULTI",), ("DBSIZE",), ("EXEC",))
@@ -207,7 +207,7 @@ def test_mget_and_its_like_take_any_keys(cluster):
     for node, table in zip(cluster.nodes, ["shop", "ledger"]):
         redis, keys = connect(node, table), [f"many{number}" for number in range(150)]
         assert redis.pipeline(
-            ("MSET", *[word for key in keys for word in (key, key.upper())]),
+            ("MSET", *[argument for key in keys for argument in (key, key.upper())]),
             ("MGET", "none", *keys, keys[0]),
             ("EXISTS", *keys, "none"),
             ("TOUCH", *keys),
@@ -244,44 +244,44 @@ def test_a_blocked_client_is_served_unblocked_or_forgotten(cluster):
     redis, other, key = connect(node), connect(cluster.nodes[1]), foreign(cluster, node)
     assert redis("BLPOP", key, 0.05) is None
     number = redis("CLIENT", "ID")
-    redis.post(("BLPOP", key, key + "b", 0), ("PING",))
+    redis.send_only(("BLPOP", key, key + "b", 0), ("PING",))
     await_blocked(cluster, 1)
     other("RPUSH", key + "b", "job")
     assert [redis.reply(), redis.reply()] == [[key + "b", "job"], "PONG"]
-    redis.post(("XREAD", "BLOCK", 0, "STREAMS", key + "s", "$"))
+    redis.send_only(("XREAD", "BLOCK", 0, "STREAMS", key + "s", "$"))
     await_blocked(cluster, 1)
     other("XADD", key + "s", "1-1", "a", "b")
     assert redis.reply() == [[key + "s", [["1-1", ["a", "b"]]]]]
-    redis.post(("BLPOP", key, 0))
+    redis.send_only(("BLPOP", key, 0))
     await_blocked(cluster, 1)
     assert node.redis("CLIENT", "UNBLOCK", number, "ERROR") == 1
     refused("UNBLOCKED", redis.reply)
-    redis.post(("BLPOP", key, 0))
+    redis.send_only(("BLPOP", key, 0))
     await_blocked(cluster, 1)
     redis.close()
     await_blocked(cluster, 0)
     assert other.pipeline(("RPUSH", key, "job"), ("LLEN", key)) == [1, 1]
 
 
-def test_a_cache_hears_of_a_key_on_another_node(cluster):
+def test_a_cache_learns_of_a_key_on_another_node(cluster):
     node = cluster.nodes[0]
     redis, key = connect(node, version=3), foreign(cluster, node)
     redis.pipeline(("CLIENT", "TRACKING", "ON"), ("GET", key))
     connect(cluster.nodes[1])("SET", key, 1)
     assert redis.reply() == ["invalidate", [key]]
-    listener, redis = connect(node), connect(node)
-    redis("CLIENT", "TRACKING", "ON", "REDIRECT", listener("CLIENT", "ID"))
-    listener("SUBSCRIBE", "__redis__:invalidate")
+    subscriber, redis = connect(node), connect(node)
+    redis("CLIENT", "TRACKING", "ON", "REDIRECT", subscriber("CLIENT", "ID"))
+    subscriber("SUBSCRIBE", "__redis__:invalidate")
     redis("GET", key)
     connect(cluster.nodes[1])("SET", key, 2)
-    assert listener.reply() == ["message", "__redis__:invalidate", [key]]
+    assert subscriber.reply() == ["message", "__redis__:invalidate", [key]]
 
 
 def test_the_holder_checks_the_rights_of_the_caller(cluster):
     node = cluster.nodes[0]
     set_rules(cluster, "diary", read="owner")
     for name in ("alice", "bob"):
-        assert node.ask("POST", f"/auth/{name}", {"secret": "a long secret"}).status // 100 == 2
+        assert node.request("POST", f"/auth/{name}", {"secret": "a long secret"}).status // 100 == 2
     redis, key = connect(node, "diary", ("alice", "a long secret")), foreign(cluster, node, "diary")
     assert redis.pipeline(("SET", key, "mine"), ("GET", key), ("KEYS", "*")) == ["OK", "mine", [key]]
     redis("AUTH", "bob", "a long secret")
@@ -305,7 +305,10 @@ def test_commands_on_the_whole_table_see_each_key_once(cluster):
     keys = sorted(f"k{number}" for number in range(1500))
     redis = connect(cluster.nodes[0], "whole")
     assert redis.pipeline(("DBSIZE",), ("RANDOMKEY",), ("SCAN", 0)) == [0, None, ["0", []]]
-    assert redis.pipeline(("MSET", *[word for key in keys for word in (key, 1)]), ("DBSIZE",)) == ["OK", len(keys)]
+    assert redis.pipeline(("MSET", *[argument for key in keys for argument in (key, 1)]), ("DBSIZE",)) == [
+        "OK",
+        len(keys),
+    ]
     for node in cluster.nodes:
         redis = connect(node, "whole")
         assert redis("DBSIZE") == len(keys)
@@ -331,7 +334,7 @@ def test_celery_runs_a_task_that_another_node_took(cluster):
     pytest.importorskip("celery")
     urls = [f"redis://:{quote(ADMIN)}@{node.address}/0" for node in cluster.nodes[:2]]
     program = Path(__file__).with_name("celery_sums.py")
-    sums = subprocess.check_output([sys.executable, program, *urls, str(PATIENCE_S)], text=True)
+    sums = subprocess.check_output([sys.executable, program, *urls, str(LONG_TIMEOUT_S)], text=True)
     assert json.loads(sums) == list(range(1, 11))
 
 
@@ -352,7 +355,7 @@ def test_no_command_fails_or_runs_twice_while_groups_move(cluster):
 
     keys = sorted(f"k{number}" for number in range(300))
     lister = connect(stranger, "steady")
-    lister("MSET", *[word for key in keys for word in (key, 1)])
+    lister("MSET", *[argument for key in keys for argument in (key, 1)])
 
     def listing(_):
         assert lister("DBSIZE") == len(keys)
@@ -360,7 +363,7 @@ def test_no_command_fails_or_runs_twice_while_groups_move(cluster):
 
     waiting = {led_by(cluster, source, stranger): connect(node) for node in (source, stranger)}
     for key, redis in waiting.items():
-        redis.post(("BLPOP", key, 0))
+        redis.send_only(("BLPOP", key, 0))
     await_blocked(cluster, 2)
     key, watcher, cache = led_by(cluster, source, stranger), connect(stranger), connect(stranger, version=3)
     watcher("WATCH", key)
@@ -408,13 +411,13 @@ def spread_default(cluster, mode):
         f"no {mode}",
         pause=0.1,
     )
-    cluster.settle()
+    cluster.await_stable()
 
 
 def test_the_dumps_of_all_nodes_have_each_key_once(cluster):
     spread_default(cluster, "proxy")
     redis, keys = connect(cluster.nodes[0], 0), [f"saved-{number}-" for number in range(100)]
-    assert redis.pipeline(("MSET", *[word for key in keys for word in (key, 1)]), ("SAVE",)) == ["OK", "OK"]
+    assert redis.pipeline(("MSET", *[argument for key in keys for argument in (key, 1)]), ("SAVE",)) == ["OK", "OK"]
     dumps = b"".join(open(node.directory + "/dump.rdb", "rb").read() for node in cluster.nodes)
     assert [dumps.count(key.encode()) for key in keys] == [1] * len(keys)
     assert redis.pipeline(("FLUSHALL",), ("DBSIZE",)) == ["OK", 0]
@@ -447,7 +450,9 @@ def test_a_cluster_client_is_sent_to_the_primary(cluster):
     assert len(redis("CLUSTER", "SHARDS")) == 4
     assert [line.split()[2][-6:] for line in redis("CLUSTER", "NODES").splitlines()] == ["master"] * 4
     keys = [f"own{number}" for number in range(200)]
-    assert connect(primary, 0).pipeline(("FLUSHALL",), ("MSET", *[word for key in keys for word in (key, 1)])) == [
+    assert connect(primary, 0).pipeline(
+        ("FLUSHALL",), ("MSET", *[argument for key in keys for argument in (key, 1)])
+    ) == [
         "OK",
         "OK",
     ]
@@ -466,34 +471,34 @@ def test_cluster_clients_work_through_a_move(cluster, request):
     spread_default(cluster, "redirect")
     node, loop = cluster.nodes[0], asyncio.new_event_loop()
     request.addfinalizer(loop.close)
-    python = RedisCluster(node.host, node.port, password=ADMIN, socket_timeout=PATIENCE_S)
+    python = RedisCluster(node.host, node.port, password=ADMIN, socket_timeout=LONG_TIMEOUT_S)
     request.addfinalizer(python.close)
     valkey = loop.run_until_complete(
         glide.GlideClusterClient.create(
             glide.GlideClusterClientConfiguration(
                 [glide.NodeAddress(node.host, node.port)],
                 credentials=glide.ServerCredentials(ADMIN),
-                request_timeout=PATIENCE_S * 1000,
-                advanced_config=glide.AdvancedGlideClusterClientConfiguration(connection_timeout=PATIENCE_S * 1000),
+                request_timeout=LONG_TIMEOUT_S * 1000,
+                advanced_config=glide.AdvancedGlideClusterClientConfiguration(connection_timeout=LONG_TIMEOUT_S * 1000),
             )
         )
     )
     request.addfinalizer(lambda: loop.run_until_complete(valkey.close()))
 
     def by_redis_py(number):
-        assert [python.incr(f"py{place}") for place in range(8)] == [number] * 8
-        assert python.mget_nonatomic([f"py{place}" for place in range(8)]) == [b"%d" % number] * 8
+        assert [python.incr(f"py{index}") for index in range(8)] == [number] * 8
+        assert python.mget_nonatomic([f"py{index}" for index in range(8)]) == [b"%d" % number] * 8
 
     def by_glide(number):
-        assert [loop.run_until_complete(valkey.incr(f"glide{place}")) for place in range(8)] == [number] * 8
-        assert loop.run_until_complete(valkey.mget([f"glide{place}" for place in range(8)])) == [b"%d" % number] * 8
+        assert [loop.run_until_complete(valkey.incr(f"glide{index}")) for index in range(8)] == [number] * 8
+        assert loop.run_until_complete(valkey.mget([f"glide{index}" for index in range(8)])) == [b"%d" % number] * 8
 
     def by_redis_cli(number):
         lines = subprocess.run(
             ["redis-cli", "-c", "-p", str(node.port)],
             env={**os.environ, "REDISCLI_AUTH": ADMIN},
             text=True,
-            input="".join(f"INCR cli{place}\n" for place in range(8)),
+            input="".join(f"INCR cli{index}\n" for index in range(8)),
             capture_output=True,
         ).stdout.splitlines()
         assert [line for line in lines if not line.startswith("-> Redirected")] == [str(number)] * 8
@@ -506,7 +511,7 @@ def test_cluster_clients_work_through_a_move(cluster, request):
         ):
             pass
     python.nodes_manager.initialize()
-    assert sorted(python.scan_iter("py*")) == [b"py%d" % place for place in range(8)]
+    assert sorted(python.scan_iter("py*")) == [b"py%d" % index for index in range(8)]
 
 
 def test_a_write_to_a_silent_holder_is_unconfirmed_and_a_read_goes_on(cluster):
@@ -515,12 +520,12 @@ def test_a_write_to_a_silent_holder_is_unconfirmed_and_a_read_goes_on(cluster):
     assert redis.pipeline(("SET", key, "kept"), ("WAIT", 3, 2000))[0] == "OK"
     silent.freeze()
     try:
-        redis.post(("INCR", key + "n"), ("GET", key))
+        redis.send_only(("INCR", key + "n"), ("GET", key))
         refused("UNCONFIRMED", redis.reply)
         assert redis.reply() == "kept"
     finally:
         silent.process.send_signal(signal.SIGCONT)
-    cluster.settle()
+    cluster.await_stable()
 
     # The node that wakes up breaks its old links, and with them a write that is on its way.
     def confirms():
@@ -537,8 +542,8 @@ def test_a_reader_that_waits_at_a_streams_end_gets_the_entry_that_came_while_its
     writer("XADD", tag + "old", "1-1", "n", 0)
     reads = [(tag + "old", "$"), (tag + "new", "$"), (tag + "new", "+"), (tag + "none", tag + "old", "$", "$")]
     readers = [connect(node) for _ in reads]
-    for reader, words in zip(readers, reads):
-        reader.post(("XREAD", "BLOCK", 20_000, "STREAMS", *words))
+    for reader, arguments in zip(readers, reads):
+        reader.send_only(("XREAD", "BLOCK", 20_000, "STREAMS", *arguments))
     await_blocked(cluster, len(reads))
     # The reply to a later request shows that the node has all that the holder sent before the readers blocked.
     connect(node)("EXISTS", tag)
@@ -547,7 +552,7 @@ def test_a_reader_that_waits_at_a_streams_end_gets_the_entry_that_came_while_its
         until(
             lambda: "blocked_clients:0" in holder.redis("INFO", "clients"),
             "the readers stay",
-            seconds=PATIENCE_S,
+            seconds=LONG_TIMEOUT_S,
             pause=0.05,
         )
         for name, id in [("old", "2-1"), ("new", "2-1"), ("new", "2-2")]:
@@ -559,13 +564,13 @@ def test_a_reader_that_waits_at_a_streams_end_gets_the_entry_that_came_while_its
     assert [[id for _, entries in reader.reply() or [] for id, _ in entries][:1] for reader in readers] == [
         ["2-1"]
     ] * len(reads)
-    cluster.settle()
+    cluster.await_stable()
 
 
 def test_a_node_that_stops_hands_its_blocked_clients_back(cluster):
     node, stopping = cluster.nodes[0], cluster.nodes[2]
     redis, other, key = connect(node), connect(node), led_by(cluster, stopping, node)
-    redis.post(("BLPOP", key, 0))
+    redis.send_only(("BLPOP", key, 0))
     await_blocked(cluster, 1)
 
     def write_and_read(number):
@@ -583,6 +588,6 @@ def test_a_key_without_a_living_holder_is_an_error_and_not_missing(cluster):
     redis, key = connect(node), foreign(cluster, node)
     for other in cluster.living[1:]:
         other.kill()
-    for words in (("GET", key), ("SET", key, 1), ("MGET", key, "other"), ("DBSIZE",), ("SCAN", 0)):
-        refused("CLUSTERDOWN", redis, *words)
+    for arguments in (("GET", key), ("SET", key, 1), ("MGET", key, "other"), ("DBSIZE",), ("SCAN", 0)):
+        refused("CLUSTERDOWN", redis, *arguments)
     assert redis("GET", key_where(lambda key: node in cluster.holders(key, "shop"))) is None

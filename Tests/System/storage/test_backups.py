@@ -18,17 +18,17 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 
 from harness import SEED, until
-from harness.http1 import Connection, request
+from harness.http1 import Connection, encode_request
 from harness.machine import engine
-from harness.members import ADMIN, Member, Redis, eventually, together
+from harness.members import ADMIN, Member, Redis, eventually, parallel_map
 from harness.node import Node, binary
 
 FURTHER_MEMORY_MAX = 32_000_000
 
 
-def refused(ended, words, code=1):
-    if ended.returncode != code or words not in ended.stderr.decode():
-        raise AssertionError(f"ended with {ended.returncode} and {ended.stderr}, not with {code} and '{words}'")
+def refused(ended, message, code=1):
+    if ended.returncode != code or message not in ended.stderr.decode():
+        raise AssertionError(f"ended with {ended.returncode} and {ended.stderr}, not with {code} and '{message}'")
 
 
 def log_in(node, user="admin", secret=ADMIN):
@@ -43,7 +43,7 @@ def fill(node, mib):
             redis.pipeline(*[("SET", f"big:{batch}:{n}", dice.randbytes(4096)) for n in range(256)])
 
 
-class Place(ExitStack):
+class Sandbox(ExitStack):
     """A folder, and the nodes that run in it."""
 
     def __init__(self, folder):
@@ -63,17 +63,17 @@ class Place(ExitStack):
             Node(binary(), self.path(name), *options, env=environment, shards=shards)
         ).wait_ready()
 
-    def run(self, *words, env=None, **more):
+    def run(self, *arguments, env=None, **more):
         return subprocess.run(
-            [binary(), *words],
+            [binary(), *arguments],
             cwd=self.folder,
             env=env or {},
             timeout=600,
             **{"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **more},
         )
 
-    def do(self, *words, **more):
-        ended = self.run(*words, **more)
+    def do(self, *arguments, **more):
+        ended = self.run(*arguments, **more)
         usual = rb"needletail: (backed up \d+ bytes to|this backup has no options).*\n"
         assert (ended.returncode, re.sub(usual, b"", ended.stderr)) == (0, b"")
         return ended.stdout
@@ -83,8 +83,8 @@ class Place(ExitStack):
 
 
 @pytest.fixture
-def place(home):
-    with Place(home) as made:
+def sandbox(home):
+    with Sandbox(home) as made:
         yield made
 
 
@@ -137,8 +137,8 @@ class Writer(threading.Thread):
             assert sum(redis.pipeline(*[("EXISTS", f"{self.name}:{n}") for n in range(1, steps + 1)])) == steps
 
 
-def test_a_backup_under_writes_has_every_acknowledged_transaction_and_no_half_one(place):
-    node = place.node("old", "--snapshot-after", "1MiB", shards=3)
+def test_a_backup_under_writes_has_every_acknowledged_transaction_and_no_half_one(sandbox):
+    node = sandbox.node("old", "--snapshot-after", "1MiB", shards=3)
     fill(node, 4)
     writers = [Writer(node, f"writer{n}") for n in range(3)]
     until(lambda: all(writer.acknowledged > 20 for writer in writers), "the writers do not write", node)
@@ -149,57 +149,57 @@ def test_a_backup_under_writes_has_every_acknowledged_transaction_and_no_half_on
         if number == 1:
             with closing(Redis(node)) as redis, suppress(AssertionError):
                 redis("BGREWRITEAOF")
-        place.back_up(node, f"backup{number}")
-    together(Writer.stop, writers)
+        sandbox.back_up(node, f"backup{number}")
+    parallel_map(Writer.stop, writers)
     for number, mark in enumerate(marks):
-        place.do("restore", f"backup{number}", f"new{number}")
-        new = place.node(f"new{number}", shards=number + 1)
+        sandbox.do("restore", f"backup{number}", f"new{number}")
+        new = sandbox.node(f"new{number}", shards=number + 1)
         for writer, acknowledged in zip(writers, mark):
             writer.check(new, acknowledged)
         with closing(Redis(node)) as before, closing(Redis(new)) as after:
             assert after("GET", "big:3:255") == before("GET", "big:3:255")
 
 
-def test_a_restored_node_has_the_accounts_keys_and_rules_but_another_id_and_signing_key(place):
-    old = place.node("old", "--table-read", "authenticated")
+def test_a_restored_node_has_the_accounts_keys_and_rules_but_another_id_and_signing_key(sandbox):
+    old = sandbox.node("old", "--table-read", "authenticated")
     alice = log_in(old, "alice", "her own secret")
-    key = old.ask("POST", "/apikeys", {"name": "a program"}, alice).json["key"]
+    key = old.request("POST", "/apikeys", {"name": "a program"}, alice).json["key"]
     for path in ["/notes/key/a", "/open/key/a", "/v1/kv/a"]:
-        assert old.ask("PUT", path, {"value": 1}, alice).status // 100 == 2
-    assert old.ask("PUT", "/open", {"read": "public"}, log_in(old)).status // 100 == 2
-    backup = place.do("backup", f"http://127.0.0.1:{old.port}", "-", env={"ADMIN_PASSWORD": ADMIN})
-    assert place.read("old/jwt-key")[8:40] not in backup
-    place.do("restore", "-", "new", input=backup)
-    assert sorted(os.listdir(place.path("new"))) == ["journal", "lock", "manifest", "options", "storage.db"]
-    new = place.node("new")
-    assert new.ask("GET", "/health").json["node_id"] != old.ask("GET", "/health").json["node_id"]
-    assert [new.ask("GET", path).status for path in ["/notes/key/a", "/open/key/a"]] == [401, 200]
-    assert new.ask("GET", "/notes/key/a", None, alice).status == 401
-    assert new.ask("POST", "/auth/alice", {"secret": "not her secret"}).status == 401
-    assert new.ask("GET", "/v1/kv/a", None, log_in(new, "alice", "her own secret")).status == 200
-    assert new.ask("GET", "/notes/key/a", None, key).status == 200
+        assert old.request("PUT", path, {"value": 1}, alice).status // 100 == 2
+    assert old.request("PUT", "/open", {"read": "public"}, log_in(old)).status // 100 == 2
+    backup = sandbox.do("backup", f"http://127.0.0.1:{old.port}", "-", env={"ADMIN_PASSWORD": ADMIN})
+    assert sandbox.read("old/jwt-key")[8:40] not in backup
+    sandbox.do("restore", "-", "new", input=backup)
+    assert sorted(os.listdir(sandbox.path("new"))) == ["journal", "lock", "manifest", "options", "storage.db"]
+    new = sandbox.node("new")
+    assert new.request("GET", "/health").json["node_id"] != old.request("GET", "/health").json["node_id"]
+    assert [new.request("GET", path).status for path in ["/notes/key/a", "/open/key/a"]] == [401, 200]
+    assert new.request("GET", "/notes/key/a", None, alice).status == 401
+    assert new.request("POST", "/auth/alice", {"secret": "not her secret"}).status == 401
+    assert new.request("GET", "/v1/kv/a", None, log_in(new, "alice", "her own secret")).status == 200
+    assert new.request("GET", "/notes/key/a", None, key).status == 200
     new.drain()
     # The options survive the backup of a stopped node, and a flag overrides them.
-    assert place.run("backup", "new", "second").returncode == 0
-    place.do("restore", "second", "third")
-    assert place.node("third").ask("GET", "/notes/key/a").status == 401
-    assert place.node("new", "--table-read", "public").ask("GET", "/notes/key/a").status == 200
+    assert sandbox.run("backup", "new", "second").returncode == 0
+    sandbox.do("restore", "second", "third")
+    assert sandbox.node("third").request("GET", "/notes/key/a").status == 401
+    assert sandbox.node("new", "--table-read", "public").request("GET", "/notes/key/a").status == 200
 
 
-def test_a_damaged_or_cut_backup_is_refused_with_the_place(place):
-    node = place.node("old")
+def test_a_damaged_or_cut_backup_is_refused_with_the_offset(sandbox):
+    node = sandbox.node("old")
     fill(node, 1)
-    place.back_up(node)
-    assert os.stat(place.path("backup")).st_mode & 0o777 == 0o600
-    whole = place.read("backup")
+    sandbox.back_up(node)
+    assert os.stat(sandbox.path("backup")).st_mode & 0o777 == 0o600
+    whole = sandbox.read("backup")
     starts = [0, 24]
     while starts[-1] < len(whole):
         starts.append(starts[-1] + 12 + int.from_bytes(whole[starts[-1] + 4 : starts[-1] + 8], "little"))
     assert starts.pop() == len(whole)
 
-    def refuses(data, words):
-        refused(place.run("restore", "-", "new", input=data), words)
-        assert os.listdir(place.path("new")) == ["lock"]
+    def refuses(data, message):
+        refused(sandbox.run("restore", "-", "new", input=data), message)
+        assert os.listdir(sandbox.path("new")) == ["lock"]
 
     for at in [
         0,
@@ -219,39 +219,39 @@ def test_a_damaged_or_cut_backup_is_refused_with_the_place(place):
     refuses(whole[: starts[3]] + whole[starts[4] :], f"at byte {starts[3]}:")
     refuses(whole + b"x", f"at byte {len(whole)}: there is extra data")
     refuses(b"", "not a Needletail backup")
-    place.do("restore", "backup", "new")
+    sandbox.do("restore", "backup", "new")
 
 
-def test_a_restore_does_not_touch_a_directory_that_has_data(place):
-    node = place.node("old")
-    place.back_up(node)
-    refused(place.run("backup", "old", "other"), "a node is running there")
+def test_a_restore_does_not_touch_a_directory_that_has_data(sandbox):
+    node = sandbox.node("old")
+    sandbox.back_up(node)
+    refused(sandbox.run("backup", "old", "other"), "a node is running there")
     with closing(Redis(node)) as redis:
         redis("SET", "k", "v")
-    refused(place.run("restore", "backup", f"http://127.0.0.1:{node.port}", "--dir", "old"), "without records")
+    refused(sandbox.run("restore", "backup", f"http://127.0.0.1:{node.port}", "--dir", "old"), "without records")
     node.drain()
-    os.mkdir(place.path("home"))
-    open(place.path("home/letter"), "w").close()
+    os.mkdir(sandbox.path("home"))
+    open(sandbox.path("home/letter"), "w").close()
 
     def state():
         return sorted(
             (top, name, os.stat(f"{top}/{name}").st_mtime_ns)
-            for top, folders, files in os.walk(place.folder)
+            for top, folders, files in os.walk(sandbox.folder)
             for name in folders + files
         )
 
     before = state()
     for directory in ["old", "home"]:
-        refused(place.run("restore", "backup", directory), "is not empty")
+        refused(sandbox.run("restore", "backup", directory), "is not empty")
     assert state() == before
 
 
-def test_a_backup_that_fails_keeps_the_file_of_the_last_one(place):
-    node = place.node("old")
-    place.back_up(node)
-    whole = place.read("backup")
-    refused(place.run("backup", f"http://127.0.0.1:{node.port}", "backup", env={"JWT_SECRET": "x" * 32}), "401")
-    refused(place.run("backup", f"http://127.0.0.1:{node.port}", "/dev/full", "--dir", "old"), "No space left")
+def test_a_backup_that_fails_keeps_the_file_of_the_last_one(sandbox):
+    node = sandbox.node("old")
+    sandbox.back_up(node)
+    whole = sandbox.read("backup")
+    refused(sandbox.run("backup", f"http://127.0.0.1:{node.port}", "backup", env={"JWT_SECRET": "x" * 32}), "401")
+    refused(sandbox.run("backup", f"http://127.0.0.1:{node.port}", "/dev/full", "--dir", "old"), "No space left")
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def break_off():
@@ -261,49 +261,50 @@ def test_a_backup_that_fails_keeps_the_file_of_the_last_one(place):
 
         threading.Thread(target=break_off, daemon=True).start()
         refused(
-            place.run("backup", f"http://127.0.0.1:{listener.getsockname()[1]}", "backup", "--dir", "old"), "truncated"
+            sandbox.run("backup", f"http://127.0.0.1:{listener.getsockname()[1]}", "backup", "--dir", "old"),
+            "truncated",
         )
-    assert place.read("backup") == whole
-    assert [name for name in os.listdir(place.folder) if name.startswith("backup")] == ["backup"]
+    assert sandbox.read("backup") == whole
+    assert [name for name in os.listdir(sandbox.folder) if name.startswith("backup")] == ["backup"]
 
 
-def test_a_restore_follows_no_planted_link(place):
-    place.back_up(place.node("old"))
-    os.mkdir(place.path("home"))
-    open(place.path("home/letter"), "w").close()
+def test_a_restore_follows_no_planted_link(sandbox):
+    sandbox.back_up(sandbox.node("old"))
+    os.mkdir(sandbox.path("home"))
+    open(sandbox.path("home/letter"), "w").close()
     for number, (name, target) in enumerate(
         [("restore.new", "home"), ("restore.new/journal", "home"), ("lock", "home/made")]
     ):
-        link = place.path(f"new{number}/{name}")
+        link = sandbox.path(f"new{number}/{name}")
         os.makedirs(os.path.dirname(link))
-        os.symlink(place.path(target), link)
-        refused(place.run("restore", "backup", f"new{number}"), "is a symbolic link")
-        assert os.listdir(place.path("home")) == ["letter"]
+        os.symlink(sandbox.path(target), link)
+        refused(sandbox.run("restore", "backup", f"new{number}"), "is a symbolic link")
+        assert os.listdir(sandbox.path("home")) == ["letter"]
 
 
-def test_a_backup_replaces_no_link_and_no_file_of_a_node(place):
-    place.node("old").drain()
-    manifest = place.read("old/manifest")
-    os.symlink("old", place.path("alias"))
+def test_a_backup_replaces_no_link_and_no_file_of_a_node(sandbox):
+    sandbox.node("old").drain()
+    manifest = sandbox.read("old/manifest")
+    os.symlink("old", sandbox.path("alias"))
     for to in ["old/manifest", "old/journal/backup", "alias/storage.db"]:
-        refused(place.run("backup", "old", to), "inside the node's directory")
-    os.symlink("old/manifest", place.path("link"))
-    refused(place.run("backup", "old", "link"), "- for stdout")
-    assert (os.readlink(place.path("link")), place.read("old/manifest")) == ("old/manifest", manifest)
+        refused(sandbox.run("backup", "old", to), "inside the node's directory")
+    os.symlink("old/manifest", sandbox.path("link"))
+    refused(sandbox.run("backup", "old", "link"), "- for stdout")
+    assert (os.readlink(sandbox.path("link")), sandbox.read("old/manifest")) == ("old/manifest", manifest)
 
 
-def test_an_interrupted_backup_leaves_no_file(place):
+def test_an_interrupted_backup_leaves_no_file(sandbox):
     try:
-        os.close(os.open(place.folder, os.O_TMPFILE | os.O_WRONLY))
+        os.close(os.open(sandbox.folder, os.O_TMPFILE | os.O_WRONLY))
     except OSError:
         pytest.skip("this file system has no unnamed files")
-    node = place.node("old")
+    node = sandbox.node("old")
     fill(node, 1)
-    whole = place.back_up(node, "-")
+    whole = sandbox.back_up(node, "-")
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.settimeout(120)
-        words = [binary(), "backup", f"http://127.0.0.1:{listener.getsockname()[1]}", "backup", "--dir", "old"]
-        with subprocess.Popen(words, cwd=place.folder, env={}) as command, listener.accept()[0] as client:
+        arguments = [binary(), "backup", f"http://127.0.0.1:{listener.getsockname()[1]}", "backup", "--dir", "old"]
+        with subprocess.Popen(arguments, cwd=sandbox.folder, env={}) as command, listener.accept()[0] as client:
             client.recv(65536)
             client.sendall(b"HTTP/1.1 200 OK\r\n\r\n" + whole[:-1])
 
@@ -316,155 +317,155 @@ def test_an_interrupted_backup_leaves_no_file(place):
 
             until(has_written, "the backup writes nothing")
             command.terminate()
-    assert [name for name in os.listdir(place.folder) if name.startswith("backup")] == []
+    assert [name for name in os.listdir(sandbox.folder) if name.startswith("backup")] == []
 
 
-def test_the_commands_say_what_they_did_and_what_to_do_next(place):
-    place.node("old").drain()
-    ended = place.run("backup", "old", "backup")
-    refused(ended, f"backed up {len(place.read('backup'))} bytes to backup", 0)
-    ended = place.run("restore", "backup", "new")
+def test_the_commands_say_what_they_did_and_what_to_do_next(sandbox):
+    sandbox.node("old").drain()
+    ended = sandbox.run("backup", "old", "backup")
+    refused(ended, f"backed up {len(sandbox.read('backup'))} bytes to backup", 0)
+    ended = sandbox.run("restore", "backup", "new")
     refused(ended, "this backup has no options", 0)
     assert b"users must log in again" in ended.stdout
-    refused(place.run("check", "backup"), "restore checks a backup")
-    refused(place.run("backup", "127.0.0.1:6660", "other"), "needs http://")
+    refused(sandbox.run("check", "backup"), "restore checks a backup")
+    refused(sandbox.run("backup", "127.0.0.1:6660", "other"), "needs http://")
 
 
-def test_backup_and_restore_say_how_many_files_lack_their_bytes(place):
-    old, new = place.node("old"), place.node("new")
+def test_backup_and_restore_say_how_many_files_lack_their_bytes(sandbox):
+    old, new = sandbox.node("old"), sandbox.node("new")
     ada = log_in(old, "ada", "hers")
-    ids = [old.ask("PUT", f"/file/ada/{name}", b"12345", ada).json["id"] for name in ("gone", "cut", "whole")]
-    os.remove(place.path(f"old/files/{ids[0]}"))
-    os.truncate(place.path(f"old/files/{ids[1]}"), 2)
-    words = "lacks the contents of 2 files"
-    refused(place.run("backup", f"http://127.0.0.1:{old.port}", "backup", "--dir", "old"), words, 3)
+    ids = [old.request("PUT", f"/file/ada/{name}", b"12345", ada).json["id"] for name in ("gone", "cut", "whole")]
+    os.remove(sandbox.path(f"old/files/{ids[0]}"))
+    os.truncate(sandbox.path(f"old/files/{ids[1]}"), 2)
+    message = "lacks the contents of 2 files"
+    refused(sandbox.run("backup", f"http://127.0.0.1:{old.port}", "backup", "--dir", "old"), message, 3)
     until(lambda: "backup lacks files" in old.log(), "no warning", old)
     old.drain()
-    refused(place.run("backup", "old", "other"), words, 3)
-    refused(place.run("restore", "backup", "directory"), words, 3)
-    refused(place.run("restore", "backup", f"http://127.0.0.1:{new.port}", "--dir", "new"), words, 3)
-    for node in new, place.node("directory"):
-        assert node.ask("GET", "/file/ada/whole", token=log_in(node)).body == b"12345"
+    refused(sandbox.run("backup", "old", "other"), message, 3)
+    refused(sandbox.run("restore", "backup", "directory"), message, 3)
+    refused(sandbox.run("restore", "backup", f"http://127.0.0.1:{new.port}", "--dir", "new"), message, 3)
+    for node in new, sandbox.node("directory"):
+        assert node.request("GET", "/file/ada/whole", token=log_in(node)).body == b"12345"
 
 
-def test_a_restore_into_a_running_node_keeps_held_records_and_counts_what_hooks_had_pending(place):
-    old, new = place.node("old"), place.node("new")
+def test_a_restore_into_a_running_node_keeps_held_records_and_counts_what_hooks_had_pending(sandbox):
+    old, new = sandbox.node("old"), sandbox.node("new")
     admin = log_in(old)
-    assert old.ask("PUT", "/hooks/h", {"url": "http://127.0.0.1:1/", "topics": ["orders/*"]}, admin).status == 201
+    assert old.request("PUT", "/hooks/h", {"url": "http://127.0.0.1:1/", "topics": ["orders/*"]}, admin).status == 201
     for path in "/t/key/doc", "/orders/key/1", "/orders/key/2":
-        old.ask("PUT", path, {"value": "text"}, admin)
-    until(lambda: old.ask("GET", "/hooks/h", token=admin).json["owed"] == 2, "the hook has nothing pending", old)
+        old.request("PUT", path, {"value": "text"}, admin)
+    until(lambda: old.request("GET", "/hooks/h", token=admin).json["owed"] == 2, "the hook has nothing pending", old)
 
     def has_stored_them():
         """Pending changes reach the journal up to a quarter of a second after their writes. Only a restore shows them."""
-        place.back_up(old)
-        with place.node(os.path.basename(tempfile.mkdtemp(dir=place.folder))) as probe:
-            return b" 2 pending changes" in place.do(
+        sandbox.back_up(old)
+        with sandbox.node(os.path.basename(tempfile.mkdtemp(dir=sandbox.folder))) as probe:
+            return b" 2 pending changes" in sandbox.do(
                 "restore", "backup", f"http://127.0.0.1:{probe.port}", "--dir", probe.directory
             )
 
     until(has_stored_them, "no restore counts the pending changes", old, pause=0.25)
     for hold in "t/doc&linger=1h", "t/online&linger=1ms":
-        page = place.enter_context(closing(Connection(old)))
-        page.send(request("GET", f"/subscribe?hold={hold}", token=admin))
+        page = sandbox.enter_context(closing(Connection(old)))
+        page.send(encode_request("GET", f"/subscribe?hold={hold}", token=admin))
         assert page.head().status == 200
-    until(lambda: old.ask("GET", "/t/key/online").status == 200, "the key is not held", old)
-    place.back_up(old)
-    said = place.do("restore", "backup", f"http://127.0.0.1:{new.port}", "--dir", "new")
-    until(lambda: new.ask("GET", "/t/key/online").status == 404, "a key that nobody holds stays", new)
-    assert (new.ask("GET", "/t/key/doc").status, b" 2 pending changes" in said) == (200, True)
+    until(lambda: old.request("GET", "/t/key/online").status == 200, "the key is not held", old)
+    sandbox.back_up(old)
+    said = sandbox.do("restore", "backup", f"http://127.0.0.1:{new.port}", "--dir", "new")
+    until(lambda: new.request("GET", "/t/key/online").status == 404, "a key that nobody holds stays", new)
+    assert (new.request("GET", "/t/key/doc").status, b" 2 pending changes" in said) == (200, True)
 
 
-def test_after_a_clean_stop_storage_db_has_the_last_write(place):
+def test_after_a_clean_stop_storage_db_has_the_last_write(sandbox):
     for value in "first", "second":
-        node = place.node("old")
-        node.ask("PUT", "/t/key/k", {"value": value}, log_in(node))
+        node = sandbox.node("old")
+        node.request("PUT", "/t/key/k", {"value": value}, log_in(node))
         node.drain()
-    os.mkdir(place.path("kept"))
-    os.link(place.path("old/storage.db"), place.path("kept/storage.db"))
-    place.do("check", "kept", "--repair", "new")
-    assert place.node("new").ask("GET", "/t/key/k").json["value"] == "second"
+    os.mkdir(sandbox.path("kept"))
+    os.link(sandbox.path("old/storage.db"), sandbox.path("kept/storage.db"))
+    sandbox.do("check", "kept", "--repair", "new")
+    assert sandbox.node("new").request("GET", "/t/key/k").json["value"] == "second"
 
 
-def test_only_the_admin_gets_a_backup_and_only_on_loopback_or_over_tls(place):
-    assert place.run("cert").returncode == 0
-    node = place.node("old", "--tls-cert", place.path("tls/cert.pem"), "--tls-key", place.path("tls/key.pem"))
-    assert node.ask("GET", "/admin/backup").status == 401
-    assert node.ask("GET", "/admin/backup", None, log_in(node, "alice", "her own secret")).status == 403
-    assert node.ask("GET", "/admin/backup", None, log_in(node), ["X-Forwarded-For: 192.0.2.1"]).status == 403
-    refused(place.run("backup", "http://192.0.2.1:6660", "backup", "--dir", "old"), "https://")
-    words = ["backup", f"https://localhost:{node.port}", "backup", "--dir", "old"]
-    refused(place.run(*words), "certificate is refused")
-    place.do(*words, env={"SSL_CERT_FILE": place.path("tls/ca.pem")})
-    place.do("restore", "backup", "new")
+def test_only_the_admin_gets_a_backup_and_only_on_loopback_or_over_tls(sandbox):
+    assert sandbox.run("cert").returncode == 0
+    node = sandbox.node("old", "--tls-cert", sandbox.path("tls/cert.pem"), "--tls-key", sandbox.path("tls/key.pem"))
+    assert node.request("GET", "/admin/backup").status == 401
+    assert node.request("GET", "/admin/backup", None, log_in(node, "alice", "her own secret")).status == 403
+    assert node.request("GET", "/admin/backup", None, log_in(node), ["X-Forwarded-For: 192.0.2.1"]).status == 403
+    refused(sandbox.run("backup", "http://192.0.2.1:6660", "backup", "--dir", "old"), "https://")
+    arguments = ["backup", f"https://localhost:{node.port}", "backup", "--dir", "old"]
+    refused(sandbox.run(*arguments), "certificate is refused")
+    sandbox.do(*arguments, env={"SSL_CERT_FILE": sandbox.path("tls/ca.pem")})
+    sandbox.do("restore", "backup", "new")
 
 
-def test_a_slow_reader_gets_its_backup_whole_and_a_vanished_one_frees_the_node(place):
-    node = place.node("old")
+def test_a_slow_reader_gets_its_backup_whole_and_a_vanished_one_frees_the_node(sandbox):
+    node = sandbox.node("old")
     fill(node, 16)
     admin = log_in(node)
 
     def begin():
         connection = Connection(node, 120)
-        connection.send(request("GET", "/admin/backup", None, admin))
+        connection.send(encode_request("GET", "/admin/backup", None, admin))
         head = connection.head()
         assert head.status == 200
         return connection, int(head.headers["content-length"])
 
     slow, length = begin()
-    assert node.ask("GET", "/admin/backup", None, admin).status == 409
+    assert node.request("GET", "/admin/backup", None, admin).status == 409
     with closing(Redis(node)) as redis, closing(slow):
         redis("FLUSHALL")
-        until(lambda: node.ask("POST", "/admin/snapshot", b"", admin).status == 200, "no snapshot", node)
-        place.do("restore", "-", "new", input=slow.take(length))
-    node = place.node("new")
+        until(lambda: node.request("POST", "/admin/snapshot", b"", admin).status == 200, "no snapshot", node)
+        sandbox.do("restore", "-", "new", input=slow.read_exactly(length))
+    node = sandbox.node("new")
     with closing(Redis(node)) as redis:
         assert redis("DBSIZE") == 16 * 256
     admin = log_in(node)
     begin()[0].close()
-    until(lambda: node.ask("GET", "/admin/backup", None, admin).status == 200, "the backup stays in progress", node)
+    until(lambda: node.request("GET", "/admin/backup", None, admin).status == 200, "the backup stays in progress", node)
 
 
-def test_a_terminal_shows_the_progress_and_gets_no_backup(place):
-    node = place.node("old")
+def test_a_terminal_shows_the_progress_and_gets_no_backup(sandbox):
+    node = sandbox.node("old")
     screen, terminal = pty.openpty()
-    place.callback(os.close, screen)
-    place.callback(os.close, terminal)
-    words = ["backup", f"http://127.0.0.1:{node.port}", "-", "--dir", "old"]
-    refused(place.run(*words, stdout=terminal), "stdout is a terminal")
-    assert place.run(*words, stderr=terminal).returncode == 0
+    sandbox.callback(os.close, screen)
+    sandbox.callback(os.close, terminal)
+    arguments = ["backup", f"http://127.0.0.1:{node.port}", "-", "--dir", "old"]
+    refused(sandbox.run(*arguments, stdout=terminal), "stdout is a terminal")
+    assert sandbox.run(*arguments, stderr=terminal).returncode == 0
     shown = bytearray()
     until(lambda: shown.extend(os.read(screen, 4096)) or shown.endswith(b"\n"), "the bar does not end its line")
     assert b"#] 100% of " in shown
 
 
-def test_a_cluster_of_three_comes_back_from_one_backup(place):
-    nodes = one, two, three = [Member(n, [binary(), "--engine", engine()], place.folder) for n in (1, 2, 3)]
+def test_a_cluster_of_three_comes_back_from_one_backup(sandbox):
+    nodes = one, two, three = [Member(n, [binary(), "--engine", engine()], sandbox.folder) for n in (1, 2, 3)]
     for node in nodes:
-        place.callback(node.kill)
+        sandbox.callback(node.kill)
 
     def grow(first):
         for node in nodes:
             if node is not first:
                 node.start(first).wait_ready()
-        eventually(lambda: all(node.hears() == 3 for node in nodes), "the nodes do not hear each other")
+        eventually(lambda: all(node.alive_count() == 3 for node in nodes), "the nodes do not hear each other")
 
     grow(one.start(None, "--table-read", "admin").wait_ready())
     admin = log_in(one)
     log_in(one, "alice", "her own secret")
     eventually(
-        lambda: one.ask("PUT", "/bank", {"consistency": "strong"}, admin).status == 200, "the table is not strong"
+        lambda: one.request("PUT", "/bank", {"consistency": "strong"}, admin).status == 200, "the table is not strong"
     )
     one.expect(201, "PUT", "/bank/key/balance", {"value": 1}, admin)
     writer = Writer(one, "writer")
     until(lambda: writer.acknowledged > 20, "the writer does not write", one)
     three.expect(201, "PUT", "/bank/key/balance", {"value": 2}, admin)
     acknowledged = writer.acknowledged
-    place.back_up(two)
+    sandbox.back_up(two)
     writer.stop()
 
-    together(Member.wipe, nodes)
-    place.do("restore", "backup", three.directory)
+    parallel_map(Member.wipe, nodes)
+    sandbox.do("restore", "backup", three.directory)
     grow(three.start().wait_ready())
     admin = log_in(one)
     for value, node in enumerate(nodes, 2):
@@ -484,19 +485,19 @@ def in_first_format(cluster_file, shards):
     return b"NTLCLUS1" + cluster_file[8:-added_bytes]
 
 
-def test_a_member_that_lacks_records_gives_no_backup_and_a_refused_one_warns(place):
-    one, two = [Member(n, [binary(), "--engine", engine()], place.folder) for n in (1, 2)]
-    place.callback(one.kill)
-    place.callback(two.kill)
+def test_a_member_that_lacks_records_gives_no_backup_and_a_refused_one_warns(sandbox):
+    one, two = [Member(n, [binary(), "--engine", engine()], sandbox.folder) for n in (1, 2)]
+    sandbox.callback(one.kill)
+    sandbox.callback(two.kill)
     two.start(one.start().wait_ready()).wait_ready()
     one.drain()
     path = os.path.join(one.directory, "cluster")
-    saved = in_first_format(place.read(path), shards=2)
+    saved = in_first_format(sandbox.read(path), shards=2)
 
     def back_up_with(contents):
         with open(path, "wb") as file:
             file.write(contents)
-        return place.run("backup", one.directory, "backup")
+        return sandbox.run("backup", one.directory, "backup")
 
     # ClusterFile.packed has the layout: three fields with a length, each followed by fixed ones, and then isNew.
     at = 8
@@ -507,19 +508,19 @@ def test_a_member_that_lacks_records_gives_no_backup_and_a_refused_one_warns(pla
 
 
 @pytest.mark.manual
-def test_a_backup_takes_little_memory(place, pytestconfig):
+def test_a_backup_takes_little_memory(sandbox, pytestconfig):
     """Compares the peak of resident memory during a backup with the memory before it."""
     mib = pytestconfig.getoption("size") or 1024
-    node = place.node("old", "--max-memory", f"{2 * mib}MiB", "--snapshot-after", f"{2 * mib}MiB", "--fsync", "no")
+    node = sandbox.node("old", "--max-memory", f"{2 * mib}MiB", "--snapshot-after", f"{2 * mib}MiB", "--fsync", "no")
     fill(node, mib)
 
     def resident(pid, field):
         with open(f"/proc/{pid}/status") as status:
             return int(re.search(field + r":\s+(\d+) kB", status.read())[1]) * 1024
 
-    def peak_of(*words):
+    def peak_of(*arguments):
         peak = 0
-        with subprocess.Popen([binary(), *words], cwd=place.folder, stdout=subprocess.DEVNULL) as command:
+        with subprocess.Popen([binary(), *arguments], cwd=sandbox.folder, stdout=subprocess.DEVNULL) as command:
             while command.poll() is None:
                 with suppress(OSError, TypeError):
                     peak = resident(command.pid, "VmHWM")
@@ -537,7 +538,7 @@ def test_a_backup_takes_little_memory(place, pytestconfig):
     node.kill()
     restore = peak_of("restore", "backup", "new")
     print(
-        f"a backup of {os.path.getsize(place.path('backup')) / 1e6:.0f} MB in {seconds:.1f} s: the node took "
+        f"a backup of {os.path.getsize(sandbox.path('backup')) / 1e6:.0f} MB in {seconds:.1f} s: the node took "
         f"{further / 1e6:.1f} MB more; in all, backup took {client / 1e6:.1f} MB and restore {restore / 1e6:.1f} MB"
     )
     if max(further, client) >= FURTHER_MEMORY_MAX:

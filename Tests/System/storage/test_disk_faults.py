@@ -18,7 +18,7 @@ import pytest
 
 from harness import until
 from harness.faults import Faults
-from harness.http1 import Connection, request
+from harness.http1 import Connection, encode_request
 from harness.machine import need
 from harness.members import ADMIN
 from harness.node import Node, binary
@@ -59,7 +59,7 @@ class Client:
         key = f"{self.name}-{self.count}"
         value = PAD if value is None else value
         try:
-            answer = self.connection.ask("PUT", f"/t/key/{key}", {"value": value}, self.token)
+            answer = self.connection.request("PUT", f"/t/key/{key}", {"value": value}, self.token)
         except ConnectionError:
             self.reconnect()
             return None
@@ -94,7 +94,7 @@ class Client:
         """Everything acknowledged is there."""
         if node:
             self.move_to(node)
-        answer = self.connection.ask("GET", "/t/store")
+        answer = self.connection.request("GET", "/t/store")
         found = answer.json if answer.status == 200 else {}
         for key, value in self.acknowledged.items():
             if key not in found:
@@ -105,17 +105,17 @@ class Client:
                 raise AssertionError(f"{key} is not what was acknowledged")
 
 
-def ask(client, *words):
+def ask(client, *arguments):
     """The first line of the reply to a Redis command."""
-    client.send(encoded(*words))
+    client.send(encoded(*arguments))
     return client.line().decode()
 
 
-def expect_ready(node, status, word=""):
+def expect_ready(node, status, text=""):
     connection = Connection(node)
     until(
-        lambda: (answer := connection.ask("GET", "/ready")).status == status and word in answer.body.decode(),
-        f"/ready is not {status} {word}",
+        lambda: (answer := connection.request("GET", "/ready")).status == status and text in answer.body.decode(),
+        f"/ready is not {status} {text}",
         node,
         seconds=10,
     )
@@ -204,7 +204,7 @@ def fills_up(scene, kind, level):
 
     node = start_without_space()
     node.drain()
-    node.refuse_lines("cut short", "the stop waited for space")
+    node.forbid_log_lines("cut short", "the stop waited for space")
     node = start_without_space()
     mount.free()
     alice.until_accepted()
@@ -233,7 +233,7 @@ def test_a_full_ext4_refuses_writes_until_there_is_space_with_fsync_always(scene
 @pytest.mark.all
 @pytest.mark.soak
 def test_a_full_disk_leaves_no_key_under_two_names(scene):
-    """RENAME to another shard: that one's log may have room when the key's own has none."""
+    """RENAME to another shard: that one's log may have space when the key's own has none."""
     mount = scene.mount("ext4", 48)
     node = scene.node(os.path.join(mount.path, "data"), shards=2)
     clients = [Connection(node) for _ in range(4)]
@@ -246,8 +246,8 @@ def test_a_full_disk_leaves_no_key_under_two_names(scene):
         while ask(clients[0], "SET", "{a}pad", "x" * size) == "+OK":
             pass
     refused = 0
-    for place, tag in enumerate(tags):
-        for number, client in enumerate(clients, place * len(clients)):
+    for index, tag in enumerate(tags):
+        for number, client in enumerate(clients, index * len(clients)):
             old, new = f"{{a}}{number}", f"{{{tag}}}new{number}"
             answer = ask(client, "RENAME", old, new)
             there = [ask(client, "EXISTS", key) for key in (old, new)]
@@ -282,7 +282,7 @@ def test_a_disk_that_fills_during_a_copy_keeps_no_part_of_it(scene):
 @pytest.mark.all
 @pytest.mark.soak
 def test_a_first_start_on_a_full_disk_says_so(scene):
-    """A full ext4 still has room for the node's id and keys."""
+    """A full ext4 still has space for the node's id and keys."""
     mount = scene.mount("tmpfs", 8)
     mount.fill()
     node = scene.enter_context(Node(binary(), mount.path + "/data", log=scene.work + "/node.log"))
@@ -324,7 +324,7 @@ def test_a_write_that_finds_no_space_is_not_acknowledged_and_lost_nothing(scene)
     if answer is not None and answer.status != 503:
         raise AssertionError(f"a write without space was answered {answer}")
     until(
-        lambda: "full" in Connection(node).ask("GET", "/ready").body.decode(),
+        lambda: "full" in Connection(node).request("GET", "/ready").body.decode(),
         "/ready does not say that the disk is full",
         node,
     )
@@ -387,7 +387,7 @@ def fails(scene, call, code, level, shards=2):
         raise AssertionError("writes are taken again without a restart")
     expect_ready(node, 503, "failed")
     expect_log(node, " disk failed ", shards)
-    if Connection(node).ask("GET", "/t/key/alice-1").status != 200:
+    if Connection(node).request("GET", "/t/key/alice-1").status != 200:
         raise AssertionError("reads don't go on")
     node.kill()
     scene.restarted(directory, alice, bob, shards=shards).drain()
@@ -426,14 +426,14 @@ def test_a_failed_sync_gives_no_account(scene):
     faults.arm("sync", errno.EIO)
     connection = Connection(node)
     try:
-        answer = connection.ask("POST", "/auth/alice", {"secret": "alice's"})
+        answer = connection.request("POST", "/auth/alice", {"secret": "alice's"})
         if answer.status != 503:
             raise AssertionError(f"an account that is not on the disk was answered {answer}")
     except ConnectionError:
         pass
     node.kill()
     node = scene.node(directory)
-    if Connection(node).ask("POST", "/auth/alice", {"secret": "alice's"}).status != 200:
+    if Connection(node).request("POST", "/auth/alice", {"secret": "alice's"}).status != 200:
         Connection(node).expect(200, "POST", "/auth/alice", {"secret": "another's"})
     node.drain()
 
@@ -453,7 +453,7 @@ def test_a_snapshot_of_a_log_that_failed_is_not_taken(scene):
     alice.put("small")
     expect_ready(node, 503, "failed")
     faults.disarm("pwrite")
-    answer = alice.connection.ask("POST", "/admin/snapshot", b"", token)
+    answer = alice.connection.request("POST", "/admin/snapshot", b"", token)
     if answer.status != 503:
         raise AssertionError(f"a snapshot of a failed log was answered {answer}")
     node.kill()
@@ -500,7 +500,7 @@ def test_a_file_system_that_goes_read_only_ends_writes(scene):
     mount.mount()
     # Nothing before the last sync is gone; what the error took after it may be.
     node = scene.node(directory)
-    if Connection(node).ask("GET", "/t/key/alice-1").status == 500:
+    if Connection(node).request("GET", "/t/key/alice-1").status == 500:
         raise AssertionError("reads fail")
     node.drain()
 
@@ -589,7 +589,7 @@ def loses_power(scene, level, shards, power_cuts):
     lost = total = 0
     for number in range(power_cuts):
         node = scene.node(directory, "--fsync", level, shards=shards)
-        clients = [Load(node, f"round{number}-{place}") for place in range(4)]
+        clients = [Load(node, f"round{number}-{index}") for index in range(4)]
         for client in clients:
             client.start()
         until(lambda: sum(len(client.times) for client in clients) >= 300, "no writes", node, seconds=60)
@@ -629,7 +629,7 @@ def test_a_power_cut_loses_no_strong_write(scene):
         Strong(node).pipeline(*[("SET", key, value) for key in keys])
 
     def by_mset(table, keys, value):
-        Strong(node)("MSET", *[word for key in keys for word in [key, value]])
+        Strong(node)("MSET", *[argument for key in keys for argument in [key, value]])
 
     def by_script(table, key, value):
         Strong(node)("EVAL", "redis.call('SET', KEYS[1], ARGV[1])", 1, key, value)
@@ -653,7 +653,7 @@ def test_a_power_cut_loses_no_strong_write(scene):
         node = start()
         http = Connection(node)
         for key in keys:
-            if str(http.ask("GET", f"/{table}/key/{key}").json.get("value")) != str(value):
+            if str(http.request("GET", f"/{table}/key/{key}").json.get("value")) != str(value):
                 raise AssertionError(f"write {value} of {key} is gone")
 
 
@@ -682,7 +682,7 @@ class Load(threading.Thread):
         try:
             while True:
                 self.sent += 1
-                connection.send(request("PUT", path, {"value": [self.sent, PAD[:500]]}, token))
+                connection.send(encode_request("PUT", path, {"value": [self.sent, PAD[:500]]}, token))
                 if connection.read().status != 201:
                     return
                 self.times.append(time.monotonic())
@@ -691,7 +691,7 @@ class Load(threading.Thread):
 
     def verify(self, node, cut, level):
         """How many acknowledged numbers are gone; a failure where they must not be."""
-        answer = Connection(node).ask("GET", f"/t/key/{self.name_of_key}")
+        answer = Connection(node).request("GET", f"/t/key/{self.name_of_key}")
         found = answer.json["value"][0] if answer.status == 200 else 0
         if found > self.sent:
             raise AssertionError(f"{self.name_of_key} is {found}, and only {self.sent} were sent")

@@ -4,8 +4,9 @@ A round is a node on the directory of the round before, with another driver and 
 now and then; writers that keep several requests under way; SIGKILL at a random moment; and a
 restart, sometimes killed while it reads. Then every acknowledged write has to be there, none that
 was refused, and of an unanswered one either what was before it or what came of it. Versions and
-timestamps of a key only grow, over all rounds, and nobody heard of a write that is gone. Listeners that come and go, and
-come back with the last id they saw, in this run or the next, hear of each key in order and end at what there is.
+timestamps of a key only grow, over all rounds, and nobody received a write that is gone.
+Subscribers that come and go, and come back with the last id they saw, in this run or the next,
+receive the writes of each key in order and end at what there is.
 Accounts that got a token still log in, and nobody else does with their name. What Redis clients wrote is there likewise; of a transaction, a script or a command about several keys that was
 not answered, on one shard or more, all is there or nothing.
 A log has every acknowledged append once, although its producers repeat what was not answered, and no offset names two entries.
@@ -25,11 +26,11 @@ from contextlib import closing
 import pytest
 
 from harness import SEED, redis_members, until
-from harness.http1 import Connection, request
-from harness.listeners import Stream
+from harness.http1 import Connection, encode_request
 from harness.node import Node, binary, has_uring
 from harness.producers import Log, Producer
 from harness.resp import Redis, Refusal
+from harness.subscribers import Stream
 
 LEVELS = ["always", "everysec", "no"]
 TABLES = ["t", "orders", "a.b-c_d"]
@@ -65,8 +66,8 @@ class Key:
         self.timestamp = 0
         self.expires_at = None
         self.maybe = []
-        # The last version that a listener heard of.
-        self.heard = 0
+        # The last version that a subscriber received.
+        self.received = 0
         self.is_brief = name.startswith("brief")
 
     @property
@@ -246,7 +247,7 @@ class Writer(threading.Thread):
         path = f"/{key.table}/key/never-{self.number}"
         return self.random.choice(
             [
-                Write(request("PUT", path, {"value": 1}, "no.such.token"), [], [401]),
+                Write(encode_request("PUT", path, {"value": 1}, "no.such.token"), [], [401]),
                 Write(self.request("PUT", path, b'{"value":'), [], [400]),
                 Write(self.request("PUT", path, {"value": 1}, ['If-Match: "7"']), [], [412]),
                 Write(self.request("PUT", path + "?ttl=soon", {"value": 1}), [], [400]),
@@ -254,7 +255,7 @@ class Writer(threading.Thread):
         )
 
     def request(self, method, path, body=None, headers=()):
-        return request(method, path, body, self.world.tokens[self.user], headers)
+        return encode_request(method, path, body, self.world.tokens[self.user], headers)
 
 
 class Appender(threading.Thread):
@@ -316,7 +317,7 @@ class RedisWriter(threading.Thread):
         elif self.random.random() < 0.2:
             commands = [self.command(after) for _ in range(self.random.randint(2, 6))]
             # A script cannot run another. Those of `command` change nothing that is compared.
-            text = json.dumps([list(map(str, words)) for words in commands if words[0] != "EVAL"])
+            text = json.dumps([list(map(str, arguments)) for arguments in commands if arguments[0] != "EVAL"])
             ending = self.random.choice(redis_members.ENDINGS)
             try:
                 connection("EVAL", redis_members.SCRIPT, 0, text, ending)
@@ -333,9 +334,9 @@ class RedisWriter(threading.Thread):
         """A command that succeeds, whose effect is made on `after`."""
         if self.random.random() < 0.4:
             key = self.random.choice(self.state.collections)
-            words, members = redis_members.change(self.random, key, after.get(key, {}))
+            arguments, members = redis_members.change(self.random, key, after.get(key, {}))
             self.put(after, key, members)
-            return words
+            return arguments
         strings, lists = self.state.strings, self.state.lists
         value = f"{self.random.randrange(1 << 30)}" + "v" * self.random.choice([0, 5, 50, 400])
         name, other = self.random.sample(lists, 2)
@@ -348,7 +349,7 @@ class RedisWriter(threading.Thread):
         if choice == 1:
             some = self.random.sample(strings, 3)
             after.update(dict.fromkeys(some, value))
-            return ["MSET", *(word for key in some for word in (key, value))]
+            return ["MSET", *(argument for key in some for argument in (key, value))]
         if choice == 2:
             some = self.random.sample(strings + lists, 2)
             for key in some:
@@ -366,7 +367,7 @@ class RedisWriter(threading.Thread):
             after[key] = after.get(key, "") + value
             return ["APPEND", key, value]
         if choice in (5, 6) or not have:
-            more = [f"{value}-{place}" for place in range(self.random.choice([1, 1, 1, 30]))]
+            more = [f"{value}-{index}" for index in range(self.random.choice([1, 1, 1, 30]))]
             at_front = self.random.random() < 0.5
             after[name] = more[::-1] + have if at_front else have + more
             return ["LPUSH" if at_front else "RPUSH", name, *more]
@@ -375,10 +376,10 @@ class RedisWriter(threading.Thread):
             self.put(after, name, have[1:] if at_front else have[:-1])
             return ["LPOP" if at_front else "RPOP", name]
         if choice == 9:
-            place = self.random.randrange(len(have))
-            have[place] = value
+            index = self.random.randrange(len(have))
+            have[index] = value
             after[name] = have
-            return ["LSET", name, place, value]
+            return ["LSET", name, index, value]
         if choice == 10:
             first, last = sorted(self.random.randrange(len(have)) for _ in range(2))
             after[name] = have[first : last + 1]
@@ -478,22 +479,22 @@ class Registrar(threading.Thread):
         self.acknowledged += 1
 
     def snapshot(self, connection):
-        answer = connection.ask("POST", "/admin/snapshot", b"", self.world.tokens["admin"])
+        answer = connection.request("POST", "/admin/snapshot", b"", self.world.tokens["admin"])
         if answer.status < 300:
             self.snapshots += 1
         elif answer.status not in (404, 405, 409, 501):
             raise AssertionError(f"POST /admin/snapshot was answered {answer}")
 
 
-class Listener(threading.Thread):
-    """Hears of every write to one table's keys that is told to anybody."""
+class Subscriber(threading.Thread):
+    """Receives every write to one table's keys that is sent to anybody."""
 
     def __init__(self, world, node):
         super().__init__(daemon=True)
         self.world = world
         self.node = node
         self.failure = None
-        self.heard = 0
+        self.received = 0
         self.starts_over = False
 
     def run(self):
@@ -517,13 +518,13 @@ class Listener(threading.Thread):
         version = value["version"] if value else event["version"]
         if event["event"] not in ("Updated", "Deleted"):
             raise AssertionError(f"{key.path}: heard {event['event']}")
-        # A listener that could not keep up is told so, and then what there is, new to it or not.
-        if event.get("initial") and self.starts_over and version == key.heard:
+        # A subscriber that could not keep up is told so, and then what there is, new to it or not.
+        if event.get("initial") and self.starts_over and version == key.received:
             return
-        if version <= key.heard:
-            raise AssertionError(f"{key.path}: heard version {version} after {key.heard}: {event}")
-        key.heard = version
-        self.heard += 1
+        if version <= key.received:
+            raise AssertionError(f"{key.path}: heard version {version} after {key.received}: {event}")
+        key.received = version
+        self.received += 1
 
 
 class World:
@@ -585,7 +586,7 @@ class World:
 
     def verify_table(self, connection, table):
         asked = time.time() * 1000
-        answer = connection.ask("GET", f"/{table}/store")
+        answer = connection.request("GET", f"/{table}/store")
         found = answer.json if answer.status == 200 else {}
         now = time.time() * 1000
         for name in found:
@@ -632,13 +633,13 @@ class World:
             key.versions = {version}
             key.timestamp = record["timestamp"]
             key.expires_at = expires_at
-        if key.heard > max(key.versions):
-            raise AssertionError(f"{key.path}: version {key.heard} was heard of, and {key.versions} is left")
+        if key.received > max(key.versions):
+            raise AssertionError(f"{key.path}: version {key.received} was heard of, and {key.versions} is left")
         key.maybe = []
 
     def verify_rules(self, connection):
         for table, (sure, maybe) in self.rules.items():
-            answer = connection.ask("GET", f"/{table}")
+            answer = connection.request("GET", f"/{table}")
             found = answer.json["read"] if answer.status == 200 else None
             if found not in [sure] + maybe and not (found == "public" and sure is None):
                 raise AssertionError(f"{table} is read by {found}, not by {sure} or {maybe}")
@@ -654,7 +655,7 @@ class World:
             if "message" in answer.json:
                 raise AssertionError(f"{name} had a token, and was created again")
         if chosen:
-            answer = connection.ask("POST", f"/auth/{chosen[0]}", {"secret": "another's"})
+            answer = connection.request("POST", f"/auth/{chosen[0]}", {"secret": "another's"})
             if answer.status != 401:
                 raise AssertionError(f"another secret for {chosen[0]} was answered {answer}")
         for name in maybe:
@@ -675,7 +676,7 @@ class Returner:
         # What the last id covers, and what came after it.
         self.known = {}
         self.newer = {}
-        self.heard = {}
+        self.received = {}
         self.returns = 0
         self.resets = 0
         self.failure = None
@@ -703,7 +704,7 @@ class Returner:
         before = told.get(key, (0, None))[0]
         if version <= before:
             raise AssertionError(f"{self.path}: {key} went from {before} to {version}: {event}")
-        self.heard[key] = max(version, self.heard.get(key, 0))
+        self.received[key] = max(version, self.received.get(key, 0))
         told[key] = (version, value["value"] if value else None)
 
     def stay(self, node):
@@ -719,8 +720,8 @@ class Returner:
             self.failure = failure
 
     def settle(self, node):
-        """After a restart, with nobody writing: hears what there is, and that nothing heard is gone."""
-        for name, version in self.heard.items():
+        """After a restart, with nobody writing: reads what there is, and checks that nothing received is gone."""
+        for name, version in self.received.items():
             left = self.world.keys[self.table, name].versions
             if version > max(left):
                 raise AssertionError(f"{self.path}: {name} was heard at {version}, and {left} is left")
@@ -882,11 +883,11 @@ class Loop:
             world.log_in(node)
         writers = [Writer(world, number, node) for number in range(self.writers)]
         registrar = Registrar(world, node)
-        listener = Listener(world, node)
+        subscriber = Subscriber(world, node)
         clients = [RedisWriter(world, number, node) for number in range(REDIS_WRITERS)]
         returners = [Stay(returner, node) for returner in world.returners]
         appenders = [Appender(producer, node) for producer in world.producers]
-        threads = writers + clients + appenders + [registrar, listener] + returners
+        threads = writers + clients + appenders + [registrar, subscriber] + returners
         for thread in threads:
             thread.start()
         # Counted in writes, so that a busy machine sees as many; from the first ones to some
@@ -917,7 +918,7 @@ class Loop:
         counts.add("acknowledged appends", sum(appender.acknowledged for appender in appenders))
         counts.add("accounts and rules", registrar.acknowledged)
         counts.add("snapshots", registrar.snapshots)
-        counts.add("events heard", listener.heard)
+        counts.add("events heard", subscriber.received)
         counts.look(directory)
         while self.random.random() < 0.3:
             again = self.start(directory, level)

@@ -4,7 +4,7 @@ A round is a node with `--fsync always` on an ext4 file system of its own; Redis
 append, push, delete, change collections and run scripts in pipelines, among commands that are refused (empty keys, keys that
 are too long, wrong types); the strangers of Tests/System/attacks/test_attack.py; an end of the file system at a random moment, as when the power goes; and a
 restart. The node has to start, every key has to be what its acknowledged commands made of it, and of
-those that were not answered a first part may have been carried out. Needs root.
+those that were not answered a first part may have been executed. Needs root.
 """
 
 import concurrent.futures
@@ -18,7 +18,7 @@ import pytest
 
 from attacks import http_talk, redis_talk
 from attacks.battle import ADMIN, commands_of
-from attacks.peer import Peer, carry_out
+from attacks.peer import Peer, run_talks
 from harness import SEED, redis_members
 from harness.node import Node, binary, has_uring
 from harness.resp import Redis, Refusal
@@ -46,9 +46,9 @@ def append(value, piece):
     return (value or b"") + piece
 
 
-def set_range(value, place, piece):
-    value = (value or b"").ljust(place, b"\0")
-    return value[:place] + piece + value[place + len(piece) :]
+def set_range(value, offset, piece):
+    value = (value or b"").ljust(offset, b"\0")
+    return value[:offset] + piece + value[offset + len(piece) :]
 
 
 class Client(threading.Thread):
@@ -87,68 +87,70 @@ class Client(threading.Thread):
         for _, effects, _ in commands:
             for key, value in effects:
                 self.states.setdefault(key, [None]).append(value)
-        connection.post(*(words for words, _, _ in commands))
-        for words, effects, is_refused in commands:
+        connection.send_only(*(arguments for arguments, _, _ in commands))
+        for arguments, effects, is_refused in commands:
             answer = connection.reply()
             # The machine would not have sent it: a sync that was under way when the file system ended
             # may report success for what is lost.
             if self.is_cut.is_set():
                 raise ConnectionError("the power is gone")
             if isinstance(answer, Refusal) != is_refused:
-                raise AssertionError(f"{words[0]} {words[1][:30]} was answered {answer!r}")
+                raise AssertionError(f"{arguments[0]} {arguments[1][:30]} was answered {answer!r}")
             for key, _ in effects:
                 self.states[key].pop(0)
             self.acknowledged += len(effects)
 
     def command(self):
-        """Its words, what it makes of which keys, and whether it has to be refused."""
+        """Its arguments, what it makes of which keys, and whether it has to be refused."""
         name = b"%d:%d" % (self.number, self.random.randrange(KEYS_OF_CLIENT))
         text, other, rows = name + b":text", name + b":other", name + b":list"
-        word = b"%d." % self.random.getrandbits(40)
+        payload = b"%d." % self.random.getrandbits(40)
         if self.random.random() < 0.02:
-            word *= self.random.choice([100, 3000, 20000])
+            payload *= self.random.choice([100, 3000, 20000])
         if self.random.random() < 0.3:
             key = f"{self.number}:{self.random.choice(redis_members.KINDS)}"
-            words, members = redis_members.change(self.random, key, self.values.get(key.encode()) or {})
+            arguments, members = redis_members.change(self.random, key, self.values.get(key.encode()) or {})
             ending = None
-            if words[0] != "EVAL" and self.random.random() < 0.3:
+            if arguments[0] != "EVAL" and self.random.random() < 0.3:
                 ending = self.random.choice(redis_members.ENDINGS)
-                words = ["EVAL", redis_members.SCRIPT, 0, json.dumps([list(map(str, words))]), ending]
-            return self.made([str(one).encode() for one in words], [(key.encode(), members or None)], ending == "fail")
+                arguments = ["EVAL", redis_members.SCRIPT, 0, json.dumps([list(map(str, arguments))]), ending]
+            return self.made(
+                [str(one).encode() for one in arguments], [(key.encode(), members or None)], ending == "fail"
+            )
         kind = self.random.randrange(15)
         old = self.values.get(text)
         if kind < 3:
-            return self.made([b"SET", text, word], [(text, word)])
+            return self.made([b"SET", text, payload], [(text, payload)])
         if kind < 6:
-            return self.made([b"APPEND", text, word], [(text, append(old, word))])
+            return self.made([b"APPEND", text, payload], [(text, append(old, payload))])
         if kind == 6:
-            place = self.random.randrange(len(old or b"") + 20)
-            return self.made([b"SETRANGE", text, b"%d" % place, word], [(text, set_range(old, place, word))])
+            offset = self.random.randrange(len(old or b"") + 20)
+            return self.made([b"SETRANGE", text, b"%d" % offset, payload], [(text, set_range(old, offset, payload))])
         if kind == 7:
-            return self.made([b"MSET", text, word, other, word], [(text, word), (other, word)])
+            return self.made([b"MSET", text, payload, other, payload], [(text, payload), (other, payload)])
         if kind == 8:
             return self.made([b"DEL", text], [(text, None)])
         if kind < 11:
             row = self.values.get(rows) or []
-            return self.made([b"RPUSH", rows, word, b"x"], [(rows, row + [word, b"x"])])
+            return self.made([b"RPUSH", rows, payload, b"x"], [(rows, row + [payload, b"x"])])
         if kind == 11:
             row = self.values.get(rows) or []
             return self.made([b"LPOP", rows], [(rows, row[1:] or None)])
         key = self.random.choice([b"", TOO_LONG])
         return self.random.choice(
             [
-                ([b"SET", key, word], [], True),
-                ([b"APPEND", key, word], [], True),
-                ([b"RPUSH", key, word], [], True),
-                ([b"MSET", text, word, key, word], [], True),
+                ([b"SET", key, payload], [], True),
+                ([b"APPEND", key, payload], [], True),
+                ([b"RPUSH", key, payload], [], True),
+                ([b"MSET", text, payload, key, payload], [], True),
                 ([b"GET", key], [], False),
                 ([b"DEL", key], [], False),
             ]
         )
 
-    def made(self, words, effects, is_error=False):
+    def made(self, arguments, effects, is_error=False):
         self.values.update(effects)
-        return words, effects, is_error
+        return arguments, effects, is_error
 
 
 def attack(node, commands, dice, is_cut):
@@ -157,10 +159,10 @@ def attack(node, commands, dice, is_cut):
     try:
         while True:
             redis = redis_talk.RedisPeer(Peer(node.port, "redis", []))
-            words, requests = redis_talk.pipeline(dice, commands, count), http_talk.requests(dice, [])
-            carry_out(node, [redis.pipeline(words), http_talk.pipeline(Peer(node.port, "http", []), requests)])
+            batch, requests = redis_talk.pipeline(dice, commands, count), http_talk.requests(dice, [])
+            run_talks(node, [redis.pipeline(batch), http_talk.pipeline(Peer(node.port, "http", []), requests)])
             redis.peer.close()
-            count += len(words) + len(requests)
+            count += len(batch) + len(requests)
     except (AssertionError, OSError):
         if not is_cut.is_set():
             raise

@@ -18,7 +18,7 @@ from harness.ports import free_port
 
 HERE = pathlib.Path(__file__).resolve().parent
 KEPT = pathlib.Path(TOP, ".build/vps")
-PATIENCE_S = 600
+TIMEOUT_S = 600
 COMMAND_S_MAX = 1800
 #: The second half only saves time: the emulator translates code again at each new address, and clears memory slowly.
 KERNEL_OPTIONS = (
@@ -31,12 +31,12 @@ trap 'declare -p BACKEND ADMIN_PASSWORD CLUSTER_SECRET >~/.variables 2>/dev/null
 """
 
 
-def run(*words, stdin=subprocess.DEVNULL, name=None, **more):
+def run(*arguments, stdin=subprocess.DEVNULL, name=None, **more):
     ran = subprocess.run(
-        words, stdin=stdin, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", **more
+        arguments, stdin=stdin, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", **more
     )
     if ran.returncode:
-        raise AssertionError(f"{name or words[0]}\nended with {ran.returncode}:\n{ran.stdout[-3000:]}")
+        raise AssertionError(f"{name or arguments[0]}\nended with {ran.returncode}:\n{ran.stdout[-3000:]}")
     return ran.stdout.strip()
 
 
@@ -108,7 +108,7 @@ class Guest:
                 last = failure
 
         try:
-            until(holds, "", seconds=PATIENCE_S, pause=2)
+            until(holds, "", seconds=TIMEOUT_S, pause=2)
         except AssertionError:
             raise AssertionError(f"{command}\n--- wanted\n{wanted}\n--- found\n{last}") from None
         return last

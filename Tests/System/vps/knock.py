@@ -14,7 +14,7 @@ import sys
 import time
 
 PERIOD_S = 0.01
-PATIENCE_S = 60
+TIMEOUT_S = 60
 port, path, *command = sys.argv[1:]
 outcomes = collections.Counter()
 waiting = selectors.DefaultSelector()
@@ -37,8 +37,8 @@ def collect(timeout_s):
         waiting.unregister(key.fileobj)
         with key.fileobj as link:
             try:
-                words = link.recv(4096).split()
-                outcomes[words[1].decode() if words else "closed without an answer"] += 1
+                fields = link.recv(4096).split()
+                outcomes[fields[1].decode() if fields else "closed without an answer"] += 1
             except OSError as error:
                 outcomes[error.strerror] += 1
     return ready
@@ -53,7 +53,7 @@ with subprocess.Popen(command) as child:
             knock()
             due += PERIOD_S
         collect(left_s)
-while waiting.get_map() and collect(PATIENCE_S):
+while waiting.get_map() and collect(TIMEOUT_S):
     pass
 outcomes.update("never answered" for _ in waiting.get_map())
 print(json.dumps(outcomes))

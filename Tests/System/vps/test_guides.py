@@ -86,10 +86,10 @@ def listen(guest):
     """curl never connects again, so all that it prints came over one connection."""
     guest.do(f"""token=$(sudo needletail token --sub 7 --read inbox/7); rm -f heard
         curl -sN -H "Authorization: Bearer $token" '{SITE}/inbox/subscribe/7?from=start' >heard 2>&1 &""")
-    hears(guest, "Hello")
+    expect_received(guest, "Hello")
 
 
-def hears(guest, text):
+def expect_received(guest, text):
     return guest.eventually("cat heard", f"…{text}…")
 
 
@@ -271,7 +271,7 @@ def test_guide_leads_to_a_benchmark_report(guest):
     assert guest.do(keys) == before
 
 
-def test_guide_renews_the_certificate_and_the_listener_stays(guest):
+def test_guide_renews_the_certificate_and_the_subscriber_stays(guest):
     guest.become(in_production)
     listen(guest)
     served = "openssl s_client -connect live.example.com:443 -verify_return_error </dev/null 2>/dev/null | openssl x509 -noout -serial"
@@ -282,7 +282,7 @@ def test_guide_renews_the_certificate_and_the_listener_stays(guest):
     guest.eventually(served, after)
     guest.do("sudo systemctl reload needletail")
     append(guest, "After the renewal")
-    hears(guest, "After the renewal")
+    expect_received(guest, "After the renewal")
 
 
 def test_guide_with_caddy_passes_events_on_and_hides_the_metrics(guest):
@@ -294,7 +294,7 @@ def test_guide_with_caddy_passes_events_on_and_hides_the_metrics(guest):
     guest.play(PRODUCTION, "Start")
     listen(guest)
     append(guest, "At once")
-    hears(guest, "At once")
+    expect_received(guest, "At once")
     assert codes(guest, "/inbox/key/7", "/ready", "/metrics") == ["401", "200", "404"]
     guest.do("curl -sSf 127.0.0.1:6660/metrics")
     guest.play(PRODUCTION, "Back up")
@@ -329,7 +329,7 @@ def test_restore_works_twice(guest):
         guest.play(PRODUCTION, "Restore")
         listen(guest)
         append(guest, "After the restore")
-        assert re.findall(r"In the \w+", hears(guest, "After the restore")) == ["In the evening"]
+        assert re.findall(r"In the \w+", expect_received(guest, "After the restore")) == ["In the evening"]
 
 
 def test_purge_leaves_only_backups_and_old_data_and_gives_them_to_root(guest):
@@ -424,7 +424,7 @@ def test_taken_port_fails_the_start_and_the_node_comes_up_when_it_is_free(guest)
 
 def test_full_disk_lets_the_node_restart_and_boot(guest):
     guest.become(serving)
-    # This also takes half of root's reserve, so files that a restart deletes make no room for the node.
+    # This also takes half of root's reserve, so files that a restart deletes make no space for the node.
     guest.do("sudo needletail-cli SAVE; sync; sudo fallocate -l $(($(stat -f -c '(%a + %f) / 2 * %S' /))) /filler")
 
     def only_reads():

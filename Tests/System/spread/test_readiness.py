@@ -15,7 +15,7 @@ from harness.members import Member
 from harness.network import has_network
 from harness.node import binary
 from harness.small_disk import Mount
-from harness.spread import PATIENCE_S, Spread
+from harness.spread import LONG_TIMEOUT_S, Spread
 
 pytestmark = [pytest.mark.all, pytest.mark.usefixtures("network")]
 
@@ -23,24 +23,26 @@ KEYS = [f"k{number}" for number in range(60)]
 
 
 def wait(condition, what, node=None):
-    return until(condition, what, node, PATIENCE_S, 0.05)
+    return until(condition, what, node, LONG_TIMEOUT_S, 0.05)
 
 
 def store(cluster, table, keys, value):
     node, values = cluster.nodes[0], dict.fromkeys(keys, value)
-    wait(lambda: node.ask("POST", f"/{table}/store", values, cluster.token).status == 200, "a batch is refused", node)
+    wait(
+        lambda: node.request("POST", f"/{table}/store", values, cluster.token).status == 200, "a batch is refused", node
+    )
 
 
 def read(cluster, node, keys):
     """The values, or the status of an answer without one."""
-    with closing(Connection(node, PATIENCE_S)) as link:
-        answers = [link.ask("GET", f"/shop/key/{key}", None, cluster.token) for key in keys]
+    with closing(Connection(node, LONG_TIMEOUT_S)) as link:
+        answers = [link.request("GET", f"/shop/key/{key}", None, cluster.token) for key in keys]
     return {answer.json["value"] if answer.status == 200 else answer.status for answer in answers}
 
 
 def is_ready(node):
     with suppress(OSError):
-        return node.ask("GET", "/ready").status == 200
+        return node.request("GET", "/ready").status == 200
 
 
 def primaries(node):
@@ -63,10 +65,10 @@ def test_a_node_with_a_full_disk_gives_no_old_values_to_the_others(home):
         cluster = stack.enter_context(Spread(binary(), home, 3, shards=1))
         first, second, full = cluster.nodes
         store(cluster, "shop", KEYS, "old")
-        heard = next(key for key in KEYS if cluster.holders(key, "shop") == [full, second])
-        stream = stack.enter_context(closing(Connection(first, PATIENCE_S)))
+        subscribed_key = next(key for key in KEYS if cluster.holders(key, "shop") == [full, second])
+        stream = stack.enter_context(closing(Connection(first, LONG_TIMEOUT_S)))
         stream.send(
-            f"GET /shop/subscribe/{heard} HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {cluster.token}\r\n\r\n".encode()
+            f"GET /shop/subscribe/{subscribed_key} HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {cluster.token}\r\n\r\n".encode()
         )
         lines = stream.lines(stream.head())
         assert b'"old"' in next_value(lines)
@@ -79,7 +81,7 @@ def test_a_node_with_a_full_disk_gives_no_old_values_to_the_others(home):
         until(lambda: full.address not in primaries(first), "the full node stays a primary", None, 30, 0.05)
         until(
             lambda: (
-                b'problem{name="member_behind"' in first.ask("GET", "/metrics", headers=["Accept: text/plain"]).body
+                b'problem{name="member_behind"' in first.request("GET", "/metrics", headers=["Accept: text/plain"]).body
             ),
             "the others do not report the full disk",
             None,
@@ -90,14 +92,14 @@ def test_a_node_with_a_full_disk_gives_no_old_values_to_the_others(home):
         store(cluster, "shop", KEYS + ["added"], "new")
         for node in (first, second):
             wait(lambda: read(cluster, node, KEYS + ["added"]) == {"new"}, "old values are read")
-            assert node.ask("GET", "/shop/count", None, cluster.token).json["count"] == len(KEYS) + 1
+            assert node.request("GET", "/shop/count", None, cluster.token).json["count"] == len(KEYS) + 1
         while b'"new"' not in next_value(lines):
             pass
 
         disk.free()
         wait(lambda: is_ready(full), "the node does not become ready", full)
         assert read(cluster, full, KEYS) == {"new"}
-        cluster.settle()
+        cluster.await_stable()
 
 
 def miss_writes(home, leave, come_back):
@@ -117,7 +119,7 @@ def miss_writes(home, leave, come_back):
             assert [read(cluster, node, KEYS) for node in others] == [{"new"}] * 2
             return is_primary and is_ready(absent)
 
-        until(is_back, "the node does not return", absent, PATIENCE_S)
+        until(is_back, "the node does not return", absent, LONG_TIMEOUT_S)
         assert read(cluster, absent, KEYS) == {"new"}
 
 
@@ -140,7 +142,7 @@ def test_the_map_rests_and_reshard_works_while_one_link_is_cut(home):
             (node.start(None, "--replicas", "2") if node is first else node.start(first)).wait_ready()
 
         def the_map():
-            return third.ask("GET", "/membership?map=1").json
+            return third.request("GET", "/membership?map=1").json
 
         def held():
             groups = the_map()["groups"]
@@ -153,7 +155,7 @@ def test_the_map_rests_and_reshard_works_while_one_link_is_cut(home):
 
         wait(lambda: sorted(held()) == [85, 85, 86], "the map does not settle")
         first.cut([second])
-        wait(lambda: [node.hears() for node in nodes] == [2, 2, 3], "the link is not cut")
+        wait(lambda: [node.alive_count() for node in nodes] == [2, 2, 3], "the link is not cut")
         # The engines may need an election first, and no map changes during one.
         assert second.redis("CLUSTER", "RESHARD", third.name, 2) == "OK"
         wait(lambda: held()[2] > 120, "no group moves")

@@ -14,10 +14,10 @@ from harness import MEASURING, TIMEOUT_S, until
 from harness.bystander import SETTINGS, Bystander
 from harness.http1 import Link, Origin
 from harness.http2 import CONTINUATION, HEADERS, RST_STREAM, frame, head, literal, preface
-from harness.listeners import Socket, Stream, granted
 from harness.node import Node, binary
 from harness.receiver import PUSH_KEYS, Receiver
 from harness.resp import Redis, Refusal
+from harness.subscribers import Socket, Stream, make_token
 from harness.websocket import frame as websocket_frame
 
 MIB = 1 << 20
@@ -34,11 +34,11 @@ class Scene(ExitStack):
 
     def token(self, user):
         if user not in self.tokens:
-            self.tokens[user] = self.node.ask("POST", f"/auth/{user}", {"secret": SECRET}).json["token"]
+            self.tokens[user] = self.node.request("POST", f"/auth/{user}", {"secret": SECRET}).json["token"]
         return self.tokens[user]
 
-    def ask(self, user, method, path, body=None):
-        return self.node.ask(method, path, body, self.token(user))
+    def request(self, user, method, path, body=None):
+        return self.node.request(method, path, body, self.token(user))
 
     def keep(self, link):
         """`close` ends the connection."""
@@ -61,7 +61,7 @@ class Scene(ExitStack):
     def metrics(self):
         """Between its rounds the bystander holds next to no memory."""
         with self.bystander.pause:
-            return self.ask("admin", "GET", "/metrics").json
+            return self.request("admin", "GET", "/metrics").json
 
     def used(self):
         return self.metrics()["client_memory"]["used_bytes"]
@@ -84,21 +84,22 @@ class Scene(ExitStack):
         link = self.keep(Link(self.node))
         link.send(preface(0) + b"".join(head(2 * n + 1, b"GET", path.encode(), ()) for n, path in enumerate(paths)))
 
-    def wait_listeners(self, key, count):
+    def wait_subscribers(self, key, count):
         until(
-            lambda: self.ask("admin", "GET", f"/default/subscribers/{key}").json["count"] == count, "they do not listen"
+            lambda: self.request("admin", "GET", f"/default/subscribers/{key}").json["count"] == count,
+            "they do not listen",
         )
 
     def push_hook(self, user, name, topics, url="http://127.0.0.1:9/push", wait="24h"):
         body = {"topics": topics, "push": {"endpoint": url, "keys": PUSH_KEYS}, "wait": wait}
-        return self.ask(user, "PUT", f"/hooks/{name}", body).status
+        return self.request(user, "PUT", f"/hooks/{name}", body).status
 
     def webhook(self, url, *topics, **more):
-        assert self.ask("admin", "PUT", "/hooks/web", {"topics": topics, "url": url, **more}).status == 201
+        assert self.request("admin", "PUT", "/hooks/web", {"topics": topics, "url": url, **more}).status == 201
 
     def wait_hook(self, user, name, condition):
         until(
-            lambda: condition(self.ask(user, "GET", f"/hooks/{name}").json),
+            lambda: condition(self.request(user, "GET", f"/hooks/{name}").json),
             f"the hook {name} does not get there",
             self.node,
             pause=0.05,
@@ -126,9 +127,9 @@ def until_refused(step, most):
     raise AssertionError(f"none of {most} is refused")
 
 
-def succeeds(redis, *words):
+def succeeds(redis, *arguments):
     try:
-        return bool(redis(*words))
+        return bool(redis(*arguments))
     except Refusal as refusal:
         assert "OOM" in str(refusal)
         return False
@@ -140,9 +141,9 @@ def test_a_flood_of_messages_does_not_freeze_the_shard(home):
     with start(home, shards=1) as s:
         quiet, writer = Stream(s.node, "/default/subscribe/quiet"), s.redis("alice")
         s.listen_over_http2(["/default/subscribe/busy"] * 1000)
-        s.wait_listeners("busy", 1000)
-        writer.post(*[("PUBLISH", "__topic__:default/busy", "m")] * 30_000, ("SET", "quiet", 1))
-        # No listener reads, so the node refuses messages until all of them lag.
+        s.wait_subscribers("busy", 1000)
+        writer.send_only(*[("PUBLISH", "__topic__:default/busy", "m")] * 30_000, ("SET", "quiet", 1))
+        # No subscriber reads, so the node refuses messages until all of them lag.
         replies = [writer.line() for _ in range(30_001)]
         assert [reply for reply in replies if not reply.startswith((b":", b"-TRYAGAIN"))] == [b"+OK"]
         before = s.processor_s()
@@ -181,8 +182,8 @@ def test_strangers_with_many_addresses_do_not_stop_the_transfers_of_users(home):
         for host in range(2, 14):
             origin = Origin(s.node, f"127.0.0.{host}")
             until_refused(subscribes, 300)
-        assert s.ask("alice", "PUT", "/file/alice/a", bytes(100_000)).status == 201
-        assert len(s.ask("alice", "GET", "/file/alice/a").body) == 100_000
+        assert s.request("alice", "PUT", "/file/alice/a", bytes(100_000)).status == 201
+        assert len(s.request("alice", "GET", "/file/alice/a").body) == 100_000
 
 
 def test_subscribed_keys_that_become_logs_do_not_take_the_shares_of_others(home):
@@ -197,13 +198,13 @@ def test_subscribed_keys_that_become_logs_do_not_take_the_shares_of_others(home)
         s.redis("mallory").pipeline(*[("XADD", key, "*", "f", "v") for key in keys])
         for socket in sockets[:count]:
             # A key whose subscription becomes live after the entry gets `following` instead.
-            unheard = set(keys)
-            while unheard:
-                unheard.discard(socket.event().get("key"))
+            missing = set(keys)
+            while missing:
+                missing.discard(socket.event().get("key"))
         assert s.keep(Socket(s.node, s.token("alice")))("subscribe", table="t", key=long_key("alice")) == 200
 
 
-def test_long_keys_of_http2_listeners_and_of_their_logs_are_counted(home):
+def test_long_keys_of_http2_subscribers_and_of_their_logs_are_counted(home):
     with start(home) as s:
         s.listen_over_http2([f"/default/subscribe/{long_key(n)}" for n in range(500)])
         until(lambda: s.metrics()["streams"]["open"] == 500 + Bystander.STREAMS, "they do not listen")
@@ -222,10 +223,10 @@ def test_long_keys_of_http2_listeners_and_of_their_logs_are_counted(home):
         until(lambda: s.used() < MIB // 8, "the memory is not given back")
 
 
-def test_keys_that_slow_listeners_have_missed_are_counted(home):
+def test_keys_that_slow_subscribers_have_missed_are_counted(home):
     with start(home, "--stream-buffer", "16KiB") as s:
         s.listen_over_http2(["/default/subscribe?initial=false"] * 100)
-        s.wait_listeners("k", 100)
+        s.wait_subscribers("k", 100)
         writer = s.redis("alice")
         writer.pipeline(*[("SET", f"first{n}", "v" * 1000) for n in range(100)])
         until(lambda: s.metrics()["streams"]["conflated"] > 5000, "they are not behind")
@@ -240,7 +241,7 @@ def test_prefixes_of_many_tables_take_little_memory(home):
         for group in range(12):
             socket = s.keep(Socket(s.node))
             for n in range(250):
-                socket.post("subscribe", table=f"t{group}x{n}", prefix="")
+                socket.send_only("subscribe", table=f"t{group}x{n}", prefix="")
             assert {socket.receive().get("status") for _ in range(250)} == {200}
         assert 0 <= s.anonymous_bytes() - before <= 20 * MIB
 
@@ -249,7 +250,7 @@ def test_the_channels_and_tracking_of_one_user_leave_memory_for_others(home):
     with start(home, *SMALL) as s:
         mallory, alice = s.redis("mallory"), s.redis("alice")
         assert 600 <= until_refused(lambda n: succeeds(mallory, "SUBSCRIBE", long_key(n)), 5000) <= 786
-        prefixes = [word for n in range(500) for word in ("PREFIX", f"{n:03}")]
+        prefixes = [argument for n in range(500) for argument in ("PREFIX", f"{n:03}")]
         assert succeeds(s.redis("mallory"), "CLIENT", "TRACKING", "ON", "BCAST", *prefixes) is False
         assert succeeds(alice, "SUBSCRIBE", long_key("alice")) is True
         mallory.pipeline(*[("UNSUBSCRIBE", long_key(n)) for n in range(3)])
@@ -258,13 +259,13 @@ def test_the_channels_and_tracking_of_one_user_leave_memory_for_others(home):
         until(lambda: s.used() < MIB // 8, "the memory is not given back")
 
 
-def test_a_value_with_too_many_lines_reaches_a_raw_listener_as_json(home):
+def test_a_value_with_too_many_lines_reaches_a_raw_subscriber_as_json(home):
     with start(home) as s:
         for text in ('"' + "\\n" * 250_001 + '"', '"' + "\\u000A" * 250_001 + '"'):
-            s.ask("alice", "PUT", "/t/key/k", b'{"value":%s}' % text.encode())
+            s.request("alice", "PUT", "/t/key/k", b'{"value":%s}' % text.encode())
             data = s.keep(Stream(s.node, "/t/subscribe/k?raw=true")).message()[1]
             assert json.loads(data)["value"]["value"] == "\n" * 250_001
-        s.ask("alice", "PUT", "/t/key/k", {"value": "\\n" * 125_000})
+        s.request("alice", "PUT", "/t/key/k", {"value": "\\n" * 125_000})
         assert s.keep(Stream(s.node, "/t/subscribe/k?raw=true")).message()[1] == "\\n" * 125_000
 
 
@@ -278,32 +279,32 @@ def holds(socket, key, linger="1h"):
 
 def test_lingering_holds_count_in_the_share_of_their_holder_until_they_end(home):
     with start(home, "--client-memory", "1MiB", "--max-value", "64KiB") as s:
-        mallory = s.keep(Socket(s.node, granted("mallory")))
+        mallory = s.keep(Socket(s.node, make_token("mallory")))
         count = until_refused(lambda n: holds(mallory, long_key(n)) == 200, 400)
         assert 100 <= count <= 256
         assert holds(mallory, long_key("more")) == 503
-        assert holds(s.keep(Socket(s.node, granted("alice"))), long_key("alice"), "1ms") == 200
+        assert holds(s.keep(Socket(s.node, make_token("alice"))), long_key("alice"), "1ms") == 200
         s.close()
         s.restart(s.node.drain)
-        mallory = s.keep(Socket(s.node, granted("mallory")))
+        mallory = s.keep(Socket(s.node, make_token("mallory")))
         assert holds(mallory, long_key("more")) == 503
-        assert s.ask("admin", "DELETE", "/t/keys?prefix=").status == 200
+        assert s.request("admin", "DELETE", "/t/keys?prefix=").status == 200
         until(lambda: holds(mallory, long_key("more")) == 200, "the share is not given back")
 
 
 def test_the_holds_of_an_admin_with_a_name_need_no_share(home):
     with start(home, "--client-memory", "1MiB", "--max-value", "64KiB") as s:
-        admin = s.keep(Socket(s.node, granted("boss", needletail="admin")))
+        admin = s.keep(Socket(s.node, make_token("boss", needletail="admin")))
         assert {holds(admin, long_key(n)) for n in range(300)} == {200}
-        assert holds(s.keep(Socket(s.node, granted("alice"))), long_key("alice")) == 200
+        assert holds(s.keep(Socket(s.node, make_token("alice"))), long_key("alice")) == 200
         s.close()
         s.restart(s.node.drain)
-        assert holds(s.keep(Socket(s.node, granted("bob"))), long_key("bob")) == 200
+        assert holds(s.keep(Socket(s.node, make_token("bob"))), long_key("bob")) == 200
 
 
 def test_what_the_node_stores_of_a_hold_counts_for_the_quota(home):
     with start(home, "--quota-bytes", "20000") as s:
-        mallory = s.keep(Socket(s.node, granted("mallory")))
+        mallory = s.keep(Socket(s.node, make_token("mallory")))
         assert 5 <= until_refused(lambda n: holds(mallory, long_key(n)) == 200, 50) <= 10
         assert holds(mallory, long_key("more")) == 507
 
@@ -321,7 +322,7 @@ def test_the_push_hooks_of_one_user_delay_neither_a_webhook_nor_the_pushes_of_an
             )
         s.redis("mallory").pipeline(*[("SET", n, "") for n in range(20_000)])
         before = s.processor_s()
-        assert s.ask("alice", "PUT", "/orders/key/1", {"value": 1}).status == 201
+        assert s.request("alice", "PUT", "/orders/key/1", {"value": 1}).status == 201
         until(lambda: receiver.at("/web") and receiver.at("/push") or s.has_stalled(before, 2), "nothing arrives")
         assert (len(receiver.at("/web")), len(receiver.at("/push"))) == (1, 1)
 
@@ -332,12 +333,12 @@ def test_changes_that_wait_for_push_hooks_are_bounded_and_none_is_lost(home):
         assert s.push_hook("mallory", "h", ["default/x*"]) == 201
         assert s.push_hook("alice", "a", ["default/a"], receiver.url + "/push", "0s") == 201
         writer = s.redis("mallory")
-        # The backlog of pushes has room for fewer of these, so only a scan finds the last keys.
+        # The backlog of pushes has space for fewer of these, so only a scan finds the last keys.
         keys = [long_key(f"x{n}") for n in range(300)] + [f"x{n}" for n in range(10)] + ["a", "hooked"]
-        writer("MSET", *[word for key in keys for word in (key, 1)])
+        writer("MSET", *[argument for key in keys for argument in (key, 1)])
         receiver.wait("/push", 1)
         assert (len(receiver.wait("/web", 1)), "hooks fall behind" in s.node.log()) == (1, False)
-        assert s.ask("mallory", "DELETE", "/hooks/h").status == 204
+        assert s.request("mallory", "DELETE", "/hooks/h").status == 204
         for n in range(32):
             assert s.push_hook("mallory", f"h{n}", ["default/y*"]) == 201
         until(lambda: s.used() < MIB // 16, "the memory is not given back")
@@ -345,7 +346,7 @@ def test_changes_that_wait_for_push_hooks_are_bounded_and_none_is_lost(home):
         def is_uncounted(batch):
             keys = [long_key(f"y{batch}.{n}") for n in range(100)]
             writer.pipeline(
-                ("MULTI",), *[words for key in keys for words in (("SET", key, ""), ("DEL", key))], ("EXEC",)
+                ("MULTI",), *[arguments for key in keys for arguments in (("SET", key, ""), ("DEL", key))], ("EXEC",)
             )
             return s.used() < MIB // 8
 
@@ -382,7 +383,7 @@ def test_the_keys_of_one_owner_in_a_webhook_get_a_quarter_of_the_memory(home):
         for first in range(0, 1000, 100):
             writer.pipeline(*[("SET", long_key(first + n), "") for n in range(100)])
         # A pending key takes 384 bytes and its topic. The scan adds a few hundred keys.
-        hook = s.ask("admin", "GET", "/hooks/web").json
+        hook = s.request("admin", "GET", "/hooks/web").json
         assert 0.23 <= hook["owed"] * 1394 / s.metrics()["client_memory"]["limit_bytes"] <= 0.33
         assert hook["stopped"] is False
 
@@ -421,19 +422,22 @@ def test_unfinished_http2_heads_and_trailers_count_in_the_share_of_their_address
                         + b"".join(frame(CONTINUATION, 0, 1, piece) for piece in pieces[1:])
                     )
             until(
-                lambda: s.node.ask("GET", "/metrics").json["connections"]["open"] < 20, "they stay", s.node, pause=0.05
+                lambda: s.node.request("GET", "/metrics").json["connections"]["open"] < 20,
+                "they stay",
+                s.node,
+                pause=0.05,
             )
             assert -16 * MIB <= s.anonymous_bytes() - before <= 16 * MIB
-            assert s.ask("ann", "PUT", "/t/key/k", {"value": 1}).status == 201
+            assert s.request("ann", "PUT", "/t/key/k", {"value": 1}).status == 201
 
 
 def test_the_tables_that_ended_http2_streams_leave_count_as_client_memory(home):
     with start(home) as s:
         link, ids = s.keep(Link(s.node)), range(1, 1000, 2)
         link.send(preface() + b"".join(head(id, b"GET", b"/default/subscribe/k") for id in ids))
-        s.wait_listeners("k", len(ids))
+        s.wait_subscribers("k", len(ids))
         link.send(b"".join(frame(RST_STREAM, 0, id, bytes(4)) for id in ids[1:]))
-        s.wait_listeners("k", 1)
+        s.wait_subscribers("k", 1)
         until(lambda: s.used() > 40_000, "the session's tables are not counted", s.node)
 
 
@@ -447,4 +451,4 @@ def test_a_websocket_message_with_a_million_fields_stalls_nobody(home):
             socket.send(websocket_frame(b'{"id":1,"op":"ping",' + b'"":1,' * 1_000_000 + b'"a":1}'))
             assert socket.receive()["status"] == 400
         assert s.has_stalled(before, 0.5) is False
-        s.node.check_books()
+        s.node.assert_self_checks()

@@ -7,7 +7,7 @@ import json
 import time
 
 from . import TIMEOUT_S
-from .http1 import Connection, request
+from .http1 import Connection, encode_request
 from .websocket import frame
 
 SIGNING_KEY = "the signing key of these tests, long enough"
@@ -19,7 +19,7 @@ UPGRADE = [
 ]
 
 
-def granted(subject, seconds=3600, **lists):
+def make_token(subject, seconds=3600, **lists):
     """A token as an application's backend makes it."""
 
     def encoded(data):
@@ -80,10 +80,12 @@ class EventReader:
 class Stream(Connection, EventReader):
     def __init__(self, node, path, token=None, headers=(), status=200, last_id=None, timeout=TIMEOUT_S):
         Connection.__init__(self, node, timeout)
-        self.send(request("GET", path, None, token, [*headers, *([f"Last-Event-ID: {last_id}"] if last_id else [])]))
-        self.answer = self.head()
-        assert (path, self.answer.status) == (path, status)
-        EventReader.__init__(self, self.lines(self.answer), last_id, timeout)
+        self.send(
+            encode_request("GET", path, None, token, [*headers, *([f"Last-Event-ID: {last_id}"] if last_id else [])])
+        )
+        self.reply = self.head()
+        assert (path, self.reply.status) == (path, status)
+        EventReader.__init__(self, self.lines(self.reply), last_id, timeout)
 
 
 class Socket(Connection):
@@ -91,23 +93,25 @@ class Socket(Connection):
 
     def __init__(self, node, token=None, path="/ws", status=101, timeout=TIMEOUT_S):
         super().__init__(node, timeout)
-        self.send(request("GET", path, None, token, UPGRADE))
+        self.send(encode_request("GET", path, None, token, UPGRADE))
         assert self.head().status == status
         self.events = []
 
     def receive(self):
         """The next message, or the code of a Close."""
         while True:
-            opcode, count = self.take(2)
-            payload = self.take(count if count < 126 else int.from_bytes(self.take(2 if count == 126 else 8), "big"))
+            opcode, count = self.read_exactly(2)
+            payload = self.read_exactly(
+                count if count < 126 else int.from_bytes(self.read_exactly(2 if count == 126 else 8), "big")
+            )
             if opcode & 15 in (1, 8):
                 return json.loads(payload) if opcode & 15 == 1 else int.from_bytes(payload[:2], "big")
 
-    def post(self, op, **members):
+    def send_only(self, op, **members):
         self.send(frame(json.dumps({"id": 1, "op": op, **members}).encode()))
 
     def reply(self, op, **members):
-        self.post(op, **members)
+        self.send_only(op, **members)
         while "status" not in (message := self.receive()):
             self.events.append(message)
         return message

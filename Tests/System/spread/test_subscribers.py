@@ -1,4 +1,4 @@
-"""Listeners on nodes that do not hold their keys.
+"""Subscribers on nodes that do not hold their keys.
 
 Four nodes with two copies and different numbers of shards serve all tests.
 `-m manual -s` prints how long a push takes from a holder to another holder, and to a node without the key.
@@ -15,14 +15,14 @@ from contextlib import suppress
 import pytest
 
 from harness import until
-from harness.http1 import Connection, request
-from harness.listeners import SIGNING_KEY, Socket, Stream, granted
+from harness.http1 import Connection, encode_request
 from harness.node import binary
 from harness.resp import Redis, Refusal
 from harness.spread import Spread
+from harness.subscribers import SIGNING_KEY, Socket, Stream, make_token
 
 KEYS = [f"k{number}" for number in range(24)]
-alice, bob = granted("alice"), granted("bob")
+alice, bob = make_token("alice"), make_token("bob")
 
 
 class Cluster(Spread):
@@ -39,7 +39,7 @@ class Cluster(Spread):
         node = next(node for node in self.holders(key, table) if node.is_running)
         if node not in self.connections:
             self.connections[node] = Connection(node)
-        answer = self.connections[node].ask(
+        answer = self.connections[node].request(
             method, f"/{table}/{verb}/{key}", None if value is None else {"value": value}, token
         )
         assert answer.status // 100 == 2, key
@@ -54,17 +54,17 @@ class Cluster(Spread):
         for key in values:
             for node in self.holders(key, table):
                 until(
-                    lambda: node.ask("GET", f"/{table}/key/{key}", None, self.token).status == 200,
+                    lambda: node.request("GET", f"/{table}/key/{key}", None, self.token).status == 200,
                     "a holder lacks a record",
                 )
 
     def rules(self, table, **rules):
-        assert self.nodes[0].ask("PUT", f"/{table}", rules, self.token).status == 200
+        assert self.nodes[0].request("PUT", f"/{table}", rules, self.token).status == 200
         for node in self.living:
-            until(lambda: node.ask("GET", f"/{table}/keys").status == 401, "a node lacks the rule")
+            until(lambda: node.request("GET", f"/{table}/keys").status == 401, "a node lacks the rule")
 
     def stranger(self, key, table):
-        return self.strangers(key, table)[0]
+        return self.non_holders(key, table)[0]
 
 
 @pytest.fixture(scope="module")
@@ -131,7 +131,7 @@ def test_every_node_tells_the_state_of_a_key_and_then_its_changes(cluster):
     assert [socket("subscribe", table="one", key="k") for socket in sockets] == [200] * 4
     assert {change(one) for one in streams + sockets} == {("Updated", "k", 1)}
     for node in cluster.nodes:
-        assert node.ask("GET", "/one/subscribers/k").json == {"count": 12}
+        assert node.request("GET", "/one/subscribers/k").json == {"count": 12}
     cluster.put("one", "k", 2)
     cluster.write("DELETE", "one", "k")
     cluster.put("one", "k", 3)
@@ -145,8 +145,8 @@ def test_a_table_of_many_pages_is_listed_once_while_it_changes(cluster):
     truth = dict.fromkeys(padded, 0)
     cluster.fill("pages", truth)
     mirrors = []
-    for place, key in enumerate(padded * 2):
-        if place % 100 == 0:
+    for index, key in enumerate(padded * 2):
+        if index % 100 == 0:
             mirrors.append(Mirror(cluster.nodes[len(mirrors) % 4], "/pages/subscribe"))
         truth[key] += 1
         cluster.put("pages", key, truth[key])
@@ -156,7 +156,7 @@ def test_a_table_of_many_pages_is_listed_once_while_it_changes(cluster):
 
 
 @pytest.mark.all
-def test_a_listener_may_come_before_the_table_and_may_name_a_hash_tag(cluster):
+def test_a_subscriber_may_come_before_the_table_and_may_name_a_hash_tag(cluster):
     tagged = [Stream(node, "/subscribe?topic=later/%7Broom%7D*") for node in cluster.nodes]
     whole = [Stream(node, "/later/subscribe") for node in cluster.nodes]
     for key in [*KEYS, "{room}1"]:
@@ -167,7 +167,7 @@ def test_a_listener_may_come_before_the_table_and_may_name_a_hash_tag(cluster):
 
 
 @pytest.mark.all
-def test_a_listener_without_initial_records_misses_no_write_after_the_head(cluster):
+def test_a_subscriber_without_initial_records_misses_no_write_after_the_head(cluster):
     cluster.fill("now", dict.fromkeys(KEYS, 1))
     for key in KEYS:
         stream = Stream(cluster.stranger(key, "now"), f"/now/subscribe/{key}?initial=false")
@@ -177,7 +177,7 @@ def test_a_listener_without_initial_records_misses_no_write_after_the_head(clust
 
 
 @pytest.mark.all
-def test_a_listener_that_reconnects_gets_what_it_missed(cluster):
+def test_a_subscriber_that_reconnects_gets_what_it_missed(cluster):
     cluster.fill("again", dict.fromkeys(KEYS, 1))
     node = cluster.stranger("k0", "again")
     streams = {path: Stream(node, path) for path in ("/again/subscribe/k0", "/again/subscribe")}
@@ -207,7 +207,7 @@ def test_long_values_and_a_reader_that_falls_behind_end_at_the_newest_state(clus
 
 
 @pytest.mark.all
-def test_a_log_is_followed_from_any_place_on_any_node(cluster):
+def test_a_log_is_followed_from_any_offset_on_any_node(cluster):
     entries = [*range(40), "x" * 50_000, *(f"{number}" * 500 for number in range(100))]
     for entry in entries:
         cluster.write("POST", "logs", "k", entry, verb="append")
@@ -227,11 +227,13 @@ def test_a_log_is_followed_from_any_place_on_any_node(cluster):
 
 
 @pytest.mark.all
-def test_an_expiry_and_a_strong_write_are_heard_once(cluster):
-    assert cluster.nodes[0].ask("PUT", "/strong", {"consistency": "strong"}, cluster.token).status == 200
+def test_an_expiry_and_a_strong_write_are_delivered_once(cluster):
+    assert cluster.nodes[0].request("PUT", "/strong", {"consistency": "strong"}, cluster.token).status == 200
     for table in "strong", "brief":
         streams = [Stream(node, f"/{table}/subscribe/k") for node in cluster.nodes]
-        assert cluster.holders("k", table)[0].ask("PUT", f"/{table}/key/k?ttl=2s", {"value": 1}, alice).status == 201
+        assert (
+            cluster.holders("k", table)[0].request("PUT", f"/{table}/key/k?ttl=2s", {"value": 1}, alice).status == 201
+        )
         assert {(change(stream), change(stream)[0]) for stream in streams} == {(("Updated", "k", 1), "Expired")}
         tab = Stream(cluster.stranger("k", table), f"/subscribe?hold={table}/k&linger=1ms", alice)
         assert {change(stream) for stream in streams} == {("Updated", "k", True)}
@@ -250,7 +252,9 @@ def test_a_node_that_stalls_during_a_burst_ends_at_the_true_state(cluster):
     try:
         for value in range(1, 400):
             writer.send(
-                b"".join(request("PUT", f"/burst/key/{key}", {"value": [value, "x" * 3000]}, alice) for key in truth)
+                b"".join(
+                    encode_request("PUT", f"/burst/key/{key}", {"value": [value, "x" * 3000]}, alice) for key in truth
+                )
             )
             assert {writer.read().status for _ in truth} == {201}
     finally:
@@ -258,11 +262,11 @@ def test_a_node_that_stalls_during_a_burst_ends_at_the_true_state(cluster):
     mirror.ends_at(dict.fromkeys(truth, 399))
     assert mirror.resets > 0
     node.wait_ready()
-    cluster.settle()
+    cluster.await_stable()
 
 
 @pytest.mark.all
-def test_nobody_hears_of_a_record_that_the_rules_hide(cluster):
+def test_nobody_learns_of_a_record_that_the_rules_hide(cluster):
     cluster.rules("own", read="owner")
     mine, theirs = KEYS[::2], KEYS[1::2]
     cluster.fill("own", dict.fromkeys(mine, 1))
@@ -286,7 +290,7 @@ def test_nobody_hears_of_a_record_that_the_rules_hide(cluster):
     cluster.rules("lists", read="granted")
     cluster.fill("lists", dict.fromkeys(KEYS, 1))
     named = [key for key in KEYS if key.startswith("k1")]
-    streams = [Stream(node, "/lists/subscribe", granted("carol", read=["lists/k1*"])) for node in cluster.nodes]
+    streams = [Stream(node, "/lists/subscribe", make_token("carol", read=["lists/k1*"])) for node in cluster.nodes]
     for value in 1, 2:
         for stream in streams:
             assert changes(stream, len(named)) == updates(named, value)
@@ -315,43 +319,43 @@ def test_a_new_rule_holds_for_a_stream_that_is_open(cluster):
 def test_a_message_right_after_the_head_reaches_a_stream_on_any_node(cluster):
     for number, node in enumerate(cluster.nodes * 5):
         stream = Stream(node, f"/early/subscribe?prefix={number}-")
-        assert node.ask("POST", f"/early/publish/{number}-k", {"value": 1}, alice).status == 202
+        assert node.request("POST", f"/early/publish/{number}-k", {"value": 1}, alice).status == 202
         assert change(stream) == ("Published", f"{number}-k", 1)
         stream.close()
 
 
 @pytest.mark.all
-def test_a_private_space_is_heard_only_by_its_user(cluster):
+def test_a_private_space_is_delivered_only_to_its_user(cluster):
     node = cluster.nodes[0]
     tokens = [Connection(node).token(name, "a long password") for name in ("dora", "emil")]
     streams = [[Stream(other, "/v1/subscribe", token) for other in cluster.nodes] for token in tokens]
     for value, token in enumerate(tokens):
         for key in KEYS:
-            assert node.ask("PUT", f"/v1/kv/{key}", str(value).encode(), token).status // 100 == 2
+            assert node.request("PUT", f"/v1/kv/{key}", str(value).encode(), token).status // 100 == 2
     for value, own in enumerate(streams):
         for stream in own:
             assert changes(stream, len(KEYS)) == updates(KEYS, str(value))
 
 
 @pytest.mark.all
-def test_a_message_reaches_each_listener_once_and_only_from_a_writer_of_the_key(cluster):
+def test_a_message_reaches_each_subscriber_once_and_only_from_a_writer_of_the_key(cluster):
     password = "a long password"
     owner, other = (Connection(cluster.nodes[0]).token(name, password) for name in ("fay", "gil"))
     for node in cluster.nodes:
-        until(lambda: node.ask("GET", "/v1/kv", None, other).status == 200, "a node lacks an account")
+        until(lambda: node.request("GET", "/v1/kv", None, other).status == 200, "a node lacks an account")
     cluster.fill("chat", {"k": 1}, owner)
     streams = [Stream(node, "/chat/subscribe/k") for node in cluster.nodes]
     readers = [node.connect() for node in cluster.nodes for _ in range(2)]
-    for reader, words in zip(readers, itertools.cycle([("SUBSCRIBE", "__topic__:chat/k"), ("SSUBSCRIBE", "room")])):
-        reader(*words)
+    for reader, arguments in zip(readers, itertools.cycle([("SUBSCRIBE", "__topic__:chat/k"), ("SSUBSCRIBE", "room")])):
+        reader(*arguments)
     assert {change(stream) for stream in streams} == {("Updated", "k", 1)}
     for node in cluster.nodes:
-        assert node.ask("POST", "/chat/publish/k", {"value": 0}, bob).status == 401
+        assert node.request("POST", "/chat/publish/k", {"value": 0}, bob).status == 401
         writer, intruder = Redis(node), Redis(node)
         assert [writer("AUTH", "fay", password), intruder("AUTH", "gil", password)] == ["OK", "OK"]
         with pytest.raises(Refusal):
             intruder("PUBLISH", "__topic__:chat/k", "0")
-        assert node.ask("POST", "/chat/publish/k", {"value": node.port}, owner).status == 202
+        assert node.request("POST", "/chat/publish/k", {"value": node.port}, owner).status == 202
         node.redis("SPUBLISH", "room", node.port)
         assert {change(stream) for stream in streams} == {("Published", "k", node.port)}
         assert {int(reader.reply()[2]) for reader in readers} == {node.port}
@@ -367,12 +371,12 @@ def test_a_key_is_held_from_a_node_that_lacks_it(cluster):
     node, holder = cluster.stranger("alice", "online"), cluster.holders("alice", "online")[0]
     watchers = [Stream(one, "/online/subscribe/alice") for one in cluster.nodes]
     tab = Stream(node, "/subscribe?hold=online/alice&linger=1ms", alice)
-    assert holder.ask("GET", "/online/key/alice").status == 200
+    assert holder.request("GET", "/online/key/alice").status == 200
     assert {change(watcher) for watcher in watchers} == {("Updated", "alice", True)}
     Stream(node, "/subscribe?hold=online/alice", bob, status=401)
-    assert holder.ask("PUT", "/online/key/alice?ttl=1s", {"value": "away"}, alice).status == 201
+    assert holder.request("PUT", "/online/key/alice?ttl=1s", {"value": "away"}, alice).status == 201
     time.sleep(3)
-    assert holder.ask("GET", "/online/key/alice").status == 200
+    assert holder.request("GET", "/online/key/alice").status == 200
     tab.close()
     for watcher in watchers:
         while (event := change(watcher))[0] == "Updated":
@@ -389,7 +393,7 @@ def test_time_pushes(cluster):
         change(stream)
         for value in range(2000):
             start = time.perf_counter()
-            writer.send(request("PUT", "/timed/key/k", {"value": value}, alice))
+            writer.send(encode_request("PUT", "/timed/key/k", {"value": value}, alice))
             stream.message()
             times.append((time.perf_counter() - start) * 1000)
             writer.read()
@@ -399,7 +403,7 @@ def test_time_pushes(cluster):
 
 
 def under_load(cluster, table, event):
-    """Returns a listener of the table on each node, after `event` has run beside writes."""
+    """Returns a subscriber of the table on each node, after `event` has run beside writes."""
     truth = dict.fromkeys(KEYS, 0)
     cluster.fill(table, truth)
     mirrors = {node: Mirror(node, f"/{table}/subscribe") for node in cluster.living}
@@ -409,7 +413,7 @@ def under_load(cluster, table, event):
     with ThreadPoolExecutor(1) as pool:
         happening = pool.submit(event)
         for key in itertools.cycle(KEYS):
-            while writer.ask("PUT", f"/{table}/key/{key}", {"value": truth[key] + 1}, alice).status == 503:
+            while writer.request("PUT", f"/{table}/key/{key}", {"value": truth[key] + 1}, alice).status == 503:
                 time.sleep(0.05)
             truth[key] += 1
             if key == KEYS[-1] and happening.done():
@@ -420,12 +424,12 @@ def under_load(cluster, table, event):
 
 
 @pytest.mark.all
-def test_listeners_and_held_keys_follow_their_groups_to_a_new_node(cluster):
+def test_subscribers_and_held_keys_follow_their_groups_to_a_new_node(cluster):
     cluster.nodes[1].redis("SET", "plain", 1)
     plain, tab = Stream(cluster.nodes[1], "/default/subscribe/plain", cluster.token), Socket(cluster.nodes[1], alice)
     assert [tab("hold", table="here", key=key, linger="1ms") for key in KEYS[:16]] == [200] * 16
     assert change(plain)[0] == "Updated"
-    mirrors, truth = under_load(cluster, "join", lambda: (cluster.add(), cluster.settle()))
+    mirrors, truth = under_load(cluster, "join", lambda: (cluster.add(), cluster.await_stable()))
     for mirror in mirrors.values():
         # Writes that reach a holder on two ways may overtake each other, and the older one is no change there.
         mirror.faults = [(key, last, value) for key, last, value in mirror.faults if value <= last]
@@ -440,7 +444,7 @@ def test_listeners_and_held_keys_follow_their_groups_to_a_new_node(cluster):
 
 
 @pytest.mark.all
-def test_listeners_go_on_at_another_holder_when_theirs_dies_and_are_told_when_none_is_left(cluster):
+def test_subscribers_go_on_at_another_holder_when_theirs_dies_and_are_told_when_none_is_left(cluster):
     first, second = cluster.holders("k", "death")
     node = cluster.stranger("k", "death")
     cluster.fill("death", {"k": 1, "{k}log": 0})

@@ -19,7 +19,7 @@ ADDRESS = f"127.0.0.1:{PORT}"
 ADMIN = {"ADMIN_PASSWORD": "a long secret", "NEEDLETAIL_SIGNUP": "open"}
 
 
-class Place(ExitStack):
+class Sandbox(ExitStack):
     """Its folder is a new one below `home`."""
 
     def __init__(self, home):
