@@ -1,4 +1,4 @@
-/** How a request says who asks. */
+/** How a request identifies its caller. */
 export interface Options {
   /** The node's address, such as `https://live.example.com` or `/live`. By default, where this file came from. */
   base?: string | URL
@@ -78,7 +78,7 @@ export interface Entry<Value = unknown> {
   event: 'Appended'
   table: string
   key: string
-  /** The place after this entry. Pass it as `from` to go on there. */
+  /** The position after this entry. Pass it as `from` to go on there. */
   offset: string
   value: Value
   /** True for what was there before `follow` began. */
@@ -170,18 +170,18 @@ export function entries<Value = unknown>(
 export function deleteEntry(url: string | URL, offset: string, options?: Options): Promise<boolean>
 /** The number of entries after `offset` in the log at `/TABLE/key/KEY`, up to 100,000. Without an offset, it counts all. */
 export function countAfter(url: string | URL, offset?: string | null, options?: Options): Promise<number>
-/** Sends a message that is not stored to the listeners of a key, at `/TABLE/publish/KEY`. */
+/** Sends a message that is not stored to the subscribers of a key, at `/TABLE/publish/KEY`. */
 export function publish(url: string | URL, value: unknown, options?: Options): Promise<unknown>
 /** The record, or whatever else the path answers with, such as `/TABLE/count`; undefined where there is nothing. */
-export function get<Answer = NeedletailRecord>(url: string | URL, options?: Options): Promise<Answer | undefined>
+export function get<Reply = NeedletailRecord>(url: string | URL, options?: Options): Promise<Reply | undefined>
 /** Writes a record, and answers with it. Where the path is no record's, `value` is the whole body. */
 export function put<Value>(url: string | URL, value: Value, options?: Options): Promise<NeedletailRecord<Value>>
 /** Changes members of an object; null removes one. */
 export function patch<Value = unknown>(url: string | URL, changes: object, options?: Options): Promise<NeedletailRecord<Value>>
 /** Sends a whole body, such as many values to `/TABLE/store?ttl=1h`. */
-export function post<Answer = unknown>(url: string | URL, body: unknown, options?: Options): Promise<Answer>
+export function post<Reply = unknown>(url: string | URL, body: unknown, options?: Options): Promise<Reply>
 /** Deletes a record. `/TABLE/keys?prefix=P` deletes many, and answers with `{ deleted: number }`. */
-declare function remove<Answer = { message: string }>(url: string | URL, options?: Options): Promise<Answer>
+declare function remove<Reply = { message: string }>(url: string | URL, options?: Options): Promise<Reply>
 export { remove as delete }
 
 export interface Client {

@@ -32,7 +32,7 @@ const RETRY_MS_MAX = 5000
 const HIDDEN_RETRY_MS_MAX = 30_000
 /** A browser may keep six dead sockets to a host. A live one usually answers within this time. */
 const SOCKETS_MAX = 6
-const ANSWER_MS = 500
+const REPLY_MS = 500
 /** A full or stopping node answers 200 and closes. A stream that lasts this long is real. */
 const CONFIRM_MS = 100
 /** A younger stream defers `expiring`. Otherwise a short token would reconnect it nonstop. */
@@ -1044,7 +1044,7 @@ class Feed {
 
   /** Reads the clock every second, because one long timer would stand still in a laptop's sleep. */
   checkForSilence(stream) {
-    if (Date.now() - stream.heardAt > this.options.silence * 1000) {
+    if (Date.now() - stream.receivedAt > this.options.silence * 1000) {
       this.mayHaveDeadSockets = true
       this.retryLater(new Error('The node is silent'))
     } else {
@@ -1066,7 +1066,7 @@ class Feed {
       return open(attemptSignal)
     }
     const openOnNewSocket = async (attemptSignal) => {
-      await sleep(ANSWER_MS, attemptSignal)
+      await sleep(REPLY_MS, attemptSignal)
       await closeDeadSockets(this.options, attemptSignal)
       return openSpare(attemptSignal)
     }
@@ -1083,7 +1083,7 @@ class Feed {
         return winner.response
       }
       spare?.controller.abort()
-      this.reportFailure(noAnswerError(this.options))
+      this.reportFailure(noReplyError(this.options))
       spare = attempt(signal, openSpare)
     }
   }
@@ -1235,7 +1235,7 @@ class Feed {
   }
 }
 
-function noAnswerError({ fetch }) {
+function noReplyError({ fetch }) {
   // React Native's own `fetch` returns only when the response has ended, and a stream has no end.
   const mayNotStream = !fetch && globalThis.navigator?.product === 'ReactNative'
   const hint = mayNotStream ? '. Pass a fetch that can stream, such as that of expo/fetch' : ''
@@ -1260,7 +1260,7 @@ async function closeDeadSockets({ base, fetch }, signal) {
     return request('/health', { base, fetch }, init).catch(() => {})
   }
   const probes = Array.from({ length: SOCKETS_MAX }, () => attempt(signal, probe))
-  await sleep(ANSWER_MS, signal)
+  await sleep(REPLY_MS, signal)
   for (const { controller } of probes) controller.abort()
 }
 
@@ -1284,7 +1284,7 @@ function sleep(delayMs, signal) {
 
 /** Reads a node's stream. The browser's EventSource hides heartbeats and the reason of an error. */
 class EventStream {
-  heardAt = Date.now()
+  receivedAt = Date.now()
   openedAt = undefined
   /** How long the node wants the client to wait after the stream's end. */
   retryMs = undefined
@@ -1298,7 +1298,7 @@ class EventStream {
     const decode = makeDecoder()
     let partialLine = ''
     while (true) {
-      this.heardAt = Date.now()
+      this.receivedAt = Date.now()
       const { done, value } = await reader.read()
       if (done) return
       const lines = decode(value).split('\n')

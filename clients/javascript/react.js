@@ -37,7 +37,7 @@ export function useClient() {
   return client
 }
 
-const pathOf = (table, word, key) => `/${table}/${word}/${encodeURIComponent(key)}`
+const pathOf = (table, route, key) => `/${table}/${route}/${encodeURIComponent(key)}`
 const isGone = ({ event }) => /Deleted|Expired|Evicted/.test(event)
 const noEntries = Object.freeze([]), nobody = new Map()
 const emptyInbox = Object.freeze({ entries: noEntries, unread: 0, more: false })
@@ -292,7 +292,7 @@ class Inbox {
     return this.client.entries(this.path('entries'), { before, limit })
   }
 
-  path(word, table = this.options.table) {
-    return pathOf(table, word, this.options.key)
+  path(route, table = this.options.table) {
+    return pathOf(table, route, this.options.key)
   }
 }

@@ -116,7 +116,7 @@ class Change(_Change, total=False):
 
 class Entry(_Change):
     value: Any
-    #: The place after this entry. Pass it as `start` to go on there.
+    #: The position after this entry. Pass it as `start` to go on there.
     offset: str
 
 
@@ -234,7 +234,7 @@ class _Call:
     headers: Mapping[str, str] = field(default_factory=dict)
     #: Whether it does no harm if the node executes it twice.
     is_repeatable: bool = False
-    #: Whether 404 is an ordinary answer.
+    #: Whether 404 is an ordinary reply.
     may_be_absent: bool = False
     #: An append has shorter attempts, and more time for them.
     is_append: bool = False
@@ -378,14 +378,14 @@ def _is_whole_503(reply: httpx.Response) -> bool:
 
 def _refusal(reply: httpx.Response, body: bytes) -> Refused:
     try:
-        said = dict(json.loads(body))
+        fields = dict(json.loads(body))
     except (ValueError, TypeError):  # a proxy's page
-        said = {}
+        fields = {}
     wait = reply.headers.get("Retry-After", "")
     return Refused(
-        said.get("error", f"HTTP status {reply.status_code}"),
+        fields.get("error", f"HTTP status {reply.status_code}"),
         reply.status_code,
-        cast(Record, said) if "version" in said else None,
+        cast(Record, fields) if "version" in fields else None,
         int(wait) if wait.isdecimal() else None,
     )
 
@@ -430,8 +430,8 @@ class _Retries:
         if next_try >= self.deadline:
             raise error
         if self.call.is_append:
-            patience = max(_ATTEMPT_SECONDS_MIN, next_try - self.began)
-            self.timeout = min(patience, self.timeout_max, self.deadline - next_try)
+            timeout = max(_ATTEMPT_SECONDS_MIN, next_try - self.began)
+            self.timeout = min(timeout, self.timeout_max, self.deadline - next_try)
         return pause
 
 
@@ -524,16 +524,16 @@ class _Stream(Generic[_T]):
         self.begin(is_renewable=False)
 
     def lookup(self) -> _Call | None:
-        """A request that must come before the next connection. `found` gets its answer."""
+        """A request that must come before the next connection. `found` gets its reply."""
         return None
 
-    def found(self, answer: Any) -> None:
+    def found(self, reply: Any) -> None:
         raise NotImplementedError
 
     def call(self) -> _Call:
         raise NotImplementedError
 
-    def hear(self, control: str | None, said: dict[str, Any], event_id: str | None) -> Iterator[_T]:
+    def handle(self, control: str | None, data: dict[str, Any], event_id: str | None) -> Iterator[_T]:
         raise NotImplementedError
 
     def begin(self, is_renewable: bool) -> None:
@@ -554,7 +554,7 @@ class _Stream(Generic[_T]):
             if name:
                 self.message[name] = text[1:]
             elif colon:
-                yield from self.hear("heartbeat", {}, None)
+                yield from self.handle("heartbeat", {}, None)
             else:
                 yield from self.end_message()
             if self.must_disconnect:
@@ -568,7 +568,7 @@ class _Stream(Generic[_T]):
         if message.get("event") == "expiring" and self.is_renewable and time.monotonic() - self.began > 5:
             self.retry_ms, self.must_disconnect = 0, True
         else:
-            yield from self.hear(message.get("event"), json.loads(message.get("data") or "{}"), message.get("id"))
+            yield from self.handle(message.get("event"), json.loads(message.get("data") or "{}"), message.get("id"))
 
     def pause_after(self, error: Exception | None) -> float:
         """The seconds until the next connection. Raises an error that another connection would meet too."""
@@ -593,30 +593,30 @@ class _Stream(Generic[_T]):
 class _Log(_Stream[Entry]):
     def __init__(self, table: str, key: str, start: str | int, on_reset: Callable[[], object] | None) -> None:
         super().__init__()
-        self.table, self.key, self.place, self.on_reset = table, key, str(start), on_reset
+        self.table, self.key, self.position, self.on_reset = table, key, str(start), on_reset
 
     def lookup(self) -> _Call | None:
         # The end moves, so a second connection must not begin there again.
-        is_relative = self.place == "end" or self.place.startswith("-")
-        return _get(self.table, self.key, **{"from": self.place}) if is_relative else None
+        is_relative = self.position == "end" or self.position.startswith("-")
+        return _get(self.table, self.key, **{"from": self.position}) if is_relative else None
 
-    def found(self, answer: Any) -> None:
-        self.place = (answer or {}).get("offset", "start")
+    def found(self, reply: Any) -> None:
+        self.position = (reply or {}).get("offset", "start")
 
     def call(self) -> _Call:
-        return _Call("GET", _path(self.table, "subscribe", self.key, **{"from": self.place}))
+        return _Call("GET", _path(self.table, "subscribe", self.key, **{"from": self.position}))
 
-    def hear(self, control: str | None, said: dict[str, Any], event_id: str | None) -> Iterator[Entry]:
-        event = control or said.get("event")
+    def handle(self, control: str | None, data: dict[str, Any], event_id: str | None) -> Iterator[Entry]:
+        event = control or data.get("event")
         if event == "Closed":
             self.is_over = self.must_disconnect = True
-        if event in ("Deleted", "Expired", "Evicted") or event == "reset" and "offset" in said:
-            self.place = "start"
+        if event in ("Deleted", "Expired", "Evicted") or event == "reset" and "offset" in data:
+            self.position = "start"
             if self.on_reset:
                 self.on_reset()
-        self.place = said.get("offset", self.place)
+        self.position = data.get("offset", self.position)
         if event == "Appended":
-            yield cast(Entry, said)
+            yield cast(Entry, data)
 
 
 class _Changes(_Stream[Change]):
@@ -638,11 +638,11 @@ class _Changes(_Stream[Change]):
         self.doubted.update(self.stamps)
         return _Call("GET", self.path)
 
-    def hear(self, control: str | None, said: dict[str, Any], event_id: str | None) -> Iterator[Change]:
-        if control == "reset" and "key" not in said:
+    def handle(self, control: str | None, data: dict[str, Any], event_id: str | None) -> Iterator[Change]:
+        if control == "reset" and "key" not in data:
             self.doubted.update(self.stamps)
-        elif said and not control and self.is_news(said):
-            yield cast(Change, said)
+        elif data and not control and self.is_news(data):
+            yield cast(Change, data)
         self.last_id = event_id or self.last_id
         # An id, or a heartbeat, comes when the present state is complete.
         if control == "heartbeat" or event_id and not control:
@@ -718,25 +718,25 @@ class Client:
 
     def get(self, table: str, key: str) -> Record | None:
         """The record, or None if there is none."""
-        return cast("Record | None", self._ask(_get(table, key)))
+        return cast("Record | None", self._execute(_get(table, key)))
 
     def put(
         self, table: str, key: str, value: object, *, ttl: str | None = None, if_version: int | None = None
     ) -> Record:
         """Writes a record. With `if_version` it is refused with 412 if the record has another one; 0 means no record."""
-        return cast(Record, self._ask(_put(table, key, value, ttl, if_version)))
+        return cast(Record, self._execute(_put(table, key, value, ttl, if_version)))
 
     def patch(self, table: str, key: str, changes: Mapping[str, object]) -> Record:
         """Changes fields of an object. None removes one."""
-        return cast(Record, self._ask(_Call("PATCH", _path(table, "key", key), dict(changes))))
+        return cast(Record, self._execute(_Call("PATCH", _path(table, "key", key), dict(changes))))
 
     def delete(self, table: str, key: str) -> None:
         """Deletes the record, if there is one."""
-        self._ask(_delete(table, key))
+        self._execute(_delete(table, key))
 
     def publish(self, table: str, key: str, value: object) -> None:
-        """Sends a message that is not stored to the listeners of a key."""
-        self._ask(_Call("POST", _path(table, "publish", key), {"value": value}))
+        """Sends a message that is not stored to the subscribers of a key."""
+        self._execute(_Call("POST", _path(table, "publish", key), {"value": value}))
 
     def append(
         self,
@@ -754,7 +754,7 @@ class Client:
         It retries for up to a minute, and the entry is stored once. If it gives up, the entry may have been stored.
         With your own `idempotency_key`, you can safely repeat the call within five minutes.
         """
-        return cast(str, self._ask(_append(table, key, value, keep, keep_for, ttl, idempotency_key))["offset"])
+        return cast(str, self._execute(_append(table, key, value, keep, keep_for, ttl, idempotency_key))["offset"])
 
     def append_many(
         self,
@@ -788,31 +788,31 @@ class Client:
 
     def entries(self, table: str, key: str, *, before: str | None = None, limit: int | None = None) -> Page:
         """A log's newest entries, 20 by default. For the next page, pass the last entry's offset as `before`."""
-        page: Page | None = self._ask(_entries(table, key, before, limit))
+        page: Page | None = self._execute(_entries(table, key, before, limit))
         return page or {"entries": [], "more": False}
 
     def delete_entry(self, table: str, key: str, offset: str) -> bool:
         """Deletes one entry of a log. False means that it was gone already, perhaps by an attempt whose reply was lost."""
-        return self._ask(_delete_entry(table, key, offset)) is not None
+        return self._execute(_delete_entry(table, key, offset)) is not None
 
     def create_log(self, table: str, key: str, *, idle_seconds: int | None = None) -> None:
         """Makes an empty log, which expires `idle_seconds` after its last use."""
-        self._ask(_create_log(table, key, idle_seconds))
+        self._execute(_create_log(table, key, idle_seconds))
 
     def close_log(self, table: str, key: str) -> None:
-        """Ends a log. Its readers hear of that, and later appends are refused with 409."""
-        self._ask(_close_log(table, key))
+        """Ends a log. Its readers are notified, and later appends are refused with 409."""
+        self._execute(_close_log(table, key))
 
     def count_after(self, table: str, key: str, offset: str | None) -> int:
         """The number of entries that follow an offset, or of all entries."""
-        record = self._ask(_get(table, key, after=offset or "start"))
+        record = self._execute(_get(table, key, after=offset or "start"))
         return cast(int, record["after"]) if record else 0
 
     def upload(
         self, path: str, content: bytes | os.PathLike[str], *, content_type: str | None = None, ttl: str | None = None
     ) -> File:
         """Stores bytes, or a file of any size, as USER/NAME."""
-        return cast(File, self._ask(_upload(path, content, content_type, ttl)))
+        return cast(File, self._execute(_upload(path, content, content_type, ttl)))
 
     def download(self, path: str, to: str | os.PathLike[str]) -> None:
         """Saves the file USER/NAME. `to` is replaced when all bytes are there."""
@@ -821,22 +821,22 @@ class Client:
 
     def log_in(self, user: str, secret: str) -> str:
         """Logs in to an account of the node. The client uses the token from now on, and returns it."""
-        self.token = token = cast(str, self._ask(_Call("POST", _path("auth", user), {"secret": secret}))["token"])
+        self.token = token = cast(str, self._execute(_Call("POST", _path("auth", user), {"secret": secret}))["token"])
         return token
 
     def revoke(
         self, sub: str | int, *, sid: str | None = None, iss: str | None = None, keep: str | None = None
     ) -> None:
         """Ends a user's tokens, streams and pushes, or only those of one sign-in. It takes up to a second."""
-        self._ask(_revoke(sub, sid, iss, keep))
+        self._execute(_revoke(sub, sid, iss, keep))
 
     def set_rules(self, table: str, *, read: Rule | None = None, write: Rule | None = None) -> None:
         """Says who may read and write a table. It needs the admin's token."""
-        self._ask(_set_rules(table, read, write))
+        self._execute(_set_rules(table, read, write))
 
     def request(self, method: str, path: str, body: object = None, *, headers: Mapping[str, str] | None = None) -> Any:
-        """Calls any route. The body is JSON or bytes, and so is the answer."""
-        return self._ask(_Call(method, path, body, headers or {}, is_repeatable=method == "GET"))
+        """Calls any route. The body is JSON or bytes, and so is the reply."""
+        return self._execute(_Call(method, path, body, headers or {}, is_repeatable=method == "GET"))
 
     def watch(self, table: str, key: str | None = None, *, prefix: str | None = None) -> Generator[Change, None, None]:
         """Yields the present records of a table, a key or a prefix, and then every change. It connects again by itself."""
@@ -864,7 +864,7 @@ class Client:
     def _token(self) -> str | None:
         return self.token() if callable(self.token) else self.token
 
-    def _ask(self, call: _Call) -> Any:
+    def _execute(self, call: _Call) -> Any:
         return _content(self._send(call))
 
     def _send(self, call: _Call, stream: bool = False) -> httpx.Response:
@@ -969,21 +969,21 @@ class AsyncClient:
         await self.aclose()
 
     async def get(self, table: str, key: str) -> Record | None:
-        return cast("Record | None", await self._ask(_get(table, key)))
+        return cast("Record | None", await self._execute(_get(table, key)))
 
     async def put(
         self, table: str, key: str, value: object, *, ttl: str | None = None, if_version: int | None = None
     ) -> Record:
-        return cast(Record, await self._ask(_put(table, key, value, ttl, if_version)))
+        return cast(Record, await self._execute(_put(table, key, value, ttl, if_version)))
 
     async def patch(self, table: str, key: str, changes: Mapping[str, object]) -> Record:
-        return cast(Record, await self._ask(_Call("PATCH", _path(table, "key", key), dict(changes))))
+        return cast(Record, await self._execute(_Call("PATCH", _path(table, "key", key), dict(changes))))
 
     async def delete(self, table: str, key: str) -> None:
-        await self._ask(_delete(table, key))
+        await self._execute(_delete(table, key))
 
     async def publish(self, table: str, key: str, value: object) -> None:
-        await self._ask(_Call("POST", _path(table, "publish", key), {"value": value}))
+        await self._execute(_Call("POST", _path(table, "publish", key), {"value": value}))
 
     async def append(
         self,
@@ -996,7 +996,9 @@ class AsyncClient:
         ttl: str | None = None,
         idempotency_key: str | None = None,
     ) -> str:
-        return cast(str, (await self._ask(_append(table, key, value, keep, keep_for, ttl, idempotency_key)))["offset"])
+        return cast(
+            str, (await self._execute(_append(table, key, value, keep, keep_for, ttl, idempotency_key)))["offset"]
+        )
 
     async def append_many(
         self,
@@ -1023,20 +1025,20 @@ class AsyncClient:
         return batch.result
 
     async def entries(self, table: str, key: str, *, before: str | None = None, limit: int | None = None) -> Page:
-        page: Page | None = await self._ask(_entries(table, key, before, limit))
+        page: Page | None = await self._execute(_entries(table, key, before, limit))
         return page or {"entries": [], "more": False}
 
     async def delete_entry(self, table: str, key: str, offset: str) -> bool:
-        return await self._ask(_delete_entry(table, key, offset)) is not None
+        return await self._execute(_delete_entry(table, key, offset)) is not None
 
     async def create_log(self, table: str, key: str, *, idle_seconds: int | None = None) -> None:
-        await self._ask(_create_log(table, key, idle_seconds))
+        await self._execute(_create_log(table, key, idle_seconds))
 
     async def close_log(self, table: str, key: str) -> None:
-        await self._ask(_close_log(table, key))
+        await self._execute(_close_log(table, key))
 
     async def count_after(self, table: str, key: str, offset: str | None) -> int:
-        record = await self._ask(_get(table, key, after=offset or "start"))
+        record = await self._execute(_get(table, key, after=offset or "start"))
         return cast(int, record["after"]) if record else 0
 
     async def upload(
@@ -1047,7 +1049,7 @@ class AsyncClient:
         content_type: str | None = None,
         ttl: str | None = None,
     ) -> File:
-        return cast(File, await self._ask(_upload(path, content, content_type, ttl)))
+        return cast(File, await self._execute(_upload(path, content, content_type, ttl)))
 
     async def download(self, path: str, to: str | os.PathLike[str]) -> None:
         async with aclosing(await self._send(_download(path), stream=True)) as reply:
@@ -1057,22 +1059,22 @@ class AsyncClient:
 
     async def log_in(self, user: str, secret: str) -> str:
         self.token = token = cast(
-            str, (await self._ask(_Call("POST", _path("auth", user), {"secret": secret})))["token"]
+            str, (await self._execute(_Call("POST", _path("auth", user), {"secret": secret})))["token"]
         )
         return token
 
     async def revoke(
         self, sub: str | int, *, sid: str | None = None, iss: str | None = None, keep: str | None = None
     ) -> None:
-        await self._ask(_revoke(sub, sid, iss, keep))
+        await self._execute(_revoke(sub, sid, iss, keep))
 
     async def set_rules(self, table: str, *, read: Rule | None = None, write: Rule | None = None) -> None:
-        await self._ask(_set_rules(table, read, write))
+        await self._execute(_set_rules(table, read, write))
 
     async def request(
         self, method: str, path: str, body: object = None, *, headers: Mapping[str, str] | None = None
     ) -> Any:
-        return await self._ask(_Call(method, path, body, headers or {}, is_repeatable=method == "GET"))
+        return await self._execute(_Call(method, path, body, headers or {}, is_repeatable=method == "GET"))
 
     def watch(self, table: str, key: str | None = None, *, prefix: str | None = None) -> AsyncGenerator[Change, None]:
         return self.subscribe(_watch_path(table, key, prefix))
@@ -1094,7 +1096,7 @@ class AsyncClient:
         token = self.token() if callable(self.token) else self.token
         return await token if inspect.isawaitable(token) else token
 
-    async def _ask(self, call: _Call) -> Any:
+    async def _execute(self, call: _Call) -> Any:
         return _content(await self._send(call))
 
     async def _send(self, call: _Call, stream: bool = False) -> httpx.Response:

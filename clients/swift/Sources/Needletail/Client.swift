@@ -42,7 +42,7 @@ public struct Client: Sendable {
     ) async throws -> Record<Value> {
         var request = try await request("PUT", path(table, "key", key, ["ttl": ttl]), value)
         request.setValue(ifVersion.map { "\"\($0)\"" }, forHTTPHeaderField: "If-Match")
-        return try await answer(to: request)
+        return try await decodedReply(to: request)
     }
 
     public func delete(_ table: String, _ key: String) async throws {
@@ -94,18 +94,18 @@ public struct Client: Sendable {
         }
     }
 
-    /// Sends a message that is not stored to the listeners of a key.
+    /// Sends a message that is not stored to the subscribers of a key.
     public func publish(_ table: String, _ key: String, _ value: some Encodable) async throws {
         _ = try await send(request("POST", path(table, "publish", key), value))
     }
 
     // MARK: Requests
 
-    func path(_ table: String, _ word: String, _ key: String?, _ query: [String: String?] = [:])
+    func path(_ table: String, _ route: String, _ key: String?, _ query: [String: String?] = [:])
         -> String
     {
         let pairs = query.compactMap { name, value in value.map { "\(name)=\(escaped($0))" } }
-        let segments = [table, word, key].compactMap { $0.map(escaped) }
+        let segments = [table, route, key].compactMap { $0.map(escaped) }
         let path = "/" + segments.joined(separator: "/")
         return pairs.isEmpty ? path : path + "?" + pairs.joined(separator: "&")
     }
@@ -169,13 +169,13 @@ public struct Client: Sendable {
         return body
     }
 
-    private func answer<Answer: Decodable>(to request: URLRequest) async throws -> Answer {
-        try JSONDecoder().decode(Answer.self, from: await send(request))
+    private func decodedReply<Body: Decodable>(to request: URLRequest) async throws -> Body {
+        try JSONDecoder().decode(Body.self, from: await send(request))
     }
 
-    func find<Answer: Decodable>(_ path: String) async throws -> Answer? {
+    func find<Body: Decodable>(_ path: String) async throws -> Body? {
         do {
-            return try await answer(to: request("GET", path)) as Answer
+            return try await decodedReply(to: request("GET", path)) as Body
         } catch let refusal as Refusal where refusal.status == 404 {
             return nil
         }
@@ -240,7 +240,7 @@ public struct Record<Value: Decodable>: Decodable {
 
 extension Record: Sendable where Value: Sendable {}
 
-/// The node's answer to a request that it did not carry out.
+/// The node's reply to a request that it did not execute.
 public struct Refusal: LocalizedError, Sendable {
     public var status: Int
     public var message: String
@@ -254,9 +254,9 @@ public struct Refusal: LocalizedError, Sendable {
     }
 
     init(status: Int, body: Data) {
-        struct Said: Decodable { var error: String }
+        struct ErrorBody: Decodable { var error: String }
         self.status = status
-        message =
-            (try? JSONDecoder().decode(Said.self, from: body))?.error ?? "HTTP status \(status)"
+        let decoded = try? JSONDecoder().decode(ErrorBody.self, from: body)
+        message = decoded?.error ?? "HTTP status \(status)"
     }
 }

@@ -20,7 +20,7 @@ public struct Event: Sendable {
     public var kind: Kind
     public var table: String
     public var key: String
-    /// For a log: the place after this entry.
+    /// For a log: the position after this entry.
     public var offset: String?
     /// Whether it was there before the watch began.
     public var isInitial = false

@@ -17,7 +17,7 @@ extension Client {
 
     /// Each entry of a log, once and in order, until the log is closed. It connects again by itself.
     public func follow(_ table: String, _ key: String, from start: Start = .end) -> Events {
-        Events(client: self, reader: Follower(table: table, key: key, place: start))
+        Events(client: self, reader: Follower(table: table, key: key, position: start))
     }
 }
 
@@ -48,26 +48,26 @@ protocol Reader: Sendable {
 struct Follower: Reader {
     var table: String
     var key: String
-    var place: Start
+    var position: Start
     var isFinished = false
     var isCurrent = false
 
     mutating func prepare(_ client: Client) async throws -> (path: String, lastID: String?) {
-        struct Place: Decodable { var offset: String? }
-        switch place {
+        struct Position: Decodable { var offset: String? }
+        switch position {
         case .end, .last:
             // The end moves, so a second connection must not begin there again.
-            let found: Place? = try await client.find(
-                client.path(table, "key", key, ["from": place.text]))
-            place = found?.offset.map(Start.after) ?? .start
+            let found: Position? = try await client.find(
+                client.path(table, "key", key, ["from": position.text]))
+            position = found?.offset.map(Start.after) ?? .start
         case .start, .after: break
         }
-        return (client.path(table, "subscribe", key, ["from": place.text]), nil)
+        return (client.path(table, "subscribe", key, ["from": position.text]), nil)
     }
 
     mutating func take(_ message: Message) -> [Event] {
         guard let head = message.head else { return [] }
-        if let offset = head.offset { place = .after(offset) }
+        if let offset = head.offset { position = .after(offset) }
         if message.name == "following" { isCurrent = true }
         guard var event = Event(message, head) else { return [] }
         switch event.kind {
@@ -75,7 +75,7 @@ struct Follower: Reader {
         case .reset: break
         case .closed: isFinished = true
         case .deleted, .expired, .evicted:
-            place = .start
+            position = .start
             event.kind = .reset
         case .updated, .published: return []
         }
@@ -132,9 +132,9 @@ struct Watch: Reader {
             offsets[name] = nil
             return true
         case .appended, .closed:
-            let place = (event.offset ?? "") + event.kind.rawValue
-            guard place > offsets[name, default: ""] else { return false }
-            offsets[name] = place
+            let position = (event.offset ?? "") + event.kind.rawValue
+            guard position > offsets[name, default: ""] else { return false }
+            offsets[name] = position
             return true
         case .updated:
             doubted.remove(name)

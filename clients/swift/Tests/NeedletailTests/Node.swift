@@ -41,8 +41,8 @@ extension Events.Iterator {
     /// The next event as `key=value`, with a `+` where it was there before.
     mutating func text() async throws -> String {
         let event = try #require(try await next())
-        let said = try event.value(as: Int.self).map { "=\($0)" } ?? " \(event.kind)"
-        return (event.isInitial ? "+" : "") + event.key + said
+        let suffix = try event.value(as: Int.self).map { "=\($0)" } ?? " \(event.kind)"
+        return (event.isInitial ? "+" : "") + event.key + suffix
     }
 
     mutating func texts(_ count: Int) async throws -> [String] {
