@@ -11,8 +11,8 @@ const fetchPage = async (name) => (await fetch(`/assets/docs/${name}.md`)).text(
 
 // Pages are served by name, without their folder. A link to another file of the repository has no page here.
 function link(target) {
-  const [, page, place = ''] = target.match(/^(?:(?:\.\.\/)?(?:guides|reference|internals)\/|\.\.\/(?=README))?([\w-]+)\.md(#.*)?$/) || []
-  if (page) return page === 'README' ? `/docs${place}` : `/docs/${page}${place}`
+  const [, page, fragment = ''] = target.match(/^(?:(?:\.\.\/)?(?:guides|reference|internals)\/|\.\.\/(?=README))?([\w-]+)\.md(#.*)?$/) || []
+  if (page) return page === 'README' ? `/docs${fragment}` : `/docs/${page}${fragment}`
   return /^(https?:|#|\/)/.test(target) ? target : null
 }
 
@@ -24,7 +24,7 @@ function code(text) {
 
 // The same call in several languages: one is shown, and the choice holds for all pages.
 function samples(group) {
-  const place = element('div', 'stack tight samples')
+  const container = element('div', 'stack tight samples')
   const choice = element('div', 'row')
   for (const { language, text } of group) {
     const button = element('button', 'plain', languages[language])
@@ -33,18 +33,18 @@ function samples(group) {
     choice.append(button)
     const shown = code(text)
     shown.dataset.language = language
-    place.append(shown)
+    container.append(shown)
   }
-  place.prepend(choice)
-  return place
+  container.prepend(choice)
+  return container
 }
 
 function choose(language) {
   localStorage.setItem('language', language)
-  for (const place of document.querySelectorAll('.samples')) {
-    const has = place.querySelector(`.cmd[data-language=${language}]`) ? language : 'sh'
-    for (const part of place.querySelectorAll('.cmd')) part.hidden = part.dataset.language !== has
-    for (const button of place.querySelectorAll('button[data-language]')) {
+  for (const container of document.querySelectorAll('.samples')) {
+    const has = container.querySelector(`.cmd[data-language=${language}]`) ? language : 'sh'
+    for (const part of container.querySelectorAll('.cmd')) part.hidden = part.dataset.language !== has
+    for (const button of container.querySelectorAll('button[data-language]')) {
       button.ariaPressed = button.dataset.language === has
     }
   }
@@ -84,7 +84,7 @@ function shape(block) {
       heading.id = anchor(heading.textContent)
       return heading
     }
-    // Transcripts and answers are to be read, all else to be copied.
+    // Transcripts and replies are to be read, all else to be copied.
     case 'code':
       if (block.language === 'json') return element('pre', 'out', block.text)
       return /^(|console|text)$/.test(block.language) ? element('pre', 'out', ...wholeWords(block.text)) : code(block.text)
@@ -114,5 +114,5 @@ for (const block of blocks(index)) {
 for (const one of document.querySelectorAll('#index a')) if (one.pathname === location.pathname) one.ariaCurrent = 'page'
 offerSearch([...new Set([...document.querySelectorAll('#index a')].map((a) => a.pathname.split('/')[2]))], fetchPage)
 choose(localStorage.getItem('language') || 'sh')
-// The place that the address names was not there yet when the browser looked for it.
+// The anchor that the address names was not there yet when the browser looked for it.
 if (location.hash) document.getElementById(decodeURIComponent(location.hash.slice(1)))?.scrollIntoView()

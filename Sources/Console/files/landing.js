@@ -1,10 +1,10 @@
 // The demo on the landing page. It writes a real record on this node, listens to it four times, and
-// shows the time from each write to each listener as this page measured it.
+// shows the time from each write to each subscriber as this page measured it.
 import { watch, put } from '/needletail.js'
 import { whoAmI } from './console/session.js'
 import { all, one, glow } from './page.js'
 
-for (const place of all('[data-node]')) place.textContent = location.host
+for (const target of all('[data-node]')) target.textContent = location.host
 if (location.port !== '6660') {
   const host = /^(127\.|localhost$)/.test(location.hostname) ? '' : `-h ${location.hostname} `
   one('[data-port]').textContent = `${host}-p ${location.port || (location.protocol === 'https:' ? 443 : 80)} `
@@ -25,17 +25,17 @@ function write(change) {
 function listen(card, path) {
   watch(`/demo/subscribe/${key}`, ({ value, initial }) => {
     const took = performance.now() - startedAt
-    // What is drawn for one listener does not delay the next.
+    // What is drawn for one subscriber does not delay the next.
     if (value) requestAnimationFrame(() => show(card, path, value.value, initial ? '' : `${took.toFixed(1)} ms`))
   }, { token })
 }
 
 function show(card, path, now, took) {
   for (const name of ['gate', 'state']) {
-    for (const place of all(`[data-${name}]`, card)) {
-      if (place.textContent === now[name]) continue
-      place.textContent = now[name]
-      glow(place)
+    for (const target of all(`[data-${name}]`, card)) {
+      if (target.textContent === now[name]) continue
+      target.textContent = now[name]
+      glow(target)
     }
     for (const button of all(`#${name}s button`)) button.ariaPressed = button.textContent === now[name]
   }

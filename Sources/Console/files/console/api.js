@@ -3,7 +3,7 @@ import { whoAmI, forget } from './session.js'
 import { notice } from './parts.js'
 import { clock, setNodeTime } from './words.js'
 
-const patienceMs = 20_000
+const timeoutMs = 20_000
 // Events are read in slices, so that a flood of them leaves the page time to draw.
 const sliceMs = 8
 
@@ -15,17 +15,17 @@ const exact = (_, value, context) =>
 export const parse = (text) => JSON.parse(text, /\d{16}/.test(text) ? exact : undefined)
 
 let isLeaving = false
-export function toLogin(place = location.hash) {
+export function toLogin(fragment = location.hash) {
   forget()
-  if (!isLeaving) location.replace(`/login${place}`)
+  if (!isLeaving) location.replace(`/login${fragment}`)
   isLeaving = true
   return new Promise(() => {})
 }
 
-let heardAt = Date.now(), user
+let lastReplyAt = Date.now(), user
 
-export async function send(method, path, { body, headers, signal = AbortSignal.timeout(patienceMs) } = {}) {
-  let answer
+export async function send(method, path, { body, headers, signal = AbortSignal.timeout(timeoutMs) } = {}) {
+  let reply
   try {
     const me = await whoAmI() ?? await toLogin()
     // Another tab has signed in as somebody else.
@@ -35,28 +35,28 @@ export async function send(method, path, { body, headers, signal = AbortSignal.t
     }
     const type = body !== undefined && { 'Content-Type': 'application/json' }
     headers = { Authorization: `Bearer ${me.token}`, ...type, ...headers }
-    answer = await fetch(path, { method, body, headers, signal, cache: 'no-store' })
+    reply = await fetch(path, { method, body, headers, signal, cache: 'no-store' })
   } catch (error) {
     if (error.name === 'AbortError') throw error
-    notice('silent', `${location.host} does not answer.`, `What you see is from ${clock(heardAt)}. The page keeps trying.`)
+    notice('silent', `${location.host} does not answer.`, `What you see is from ${clock(lastReplyAt)}. The page keeps trying.`)
     throw Object.assign(new Error('The node does not answer'), { isSilent: true })
   }
-  heardAt = Date.now()
-  setNodeTime(Date.parse(answer.headers.get('Date')))
+  lastReplyAt = Date.now()
+  setNodeTime(Date.parse(reply.headers.get('Date')))
   notice('silent')
-  if (answer.ok) return answer
+  if (reply.ok) return reply
   // A write to somebody else's record is 401, too. A path of the account tells whether the login has ended.
-  if (answer.status === 401) await (path === '/apikeys' ? toLogin() : send('GET', '/apikeys'))
-  const { error = `The node answered ${answer.status}` } = await answer.json().catch(() => ({}))
-  throw Object.assign(new Error(error), { status: answer.status })
+  if (reply.status === 401) await (path === '/apikeys' ? toLogin() : send('GET', '/apikeys'))
+  const { error = `The node answered ${reply.status}` } = await reply.json().catch(() => ({}))
+  throw Object.assign(new Error(error), { status: reply.status })
 }
 
-export async function ask(method, path, body) {
+export async function request(method, path, body) {
   const text = await (await send(method, path, { body: JSON.stringify(body) })).text()
   return text && parse(text)
 }
 
-export const get = (path) => ask('GET', path)
+export const get = (path) => request('GET', path)
 
 export function complain(error) {
   if (error.name !== 'AbortError' && !error.isSilent) notice('refused', 'That did not work.', `${error.message}.`)
@@ -79,9 +79,9 @@ export async function every(ms, signal, work) {
 export async function follow(path, signal, onEvent, onStart = () => {}) {
   while (!signal.aborted) {
     try {
-      const answer = await send('GET', path, { signal })
+      const reply = await send('GET', path, { signal })
       onStart()
-      await read(answer.body.pipeThrough(new TextDecoderStream()).getReader(), signal, onEvent, onStart)
+      await read(reply.body.pipeThrough(new TextDecoderStream()).getReader(), signal, onEvent, onStart)
     } catch (error) {
       if (error.status < 500 && error.status !== 429) return complain(error)
     }

@@ -1,5 +1,5 @@
 // Saves a file. The browser remembers a download's address, so the login's token is never part of it.
-import { ask, get, send } from './api.js'
+import { get, request, send } from './api.js'
 import { h } from './parts.js'
 import { now } from './words.js'
 
@@ -10,9 +10,9 @@ const keyName = 'Console download'
 const keysMax = 10
 
 async function fetched(url) {
-  const answer = await send('GET', url, { signal: null })
+  const reply = await send('GET', url, { signal: null })
   // With its own type, an uploaded page could run in the console's origin.
-  const blob = new Blob([await answer.blob()], { type: 'application/octet-stream' })
+  const blob = new Blob([await reply.blob()], { type: 'application/octet-stream' })
   const address = URL.createObjectURL(blob)
   setTimeout(() => URL.revokeObjectURL(address), blobLifeMs)
   return address
@@ -21,9 +21,9 @@ async function fetched(url) {
 // The browser saves a large file by itself, with a key that can read only this file.
 async function withKey(url, path) {
   const earlier = (await get('/apikeys')).api_keys.filter((key) => key.name === keyName && key.expires_at).reverse()
-  const needless = earlier.filter((key, place) => place >= keysMax - 1 || new Date(key.expires_at) < now())
-  await Promise.allSettled(needless.map(({ id }) => ask('DELETE', `/apikeys/${id}`)))
-  const { key } = await ask('POST', '/apikeys', { name: keyName, scopes: ['read'], read: [`files/${path}`], expires_in_days: 1 })
+  const needless = earlier.filter((key, index) => index >= keysMax - 1 || new Date(key.expires_at) < now())
+  await Promise.allSettled(needless.map(({ id }) => request('DELETE', `/apikeys/${id}`)))
+  const { key } = await request('POST', '/apikeys', { name: keyName, scopes: ['read'], read: [`files/${path}`], expires_in_days: 1 })
   return `${url}?access_token=${key}`
 }
 

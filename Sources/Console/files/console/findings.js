@@ -1,9 +1,9 @@
 // What the nodes know of a user, a topic or an address. The Live view shows it.
-import { ask, get } from './api.js'
+import { get, request } from './api.js'
 import { listTables } from './pulse.js'
 import { sentence } from './words.js'
 
-// The most that the node gives.
+// The node's limit.
 export const eventsMax = 1000
 // The node has no index by time, so the page reads the records to find the newest. It reads no more than this.
 const recordsMax = 5000
@@ -14,10 +14,10 @@ const addressPattern = /^(\d+\.\d+[\d.:]*|[\da-f]{4}:[\da-f:]*|[[:].*)$/
 
 // Returns `kind` (all, address, user or topic), its `subject`, and the connections and events that belong to it.
 export async function find(text) {
-  if (!text) return { kind: 'all', ...await askNodes() }
+  if (!text) return { kind: 'all', ...await queryNodes() }
   if (addressPattern.test(text)) return findAddress(text)
   if (text.includes('/') && !/^(app|pusher):/.test(text)) return findTopic(text)
-  const found = await askNodes(`&user=${encodeURIComponent(text)}`)
+  const found = await queryNodes(`&user=${encodeURIComponent(text)}`)
   const known = [...found.connections, ...found.events]
   if (!known.length && await tableNamed(text)) return findTopic(`${text}/*`)
   const names = new Set(known.map((row) => row.user))
@@ -35,7 +35,7 @@ export const explain = ({ topic, reason }) => sentence(topic ? `The client asked
 
 const isStream = (connection) => connection.topics.length > 0
 
-async function askNodes(filter = '') {
+async function queryNodes(filter = '') {
   const [open, activity] = await Promise.all([
     get(`/admin/connections?all=1${filter}`),
     get(`/admin/activity?limit=${eventsMax}${filter}`),
@@ -53,7 +53,7 @@ async function askNodes(filter = '') {
 }
 
 async function findAddress(text) {
-  const all = await askNodes()
+  const all = await queryNodes()
   const matches = (row) => row.address.includes(text) || row.node === text
   // The address of an event has no port.
   const host = text.replace(/^\[|\]?:\d+$/g, '')
@@ -70,7 +70,7 @@ async function findAddress(text) {
 async function findTopic(text) {
   const topic = /^[^/]+\/$/.test(text) ? `${text}*` : text
   const [found, changes] = await Promise.all([
-    askNodes(`&topic=${encodeURIComponent(topic)}`),
+    queryNodes(`&topic=${encodeURIComponent(topic)}`),
     changesOf(topic).catch((error) => ({ own: { unknown: error.message } })),
   ])
   return { kind: 'topic', subject: topic, ...found, changes }
@@ -102,7 +102,7 @@ async function changesOf(topic) {
     }
   }
   if (isPrefix) return { own: await readPrefix(table, prefix), others: whole }
-  return { own: newestFirst(table, await ask('POST', `/${name}/keys`, [key])), others: whole }
+  return { own: newestFirst(table, await request('POST', `/${name}/keys`, [key])), others: whole }
 }
 
 // A wrong key mostly has some ids of the right one, as 7/51 or alice/7 for 51/7. `sharedIDs` counts them.

@@ -1,7 +1,7 @@
 // The frame of the console: the navigation, and the view that the address names, as in /dashboard#keys/flights.
-// A view exports `show(place, { me, signal, path })`. The signal ends its requests when the user leaves it.
+// A view exports `show(container, { me, signal, path })`. The signal ends its requests when the user leaves it.
 import { one } from '/assets/page.js'
-import { ask, get, pause, toLogin } from './api.js'
+import { get, pause, request, toLogin } from './api.js'
 import { startMenu } from './menu.js'
 import { button, h, notice } from './parts.js'
 import { pulse, silentNodes, startPulse } from './pulse.js'
@@ -30,12 +30,12 @@ while (!me) {
 me = { ...me, isAdmin: me.name === 'admin' }
 
 const hasAny = (path, field) => async () => {
-  const answer = await get(path)
-  return answer[field].length > 0
+  const reply = await get(path)
+  return reply[field].length > 0
 }
 
 async function hasPusher() {
-  // No channel's name begins with this, so the answer is short.
+  // No channel's name begins with this, so the reply is short.
   const { app } = await get('/admin/channels?prefix=~')
   return Boolean(app)
 }
@@ -67,7 +67,7 @@ function livingNodes() {
 async function signOut() {
   leaving.abort()
   try {
-    await ask('POST', '/logout', {})
+    await request('POST', '/logout', {})
   } catch (error) {
     open()
     return notice('refused', 'You are still signed in.', `${error.message}. Try again.`)
@@ -84,11 +84,11 @@ function open() {
   notice('refused')
   markInMenu(view)
   document.title = `${view.title} · Needletail`
-  const place = h('div.view')
-  one('#view').replaceChildren(place)
-  view.show(place, { me, signal: leaving.signal, path })
+  const container = h('div.view')
+  one('#view').replaceChildren(container)
+  view.show(container, { me, signal: leaving.signal, path })
   scrollTo(0, 0)
-  if (!isFirst) one('h1', place).focus({ preventScroll: true })
+  if (!isFirst) one('h1', container).focus({ preventScroll: true })
 }
 
 const markInMenu = startMenu(one('.side nav'), views, me)

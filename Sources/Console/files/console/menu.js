@@ -1,6 +1,6 @@
 // The navigation: the views in their groups, and a fold for those whose feature this node does not use.
 import { every } from './api.js'
-import { arrange, button, h, say } from './parts.js'
+import { arrange, button, h, setText } from './parts.js'
 import { onPulse, pulse } from './pulse.js'
 
 const checkEveryMs = 30_000
@@ -27,7 +27,7 @@ export function startMenu(nav, views, me) {
   function setFoldOpen(isOpen) {
     fold.hidden = !isOpen
     toggle.ariaExpanded = isOpen
-    say(toggle.lastChild, isOpen ? 'hide' : 'show')
+    setText(toggle.lastChild, isOpen ? 'hide' : 'show')
     draw()
     // In the strip of a narrow window, the links appear beyond the edge.
     if (isOpen) reveal(toggle, 'start')
@@ -64,7 +64,7 @@ export function startMenu(nav, views, me) {
   })
   onPulse(undefined, () => {
     for (const [view, link] of links) {
-      if (view.figure && pulse.metrics) say(link.lastChild, view.figure())
+      if (view.figure && pulse.metrics) setText(link.lastChild, view.figure())
     }
   })
   return (opened) => {

@@ -17,8 +17,8 @@ export function h(name, ...content) {
 }
 
 // Text that is the same is left alone: it may be selected, or a screen reader may read it out again.
-export function say(place, text) {
-  if (place.textContent !== text) place.textContent = text
+export function setText(element, text) {
+  if (element.textContent !== text) element.textContent = text
 }
 
 export const button = (label, onclick, look = '') => h(`button${look}`, { type: 'button', onclick }, label)
@@ -30,7 +30,7 @@ export const choice = (attributes, options) =>
 // The heading is the answer, and the line under it says what that means.
 export function headline(title = '', text = '') {
   const made = h('div', h('h1', { tabindex: -1 }, title), h('p.dim', text))
-  made.say = (...lines) => lines.forEach((line, at) => say(made.children[at], line))
+  made.setLines = (...lines) => lines.forEach((line, at) => setText(made.children[at], line))
   return made
 }
 
@@ -50,7 +50,7 @@ export function notice(name, head, text) {
 // A button that asks in its own place before it acts, with the focus on the harmless answer.
 export function guarded(label, subject, consequence, act) {
   const keep = () => {
-    place.replaceChildren(first)
+    container.replaceChildren(first)
     first.focus()
   }
   const first = button(label, () => {
@@ -65,13 +65,13 @@ export function guarded(label, subject, consequence, act) {
       await act()
     }, '.end')
     const question = `${label} ${subject}?`
-    place.replaceChildren(h('div.note.bad', { role: 'group', 'aria-label': `${question} ${consequence}`, onkeydown },
+    container.replaceChildren(h('div.note.bad', { role: 'group', 'aria-label': `${question} ${consequence}`, onkeydown },
       h('p', h('b', question), ' ', consequence), h('div.row', yes, no)))
     no.focus()
   })
   first.ariaLabel = `${label} ${subject}`
-  const place = h('div.guarded', first)
-  return place
+  const container = h('div.guarded', first)
+  return container
 }
 
 // Makes `nodes` the children of `parent`. Those that stay are not moved, so they keep their focus and their glow.
@@ -134,7 +134,7 @@ export const figure = (label, ...content) => h('div', h('dt', h('small', label))
 const chart = (label, width, look, shapes) => h(`svg.chart${look}`,
   { viewBox: `0 0 ${width} 100`, preserveAspectRatio: 'none', role: 'img', 'aria-label': label }, shapes)
 
-// A line for what was, and a yellow dot for now. There is room for `slots` values, and the newest is on the right.
+// A line for what was, and a yellow dot for now. There is space for `slots` values, and the newest is on the right.
 export function lineChart(label, values, slots, look = '') {
   const max = Math.max(...values) || 1, start = slots - values.length
   const points = values.map((value, at) => `${start + at} ${(96 - 88 * value / max).toFixed(1)}`)

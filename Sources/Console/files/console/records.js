@@ -2,7 +2,7 @@
 //
 // Of a shared table the names come page by page, and the values only for the keys on the screen. A private
 // space has no request for several values and a tight rate limit, so its stream brings the present state.
-import { ask, complain, follow, get, parse, pause, send } from './api.js'
+import { complain, follow, get, parse, pause, request, send } from './api.js'
 
 // In addresses of the console this stands for the user's private space. No table can have this name.
 export const ownSpace = '~'
@@ -21,7 +21,7 @@ export function pathOf(table, key) {
 }
 
 // Where `key` is in the sorted `keys`, or where it would be.
-export function placeOf(keys, key) {
+export function lowerBound(keys, key) {
   let low = 0, high = keys.length
   while (low < high) {
     const middle = (low + high) >> 1
@@ -33,12 +33,12 @@ export function placeOf(keys, key) {
 
 // `changes` says of each key whether it exists now.
 function merged(keys, changes) {
-  const real = [...changes.keys()].filter((key) => (keys[placeOf(keys, key)] === key) !== changes.get(key)).sort()
+  const real = [...changes.keys()].filter((key) => (keys[lowerBound(keys, key)] === key) !== changes.get(key)).sort()
   if (!real.length) return keys
   const result = []
   let at = 0
   for (const key of real) {
-    for (const end = placeOf(keys, key); at < end;) result.push(keys[at++])
+    for (const end = lowerBound(keys, key); at < end;) result.push(keys[at++])
     if (changes.get(key)) result.push(key)
     else at++
   }
@@ -67,7 +67,7 @@ export class Records {
     const query = new URLSearchParams({ ...prefix && { prefix }, initial: this.isOwn }).toString().replaceAll('+', '%20')
     follow(`/${this.isOwn ? 'v1' : table}/subscribe?${query}`, signal, (event) => {
       onEvent(event, this.values.get(event.key))
-      this.#hear(event)
+      this.#handleEvent(event)
     }, () => this.#start())
   }
 
@@ -84,7 +84,7 @@ export class Records {
     }
   }
 
-  #hear({ event, key, value: record }) {
+  #handleEvent({ event, key, value: record }) {
     if (!this.isOwn && this.#changes.size > changesMax) {
       this.values.clear()
       this.#start()
@@ -99,7 +99,7 @@ export class Records {
     else this.values.set(key, exists ? record : null)
   }
 
-  // Brings the list up to date. `wanted` are the keys on the screen, and `lastShown` is the place of the lowest.
+  // Brings the list up to date. `wanted` are the keys on the screen, and `lastShown` is the index of the lowest.
   update(wanted, lastShown, isPaused) {
     // A page that is on its way may be older than an event, so events are applied after it.
     if (!this.#isListing) {
@@ -144,9 +144,9 @@ export class Records {
         next = await this.exists() && `/${this.table}/keys?limit=${pageKeys}&prefix=${encodeURIComponent(this.prefix)}`
       }
       while (next) {
-        const answer = await send('GET', next, { signal: this.signal })
-        keys = merged(keys, new Map(parse(await answer.text()).map((key) => [key, true])))
-        next = answer.headers.get('Link')?.match(/<(.*)>/)[1]
+        const reply = await send('GET', next, { signal: this.signal })
+        keys = merged(keys, new Map(parse(await reply.text()).map((key) => [key, true])))
+        next = reply.headers.get('Link')?.match(/<(.*)>/)[1]
         if (keys.length >= this.keys.length) break
       }
       Object.assign(this, { keys, isLoaded: true })
@@ -164,7 +164,7 @@ export class Records {
     const before = keys.map((key) => this.values.get(key))
     for (const key of keys) this.#outdated.delete(key)
     try {
-      const found = await ask('POST', `/${this.table}/keys`, keys)
+      const found = await request('POST', `/${this.table}/keys`, keys)
       keys.forEach((key, at) => {
         // An event that came meanwhile is at least as new.
         if (this.values.get(key) === before[at]) this.values.set(key, Object.hasOwn(found, key) ? found[key] : null)

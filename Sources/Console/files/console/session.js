@@ -32,8 +32,8 @@ const nobodyIfRefused = (error) => {
 async function renew() {
   const login = stored()
   if (!login || isFresh(login)) return login
-  const answer = await post('/token/refresh', { refresh_token: login.refresh_token }).catch(nobodyIfRefused)
-  return answer ? keep(answer, login.email) : forget()
+  const reply = await post('/token/refresh', { refresh_token: login.refresh_token }).catch(nobodyIfRefused)
+  return reply ? keep(reply, login.email) : forget()
 }
 
 // This token is never stored: the node gives it again for as long as it runs in local mode.
@@ -41,8 +41,8 @@ let local
 async function localAdmin() {
   if (!/^(127\.[\d.]+|localhost|\[::1\])$/.test(location.hostname)) return
   if (local && isFresh(local)) return local
-  const answer = await post('/auth/admin', {}).catch(nobodyIfRefused)
-  return local = answer && loginOf(answer.token, { isLocal: true })
+  const reply = await post('/auth/admin', {}).catch(nobodyIfRefused)
+  return local = reply && loginOf(reply.token, { isLocal: true })
 }
 
 async function find() {

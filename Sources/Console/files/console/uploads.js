@@ -1,5 +1,5 @@
 // Uploads, one at a time. They go on while the user looks at another view.
-import { button, h, say } from './parts.js'
+import { button, h, setText } from './parts.js'
 import { whoAmI } from './session.js'
 import { bytes, count } from './words.js'
 
@@ -30,8 +30,8 @@ export async function upload(file, name, url, replaces = false) {
 // `fetch` tells nothing of an upload's progress.
 async function put({ file, name, url, replaces }) {
   const show = (sent) => {
-    say(title, name)
-    say(figures, `${bytes(sent)} of ${bytes(file.size)}${waiting.length ? `, and ${count(waiting.length, 'file')} more` : ''}`)
+    setText(title, name)
+    setText(figures, `${bytes(sent)} of ${bytes(file.size)}${waiting.length ? `, and ${count(waiting.length, 'file')} more` : ''}`)
     bar.value = sent / (file.size || 1)
   }
   show(0)

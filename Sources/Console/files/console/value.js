@@ -11,25 +11,25 @@ const isSame = (a, b) => a === b || Boolean(a?.rawJSON) && a.rawJSON === b?.rawJ
 const inRow = { parts: 14, letters: 160 }
 const inPanel = { parts: 600, letters: 20_000, isWide: true }
 
-function draw(value, old, isLit, room, indent) {
+function draw(value, old, isLit, budget, indent) {
   if (isPlain(value)) {
-    const text = textOf(value, Math.max(40, room.letters))
-    room.letters -= text.length
+    const text = textOf(value, Math.max(40, budget.letters))
+    budget.letters -= text.length
     return h(`span.${typeof value === 'string' ? 's' : 'n'}${isLit && !isSame(value, old) ? '.now' : ''}`, text)
   }
   const isList = Array.isArray(value), names = isList ? value : Object.keys(value)
-  const made = h('span', isList ? '[' : '{'), inner = room.isWide ? `\n${indent}  ` : ''
+  const made = h('span', isList ? '[' : '{'), inner = budget.isWide ? `\n${indent}  ` : ''
   for (let at = 0; at < names.length; at++) {
     made.append(at ? `,${inner || ' '}` : inner)
-    if (room.parts-- <= 0) {
+    if (budget.parts-- <= 0) {
       made.append(h('span.k', `… ${number(names.length - at)} more`))
       break
     }
     const name = isList ? at : names[at]
-    if (!isList) made.append(h('span.k', room.isWide ? textOf(name, 200) : clip(name, 40)), room.isWide ? ': ' : ':')
-    made.append(draw(value[name], member(old, name), isLit, room, `${indent}  `))
+    if (!isList) made.append(h('span.k', budget.isWide ? textOf(name, 200) : clip(name, 40)), budget.isWide ? ': ' : ':')
+    made.append(draw(value[name], member(old, name), isLit, budget, `${indent}  `))
   }
-  made.append(room.isWide && names.length ? `\n${indent}` : '', isList ? ']' : '}')
+  made.append(budget.isWide && names.length ? `\n${indent}` : '', isList ? ']' : '}')
   return made
 }
 

@@ -1,6 +1,6 @@
 // The rules of tables, the accounts, and the users of the application.
-import { ask, complain, every, get } from '../api.js'
-import { button, choice, command, guarded, h, headline, rowHead, say, section, table } from '../parts.js'
+import { complain, every, get, request } from '../api.js'
+import { button, choice, command, guarded, h, headline, rowHead, section, setText, table } from '../parts.js'
 import { listTables } from '../pulse.js'
 import { day, number } from '../words.js'
 
@@ -13,8 +13,8 @@ const rules = {
   consistency: ['Consistency', { 'eventual': 'eventual', 'strong': 'strong' }],
 }
 
-export function show(place, { signal }) {
-  place.append(headline('Admin'), tableRules(signal), people(signal), revocation(), section('Backup',
+export function show(container, { signal }) {
+  container.append(headline('Admin'), tableRules(signal), people(signal), revocation(), section('Backup',
     h('p', 'Saves all data in one file while the node runs. The key that signs tokens is not included.'),
     command(`needletail backup ${location.origin} needletail.backup`)))
 }
@@ -30,8 +30,8 @@ function tableRules(signal) {
       choice({ name, 'aria-label': `${now.name}: ${label}`, onchange: () => { save.disabled = !changed().length } }, options),
       { value: now[name] }))
     const changed = () => choices.filter(({ name, value }) => value !== now[name]).map(({ name, value }) => [name, value])
-    const save = button('Save', () => ask('PUT', `/${now.name}`, Object.fromEntries(changed())).then(() => {
-      say(saved, `The new rules of ${now.name} apply now, also to open connections.`)
+    const save = button('Save', () => request('PUT', `/${now.name}`, Object.fromEntries(changed())).then(() => {
+      setText(saved, `The new rules of ${now.name} apply now, also to open connections.`)
       return load()
     }).catch(complain))
     Object.assign(save, { disabled: true, ariaLabel: `Save the rules of ${now.name}` })
@@ -43,7 +43,7 @@ function tableRules(signal) {
   async function openRetention(name, opener) {
     retention.replaceChildren(retentionForm(await get(`/${name}`), (message) => {
       retention.hidden = true
-      say(saved, message)
+      setText(saved, message)
       opener.focus()
     }))
     retention.hidden = false
@@ -58,7 +58,7 @@ function tableRules(signal) {
   }
   async function load() {
     const listed = await listTables()
-    if (!listed) say(saved, 'This address does not have the admin’s API. The node serves it on its --operations listener.')
+    if (!listed) setText(saved, 'This address does not have the admin’s API. The node serves it on its --operations listener.')
     list.hidden = !listed
     tables = listed ?? []
     draw()
@@ -78,10 +78,10 @@ function retentionForm(current, done) {
   async function save() {
     const age = keepFor.value.trim() || '0'
     try {
-      const stored = await ask('PUT', `/${current.table}`, { keep: Number(keep.value), keep_for: age })
+      const stored = await request('PUT', `/${current.table}`, { keep: Number(keep.value), keep_for: age })
       done(describeRetention(stored))
     } catch (error) {
-      say(wrong, `${error.message}.`)
+      setText(wrong, `${error.message}.`)
     }
   }
   const consequence = 'Entries beyond these limits are deleted for good, in every log of the table.'
@@ -106,8 +106,8 @@ function revocation() {
 
   async function revoke() {
     const whose = sub.value + (sid.value && ` on ${sid.value}`)
-    const { known } = await ask('POST', '/token/revoke', Object.fromEntries([...new FormData(form)].filter(([, value]) => value)))
-    say(done, `The tokens of ${whose} are revoked.${known ? '' : ' But the node has never seen this user: check sub, without app:, and iss.'}`)
+    const { known } = await request('POST', '/token/revoke', Object.fromEntries([...new FormData(form)].filter(([, value]) => value)))
+    setText(done, `The tokens of ${whose} are revoked.${known ? '' : ' But the node has never seen this user: check sub, without app:, and iss.'}`)
     if (known) form.reset()
   }
   const onsubmit = (event) => {
@@ -124,7 +124,7 @@ function people(signal) {
   // The cursors of the pages up to the one that is shown.
   const cursors = ['']
   let next
-  const change = (method, name, body) => ask(method, `/admin/users/${name}`, body).then(load).catch(complain)
+  const change = (method, name, body) => request(method, `/admin/users/${name}`, body).then(load).catch(complain)
   const list = table('Everybody with an account', ['Name', 'Since', 'May sign in', '_Change'], (user) => [
     rowHead(user.name), h('td', day(user.created_at)), h('td', user.is_active ? 'yes' : 'no'),
     h('td.r', h('div.row.right', Object.assign(

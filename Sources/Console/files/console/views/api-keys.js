@@ -1,9 +1,9 @@
-// The user's API keys. A key itself is in the answer that makes it, and nowhere else.
-import { ask, complain, every, get } from '../api.js'
+// The user's API keys. A key itself is in the reply that makes it, and nowhere else.
+import { complain, every, get, request } from '../api.js'
 import { choice, command, guarded, h, headline, rowHead, table } from '../parts.js'
 import { day, moment } from '../words.js'
 
-export function show(place, { me, signal }) {
+export function show(container, { me, signal }) {
   const made = h('div', { hidden: true })
   const name = h('input', { name: 'name', required: true, placeholder: 'gate-displays', autocomplete: 'off' })
   const may = choice({ name: 'may' }, { 'read and write': 'read write', 'read': 'read', 'write': 'write',
@@ -20,14 +20,14 @@ export function show(place, { me, signal }) {
   const load = async () => list.show((await get('/apikeys')).api_keys)
 
   async function revoke(id) {
-    await ask('DELETE', `/apikeys/${id}`)
+    await request('DELETE', `/apikeys/${id}`)
     if (made.dataset.id === id) made.hidden = true
     await load()
   }
 
   async function make() {
     const scopes = may.value.split(' '), named = topics.value.split(/[\s,]+/).filter(Boolean)
-    const { id, key } = await ask('POST', '/apikeys', {
+    const { id, key } = await request('POST', '/apikeys', {
       name: name.value, scopes, ...days.value && { expires_in_days: +days.value },
       ...named.length && Object.fromEntries(scopes.filter((scope) => scope !== 'backend').map((scope) => [scope, named])),
     })
@@ -46,6 +46,6 @@ export function show(place, { me, signal }) {
   const form = h('form.fields', { onsubmit }, h('label', 'Name', name), h('label', 'May', may), h('label', 'Topics', topics),
     h('label', 'Expires', days), h('button.main', 'Create key'))
 
-  place.append(headline('API keys', 'One for each program, so that one can be revoked alone.'), made, form, list)
+  container.append(headline('API keys', 'One for each program, so that one can be revoked alone.'), made, form, list)
   every(10_000, signal, load)
 }

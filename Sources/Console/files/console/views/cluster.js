@@ -1,6 +1,6 @@
-// The nodes as this one hears them. The worst news is the heading.
+// The nodes as this one sees them. The worst news is the heading.
 import { every, get } from '../api.js'
-import { command, h, headline, rowHead, say, section, table, tickChart } from '../parts.js'
+import { command, h, headline, rowHead, section, setText, table, tickChart } from '../parts.js'
 import { hidden, nodeTrouble, onPulse, ownMap, pulse, silentNodes } from '../pulse.js'
 import { count, duration, number } from '../words.js'
 
@@ -8,7 +8,7 @@ const ticks = 75
 
 // A row of the 128 groups for each node.
 function mapPicture(signal) {
-  const words = h('p.dim')
+  const caption = h('p.dim')
   const rows = table('Groups by node', ['Node', 'Groups 0 to 127', 'Holds>', 'Primary of>'], ({ name, isSilent, marks }) => {
     const sum = (...kinds) => marks.filter((mark) => kinds.includes(mark)).length
     const moves = [sum('gains') && `gains ${sum('gains')}`, sum('leaves') && `gives up ${sum('leaves')}`].filter(Boolean)
@@ -20,13 +20,13 @@ function mapPicture(signal) {
       h('td.r', number(sum('primary', 'holds'))), h('td.r', number(sum('primary'))),
     ]
   })
-  const picture = section('Data placement', words, rows)
+  const picture = section('Data placement', caption, rows)
   picture.hidden = true
   every(1000, signal, async () => {
     if (!ownMap()) return picture.hidden = true
     const { groups, moves, moving } = await get('/membership?map=1')
     picture.hidden = false
-    say(words, `Keys fall into 128 groups. A tall bar marks a group's primary, and a short bar another replica. ${
+    setText(caption, `Keys fall into 128 groups. A tall bar marks a group's primary, and a short bar another replica. ${
       moving ? `Orange marks moving groups: ${count(moving, 'group')}.` : 'No group is moving.'}`)
     rows.show(pulse.nodes.map(({ address, node_id, status }) => {
       const marks = groups.map((holders) => holders[0] === address ? 'primary' : holders.includes(address) ? 'holds' : null)
@@ -37,7 +37,7 @@ function mapPicture(signal) {
   return picture
 }
 
-export function show(place, { signal }) {
+export function show(container, { signal }) {
   const head = headline(), advice = h('div.two')
   const guide = (text) => h('p', h('a', { href: '/docs/cluster' }, 'The guide to clusters'), text)
   const list = table('Nodes', ['Node', `Lag, last ${ticks} seconds`, 'Behind>', 'Last heartbeat>'], ({ node, lags, isMe, silence }) => {
@@ -52,16 +52,16 @@ export function show(place, { signal }) {
       h('td.r', !node.last_heartbeat ? 'never' : silence < 1000 ? 'now' : `${duration(silence)} ago`),
     ]
   })
-  place.append(head, list, mapPicture(signal), advice)
+  container.append(head, list, mapPicture(signal), advice)
 
   let advised
   onPulse(signal, () => {
     const { nodes, samples, metrics, isHidden } = pulse
     list.hidden = isHidden
-    if (isHidden) return head.say(...hidden)
+    if (isHidden) return head.setLines(...hidden)
     const lag = Math.max(...nodes.map((node) => node.lag_ms ?? 0))
     const held = ownMap() ? `${ownMap().replicas} of them hold each record of a spread table.` : 'Each holds every record.'
-    head.say(...nodeTrouble() ?? (nodes.length > 1
+    head.setLines(...nodeTrouble() ?? (nodes.length > 1
       ? [`All ${nodes.length} nodes answer.`, `${held} The slowest is ${number(lag)} ms behind.`]
       : ['This node runs alone.', 'It holds the only copy of its records.']))
     list.show(nodes.map((node) => ({

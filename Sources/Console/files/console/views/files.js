@@ -1,7 +1,7 @@
 // One folder of the files, as it changes. The address names it, as in #files/alice/pictures.
-import { ask, complain, follow, get, pause } from '../api.js'
+import { complain, follow, get, pause, request } from '../api.js'
 import { download } from '../downloads.js'
-import { button, command, guarded, h, headline, rowHead, say, table } from '../parts.js'
+import { button, command, guarded, h, headline, rowHead, setText, table } from '../parts.js'
 import { filesOfDrop, upload, uploadList } from '../uploads.js'
 import { bytes, count, decoded, moment, now } from '../words.js'
 
@@ -12,7 +12,7 @@ const glowMs = 2000
 const encoded = (names) => names.map(encodeURIComponent).join('/')
 const addressOf = (names) => `#files/${encoded(names)}`
 
-export function show(place, { me, signal, path }) {
+export function show(container, { me, signal, path }) {
   const folder = path.length ? path.filter(Boolean).map(decoded) : [me.name], isRoot = !folder.length
   const urlOf = (...names) => `/file/${encoded([...folder, ...names])}`
   const here = isRoot ? '/file/' : `${urlOf()}/`
@@ -32,7 +32,7 @@ export function show(place, { me, signal, path }) {
     'aria-label': 'The name of a new folder', autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false' })
   const onsubmit = (event) => {
     event.preventDefault()
-    ask('PUT', `${urlOf(name.value)}/`).then(() => { name.value = '' }).then(load).catch(complain)
+    request('PUT', `${urlOf(name.value)}/`).then(() => { name.value = '' }).then(load).catch(complain)
   }
   const drop = h('div.drop.row.apart', { hidden: isRoot },
     h('div.row', button('Choose files', () => picker.click(), '.main'), h('span.dim', 'or drop files and folders here'), picker),
@@ -45,7 +45,7 @@ export function show(place, { me, signal, path }) {
       !entry.folder && h('button', { type: 'button', 'aria-label': `Download ${entry.name}`,
         onclick: () => download(entry, [...folder, entry.name].join('/'), urlOf(entry.name)).catch(complain) }, 'Download'),
       guarded('Delete', entry.name, entry.folder ? 'The folder must be empty.' : 'It is gone for good.', () =>
-        ask('DELETE', urlOf(entry.name) + (entry.folder ? '/' : '')).then(load).catch(complain)))),
+        request('DELETE', urlOf(entry.name) + (entry.folder ? '/' : '')).then(load).catch(complain)))),
   ])
   const empty = h('div.frame.stack', { hidden: true }, h('h2', 'No files yet'),
     h('p', 'Upload the first one here, by FTP or in a terminal. It appears at once.'),
@@ -57,7 +57,7 @@ export function show(place, { me, signal, path }) {
   const back = button('Previous', turn(() => cursors.pop())), forward = button('Next', turn(() => cursors.push(next)))
   const pages = h('div.row', { hidden: true }, back, forward)
   list.hidden = true
-  place.append(h('div.stack.tight', !isRoot && trail, head), h('div.stack', drop, uploadList, list, empty, pages))
+  container.append(h('div.stack.tight', !isRoot && trail, head), h('div.stack', drop, uploadList, list, empty, pages))
 
   function add(files) {
     for (const { file, names } of files) upload(file, names.join('/'), urlOf(...names))
@@ -81,7 +81,7 @@ export function show(place, { me, signal, path }) {
     const files = entries.filter((entry) => !entry.folder), folders = entries.length - files.length
     const parts = [folders && count(folders, 'folder'),
       files.length && `${count(files.length, 'file')} of ${bytes(files.reduce((sum, { size }) => sum + size, 0))}`]
-    say(head.lastChild, `${parts.filter(Boolean).join(' and ') || 'Empty'}${pages.hidden ? '' : ` on page ${cursors.length}`}.`)
+    setText(head.lastChild, `${parts.filter(Boolean).join(' and ') || 'Empty'}${pages.hidden ? '' : ` on page ${cursors.length}`}.`)
   }
 
   // A burst of changes costs one request now and one after it.

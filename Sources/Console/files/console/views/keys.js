@@ -1,8 +1,8 @@
 // Tables, their keys as they change, and one key. Only the rows on the screen exist as elements.
 import { every } from '../api.js'
-import { arrange, button, command, h, say } from '../parts.js'
+import { arrange, button, command, h, setText } from '../parts.js'
 import { listTables } from '../pulse.js'
-import { Records, ownSpace, placeOf } from '../records.js'
+import { Records, lowerBound, ownSpace } from '../records.js'
 import { drawValue } from '../value.js'
 import { age, count, number } from '../words.js'
 import { keyPanel } from './one-key.js'
@@ -20,12 +20,12 @@ function keyOf(text) {
   try { return text && decodeURIComponent(text) || undefined } catch { return text }
 }
 
-export function show(place, { me, signal, path: [named, key] }) {
+export function show(container, { me, signal, path: [named, key] }) {
   const table = tableName.test(named ?? '') ? named : named === ownSpace || !me.isAdmin ? ownSpace : null
-  place.className = 'keys'
-  if (table) return showTable(place, me, signal, table, keyOf(key))
+  container.className = 'keys'
+  if (table) return showTable(container, me, signal, table, keyOf(key))
   // The admin begins in the first table.
-  place.append(h('h1.sr', { tabindex: -1 }, 'Keys'))
+  container.append(h('h1.sr', { tabindex: -1 }, 'Keys'))
   listTables().catch(() => null).then((tables) => signal.aborted || location.replace(addressOf(tables?.[0]?.name ?? 'default')))
 }
 
@@ -38,7 +38,7 @@ function tableList(me, signal, current) {
       items.set(table, h('li', h('a', { href: addressOf(table), 'aria-current': table === current && 'true' },
         h('span', titleOf(table)), ' ', h('span.m'))))
     }
-    say(items.get(table).firstChild.lastChild, tables.has(table) ? number(tables.get(table)) : '')
+    setText(items.get(table).firstChild.lastChild, tables.has(table) ? number(tables.get(table)) : '')
     return items.get(table)
   }))
   draw(new Map())
@@ -52,7 +52,7 @@ function tableList(me, signal, current) {
   return h('nav.tables.stack.tight', { 'aria-label': 'Tables' }, h('h2', 'Tables'), list, h('form', { onsubmit }, name))
 }
 
-function showTable(place, me, signal, table, chosen) {
+function showTable(container, me, signal, table, chosen) {
   let records, searching, typing, rows = new Map(), rowIds = 0, isPaused = false, missed = 0
   // The keys that have changed since the last drawing.
   const fresh = new Set()
@@ -79,11 +79,11 @@ function showTable(place, me, signal, table, chosen) {
   const tables = tableList(me, signal, table)
   const list = h('div.list', h('div.row.apart', h('h1', { tabindex: -1 }, titleOf(table)), h('div.row', toggle, create)),
     search, empty, heads, grid, status)
-  place.append(tables, list, panel)
+  container.append(tables, list, panel)
 
   // On a phone the open key covers the page.
   function cover(isOpen) {
-    place.classList.toggle('open', isOpen)
+    container.classList.toggle('open', isOpen)
     for (const behind of [tables, list, document.querySelector('.side')]) behind.inert = isOpen && phone.matches
   }
 
@@ -114,7 +114,7 @@ function showTable(place, me, signal, table, chosen) {
         if (event.initial) return
         missed++
         if (!isPaused && !document.hidden) fresh.add(event.key)
-        if (event.key === chosen) panel.hear(event, before)
+        if (event.key === chosen) panel.handleEvent(event, before)
       },
     })
   }
@@ -131,7 +131,7 @@ function showTable(place, me, signal, table, chosen) {
       value.replaceChildren(drawValue(record, isLit ? row.record ?? null : undefined))
       row.record = record
     }
-    if (row.record && !(isPaused && changed.textContent)) say(changed, age(row.record.timestamp))
+    if (row.record && !(isPaused && changed.textContent)) setText(changed, age(row.record.timestamp))
     row.style.top = `${at * height}px`
     Object.assign(row, { ariaSelected: key === chosen, ariaPosInSet: at + 1, ariaSetSize: records.hasMore ? -1 : records.keys.length })
     return row
@@ -154,8 +154,8 @@ function showTable(place, me, signal, table, chosen) {
 
     empty.hidden = !isLoaded || keys.length > 0 || prefix !== ''
     grid.hidden = heads.hidden = status.hidden = !empty.hidden
-    say(toggle, !isPaused ? 'Pause' : missed ? `Resume (${number(missed)} new)` : 'Resume')
-    say(status, !isLoaded ? 'Reading the keys.'
+    setText(toggle, !isPaused ? 'Pause' : missed ? `Resume (${number(missed)} new)` : 'Resume')
+    setText(status, !isLoaded ? 'Reading the keys.'
       : isFull ? `The first ${count(keys.length, 'key')}. Search to see others.`
       : hasMore ? `${number(keys.length)}${total ? ` of ${number(total)}` : ''} keys. Scroll to load more.`
       : !prefix ? `${count(keys.length, 'key')}.`
@@ -173,7 +173,7 @@ function showTable(place, me, signal, table, chosen) {
     const step = { ArrowDown: 1, ArrowUp: -1, PageDown: page, PageUp: -page, End: Infinity, Home: -Infinity }[event.key]
     if (!step || !keys.length) return
     event.preventDefault()
-    const from = placeOf(keys, chosen), isGone = keys[from] !== chosen
+    const from = lowerBound(keys, chosen), isGone = keys[from] !== chosen
     const at = Math.max(0, Math.min(keys.length - 1, from + step - (isGone && step > 0)))
     grid.scrollTop = Math.min(at * height, Math.max(grid.scrollTop, (at + 1) * height - grid.clientHeight))
     choose(keys[at])
@@ -189,7 +189,7 @@ function showTable(place, me, signal, table, chosen) {
     } else if (event.key === 'Escape' && panel.contains(event.target) || event.key === 'ArrowDown' && event.target === search) back()
   }, { signal })
   panel.addEventListener('focusin', () => cover(true))
-  phone.addEventListener('change', () => cover(place.classList.contains('open')), { signal })
+  phone.addEventListener('change', () => cover(container.classList.contains('open')), { signal })
   signal.addEventListener('abort', () => {
     searching.abort()
     cover(false)

@@ -1,6 +1,6 @@
 // The lists of the Live view. Each is a section with a `show` method.
-import { ask, complain } from '../api.js'
-import { button, guarded, h, rowHead, say, section, table } from '../parts.js'
+import { complain, request } from '../api.js'
+import { button, guarded, h, rowHead, section, setText, table } from '../parts.js'
 import { pulse } from '../pulse.js'
 import { count, duration, moment, now, number, sentence } from '../words.js'
 import { addressOf } from './keys.js'
@@ -81,7 +81,7 @@ export function eventList(title, hint) {
     const folded = made.mayFold ? fold(events) : events
     list.show(isFolded ? folded : events, (event) => `${clientOf(event)} ${causeOf(event)}`)
     toggle.hidden = folded.length === events.length
-    say(toggle, isFolded ? `Show all ${count(events.length, 'row')}` : 'Fold similar rows')
+    setText(toggle, isFolded ? `Show all ${count(events.length, 'row')}` : 'Fold similar rows')
   }
   return made
 }
@@ -99,7 +99,7 @@ export function connectionList(onEnded) {
   function cells(connection) {
     const { topics, topic_count, protocol, address, node } = connection
     const path = `/admin/connections/${encodeURIComponent(address)}?node=${encodeURIComponent(node)}`
-    const end = () => ask('DELETE', path).then(onEnded).catch(complain)
+    const end = () => request('DELETE', path).then(onEnded).catch(complain)
     const unnamed = topic_count - topics.length
     return [
       who(connection),
@@ -116,7 +116,7 @@ export function connectionList(onEnded) {
   made.show = (connections) => {
     list.show(connections.slice(0, connectionsShown), ({ node, address }) => `${node} ${address}`)
     more.hidden = connections.length <= connectionsShown
-    say(more, `${connectionsShown} of ${number(connections.length)}. Search to see others.`)
+    setText(more, `${connectionsShown} of ${number(connections.length)}. Search to see others.`)
   }
   return made
 }
@@ -137,7 +137,7 @@ export function changeList(title, empty) {
     list.hidden = Boolean(unknown)
     advice.hidden = !unknown
     list.show(records.slice(0, recordsShown), (record) => record.key)
-    say(why, sentence(unknown))
+    setText(why, sentence(unknown))
   }
   return made
 }

@@ -1,7 +1,7 @@
 // Why did she not get it? The address holds the search, as in #live/app:51 or #live/orders/51/*.
 import { every } from '../api.js'
 import { eventsMax, explain, find } from '../findings.js'
-import { arrange, h, headline, say } from '../parts.js'
+import { arrange, h, headline, setText } from '../parts.js'
 import { count, decoded, moment, now, number, sentence } from '../words.js'
 import { changeList, connectionList, eventList, searchAddress } from './live-lists.js'
 
@@ -13,25 +13,25 @@ const recentMs = 15 * 60_000
 const verbs = { refused: 'was refused', ended: 'lost a stream', lagged: 'read too slowly' }
 
 // Each of these returns the heading, and the line under it.
-const answers = { all: answerForAll, address: answerForAddress, user: answerForUser, topic: answerForTopic }
+const headlines = { all: headlineForAll, address: headlineForAddress, user: headlineForUser, topic: headlineForTopic }
 
-function listeners({ streams, unlisted }) {
+function subscriberCountText({ streams, unlisted }) {
   if (unlisted) return `At least ${count(streams.length, 'listener')}`
   return streams.length ? count(streams.length, 'listener') : 'No listeners'
 }
 
-function answerForAll(found) {
-  return [`${listeners(found)}.`, 'Did somebody miss an event? Search for their id, or for the topic.']
+function headlineForAll(found) {
+  return [`${subscriberCountText(found)}.`, 'Did somebody miss an event? Search for their id, or for the topic.']
 }
 
-function answerForAddress({ subject, connections, events: [last] }) {
+function headlineForAddress({ subject, connections, events: [last] }) {
   return [
     `${subject} has ${count(connections.length, 'connection')}.`,
     last ? `A client ${verbs[last.kind]} at ${moment(last.time)}.` : 'The node remembers no refusal of it.',
   ]
 }
 
-function answerForUser({ subject, streams, likely, events: [last] }) {
+function headlineForUser({ subject, streams, likely, events: [last] }) {
   if (likely && !last) {
     return [`${subject} is not listening.`, `A refusal without a user may be theirs. ${explain(likely)}`]
   }
@@ -53,9 +53,9 @@ function answerForUser({ subject, streams, likely, events: [last] }) {
   ]
 }
 
-function answerForTopic(found) {
+function headlineForTopic(found) {
   const { own, others } = found.changes
-  const has = `${found.subject} has ${listeners(found).toLowerCase()}`
+  const has = `${found.subject} has ${subscriberCountText(found).toLowerCase()}`
   if (own.unknown) return [`${has}.`, `Its last change is not known. ${sentence(own.unknown)}`]
   const last = own.records[0]
   const other = others?.records?.[0]
@@ -76,7 +76,7 @@ function gapsOf({ silent, unlisted, hasOlderEvents }) {
   return gaps.join(' ')
 }
 
-export function show(place, { signal, path }) {
+export function show(container, { signal, path }) {
   const head = headline('Live')
   const search = h('input.m', {
     type: 'search', value: decoded(path.join('/')), placeholder: 'User id, topic or address  ( / )',
@@ -91,11 +91,11 @@ export function show(place, { signal, path }) {
   const ownChanges = changeList('Last written in this topic', 'No key matches it.')
   const otherChanges = changeList('Similar and recent keys of its table', 'The table has no other key.')
   // The box comes first, so that it stays in place while the heading changes.
-  place.append(search, h('div.stack', head, gaps), lists)
+  container.append(search, h('div.stack', head, gaps), lists)
 
   function draw(found) {
-    head.say(...answers[found.kind](found))
-    say(gaps, gapsOf(found))
+    head.setLines(...headlines[found.kind](found))
+    setText(gaps, gapsOf(found))
     gaps.hidden = !gaps.textContent
     const shown = new Map([[events, found.events], [connections, found.connections]])
     if (found.nameless?.length) shown.set(nameless, found.nameless)
@@ -128,7 +128,7 @@ export function show(place, { signal, path }) {
       } catch (error) {
         if (error.status !== 400 || current.aborted) throw error
         stop()
-        head.say('The node can’t search for this.', sentence(error.message))
+        head.setLines('The node can’t search for this.', sentence(error.message))
         lists.replaceChildren()
       }
     })

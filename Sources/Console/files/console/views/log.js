@@ -1,6 +1,6 @@
 // The newest entries of a log as they come, older ones by pages, and a form that appends one.
 import { complain, follow, get, send } from '../api.js'
-import { arrange, button, h, say } from '../parts.js'
+import { arrange, button, h, setText } from '../parts.js'
 import { drawValue } from '../value.js'
 import { clock, day, now, number } from '../words.js'
 
@@ -85,9 +85,9 @@ export function logEntries(table, key, signal) {
       JSON.parse(text.value)
       await send('POST', `/${table}/append/${name}`, { body: `{"value":${text.value}}` })
       text.value = ''
-      say(wrong, '')
+      setText(wrong, '')
     } catch (error) {
-      say(wrong, error instanceof SyntaxError ? 'This is not valid JSON. Strings need "quotes".' : `${error.message}.`)
+      setText(wrong, error instanceof SyntaxError ? 'This is not valid JSON. Strings need "quotes".' : `${error.message}.`)
     }
   }
   const form = h('form.row.append', { onsubmit }, text, h('button', 'Append'))

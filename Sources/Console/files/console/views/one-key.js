@@ -1,6 +1,6 @@
 // The panel of one key: its value, its last events, and the form that writes it.
 import { complain, every, get, send } from '../api.js'
-import { button, choice, guarded, h, say } from '../parts.js'
+import { button, choice, guarded, h, setText } from '../parts.js'
 import { ownSpace, pathOf } from '../records.js'
 import { describe, drawValue } from '../value.js'
 import { clip, clock, count, moment, now } from '../words.js'
@@ -11,26 +11,26 @@ const eventsShown = 6
 const editLettersMax = 256 * 1024
 const lifetimes = { 'Never': '', 'In 1 minute': '1m', 'In 1 hour': '1h', 'In 1 day': '1d', 'In 7 days': '7d', 'In 30 days': '30d' }
 
-// The value of a record, indented. Parsing would round its numbers, so each goes through as its place in a list.
+// The value of a record, indented. Parsing would round its numbers, so each goes through as its index in a list.
 function valueText(record) {
   const numbers = []
   const swap = (text, change) =>
     text.replace(/("[^"\\]*(?:\\.[^"\\]*)*")|-?\d[\d.eE+-]*/g, (token, string) => string ?? change(token))
   const { value } = JSON.parse(swap(record, (source) => numbers.push(source) - 1))
-  return swap(JSON.stringify(value, null, 2), (place) => numbers[place])
+  return swap(JSON.stringify(value, null, 2), (index) => numbers[index])
 }
 
 // What the form begins with. A private space has bytes with a content type, and a table has JSON.
 async function draftOf(table, key, record) {
-  const answer = await send('GET', pathOf(table, key)), tag = answer.headers.get('ETag')
+  const reply = await send('GET', pathOf(table, key)), tag = reply.headers.get('ETag')
   if (table !== ownSpace) {
-    const source = await answer.text(), { value, expires_at } = JSON.parse(source)
+    const source = await reply.text(), { value, expires_at } = JSON.parse(source)
     return { tag, expires_at, text: valueText(source), mayBeCollection: typeof value === 'object' }
   }
-  const data = new Uint8Array(await answer.arrayBuffer()), text = new TextDecoder('utf-8', { ignoreBOM: true }).decode(data)
+  const data = new Uint8Array(await reply.arrayBuffer()), text = new TextDecoder('utf-8', { ignoreBOM: true }).decode(data)
   // A text field would drop carriage returns.
   const isBase64 = /[\r\uFFFD]/.test(text)
-  return { tag, expires_at: record.expires_at, type: answer.headers.get('Content-Type'), isBase64,
+  return { tag, expires_at: record.expires_at, type: reply.headers.get('Content-Type'), isBase64,
     text: isBase64 ? btoa(Array.from(data, (byte) => String.fromCharCode(byte)).join('')) : text }
 }
 
@@ -87,21 +87,21 @@ function editor(table, key, draft, done) {
 }
 
 export function keyPanel(table, signal, { onBack, onSaved }) {
-  let key, shown, events = [], hasNews = false, saidAt = 0, editing = null, following = null
-  const title = h('h2.m.lead', { tabindex: -1 }), listeners = h('small'), value = h('pre.json'), form = h('div')
+  let key, shown, events = [], hasNews = false, announcedAt = 0, editing = null, following = null
+  const title = h('h2.m.lead', { tabindex: -1 }), subscribers = h('small'), value = h('pre.json'), form = h('div')
   const actions = h('div.row'), why = h('p.dim'), facts = h('dl.facts'), log = h('tbody'), spoken = h('p.sr', { role: 'status' })
   const history = h('section', h('h2', 'Last events'), h('table.events', log))
   const entries = h('div'), details = h('div.stack', actions, why, facts, entries, history)
   const panel = h('aside.one.stack', { 'aria-label': 'The open key' },
-    button('Back to the keys', onBack, '.back'), h('div', title, listeners), value, form, details, spoken)
+    button('Back to the keys', onBack, '.back'), h('div', title, subscribers), value, form, details, spoken)
   const nameOf = () => table === ownSpace ? key : `${table}/${key}`
 
   const edit = button('Edit', async () => {
-    const asked = key
+    const requestedKey = key
     try {
       const draft = await draftOf(table, key, shown)
       if (draft.text.length > editLettersMax) throw new Error('This value is too long to edit here. Use curl or a client')
-      if (asked === key) openForm(key, draft)
+      if (requestedKey === key) openForm(key, draft)
     } catch (error) {
       complain(error)
     }
@@ -109,11 +109,11 @@ export function keyPanel(table, signal, { onBack, onSaved }) {
   const copy = button('Copy address', async () => {
     try {
       await navigator.clipboard.writeText(location.origin + pathOf(table, key))
-      say(copy, 'Copied')
+      setText(copy, 'Copied')
     } catch {
-      say(copy, 'Copying is blocked')
+      setText(copy, 'Copying is blocked')
     }
-    setTimeout(() => say(copy, 'Copy address'), 1500)
+    setTimeout(() => setText(copy, 'Copy address'), 1500)
   })
   async function remove() {
     try {
@@ -140,33 +140,33 @@ export function keyPanel(table, signal, { onBack, onSaved }) {
 
   function layOut() {
     const isNew = editing === 'new'
-    say(title, isNew ? 'New key' : key === undefined ? '' : nameOf())
+    setText(title, isNew ? 'New key' : key === undefined ? '' : nameOf())
     form.hidden = !editing
-    value.hidden = listeners.hidden = isNew || key === undefined
+    value.hidden = subscribers.hidden = isNew || key === undefined
     details.hidden = Boolean(editing) || key === undefined
     actions.hidden = facts.hidden = !shown
     entries.hidden = !(edit.hidden = Boolean(following))
     history.hidden = !events.length || Boolean(following)
     if (following) entries.firstChild.form.hidden = shown.value.closed
-    say(why, shown?.too_long ? 'A value of this size can be changed only by a Redis client.'
+    setText(why, shown?.too_long ? 'A value of this size can be changed only by a Redis client.'
       : shown?.encoding && table !== ownSpace ? 'These bytes are not text, so only a Redis client can change them.' : '')
     why.hidden = !(edit.disabled = why.textContent !== '')
   }
 
   let countedAt = 0
-  const countListeners = async () => {
-    const asked = key
+  const countSubscribers = async () => {
+    const requestedKey = key
     if (Date.now() - countedAt < 3000) return
     if (table === ownSpace || !shown || /^\.\.?$/.test(key)) return
     countedAt = Date.now()
-    const answer = await get(`/${table}/subscribers/${encodeURIComponent(key)}`)
-    if (asked === key) say(listeners, `${count(answer.count, 'listener')} on this node, including this page`)
+    const reply = await get(`/${table}/subscribers/${encodeURIComponent(key)}`)
+    if (requestedKey === key) setText(subscribers, `${count(reply.count, 'listener')} on this node, including this page`)
   }
-  every(300, signal, countListeners)
+  every(300, signal, countSubscribers)
 
   panel.create = () => openForm(undefined, { text: table === ownSpace ? '' : '{\n  \n}' })
   panel.focus = () => title.focus()
-  panel.hear = (event, before) => {
+  panel.handleEvent = (event, before) => {
     events = [{ event, before, time: now() }, ...events.slice(0, eventsShown - 1)]
     hasNews = true
   }
@@ -179,7 +179,7 @@ export function keyPanel(table, signal, { onBack, onSaved }) {
       events = []
       countedAt = 0
       if (editing === 'old') editing = null
-      say(listeners, '\u00a0')
+      setText(subscribers, '\u00a0')
       actions.replaceChildren(edit, copy, guarded('Delete', clip(nameOf() ?? '', 80), 'Its listeners are notified at once.', remove))
     }
     if (isOther || record !== shown) {
@@ -200,9 +200,9 @@ export function keyPanel(table, signal, { onBack, onSaved }) {
     for (const entry of events) entry.text ??= describe(entry.event, entry.before)
     log.replaceChildren(...events.map(({ time, text }) => h('tr', h('td.dim.when', clock(time)), h('td', text))))
     // A screen reader needs time to speak.
-    if (hasNews && events.length && Date.now() - saidAt > 2000) {
-      saidAt = Date.now()
-      say(spoken, `${key}: ${events[0].text}`)
+    if (hasNews && events.length && Date.now() - announcedAt > 2000) {
+      announcedAt = Date.now()
+      setText(spoken, `${key}: ${events[0].text}`)
     }
     hasNews = false
     layOut()

@@ -2,7 +2,7 @@
 import { every, follow, get } from '../api.js'
 import { eventsMax, explain } from '../findings.js'
 import { NodeHistory } from '../history.js'
-import { arrange, button, command, figure, h, headline, lineChart, rowHead, say, section, table } from '../parts.js'
+import { arrange, button, command, figure, h, headline, lineChart, rowHead, section, setText, table } from '../parts.js'
 import { hidden, listTables, onPulse, ownMap, pulse } from '../pulse.js'
 import { ownSpace } from '../records.js'
 import { describe } from '../value.js'
@@ -11,7 +11,7 @@ import { addressOf } from './keys.js'
 import { sums, usageChart } from './usage.js'
 
 const changesShown = 6
-// A change is told as a difference if its key is among this many that changed last.
+// A change is shown as a difference if its key is among this many that changed last.
 const changesKept = 100
 // The names of this many tables fit into the address of a stream.
 const tablesFollowed = 40
@@ -23,7 +23,7 @@ const fullLinkPart = 0.8
 const processorAverageMs = 5500
 const ranges = { '15 min': 15 * 60_000, '1 h': 3_600_000, '24 h': 24 * 3_600_000 }
 
-export const show = (place, context) => (context.me.isAdmin ? showNode : showSpace)(place, context)
+export const show = (container, context) => (context.me.isAdmin ? showNode : showSpace)(container, context)
 
 function verdict(problems, hasRefused, { uptime_seconds }) {
   if (problems.length === 1) return ['There is one problem.', 'It disappears when it is resolved.']
@@ -46,8 +46,8 @@ function recentRefusals(signal) {
     // The node keeps only a few rows of each client, so there may have been more.
     const sum = refusals.reduce((sum, refusal) => sum + refusal.count, 0)
     const { user, address, time } = refusals[0]
-    say(total, `At least ${count(sum, 'refusal')}.`)
-    say(latest, `The last was for ${user ?? address}, at ${clock(time)}. ${explain(refusals[0])}`)
+    setText(total, `At least ${count(sum, 'refusal')}.`)
+    setText(latest, `The last was for ${user ?? address}, at ${clock(time)}. ${explain(refusals[0])}`)
   })
   return made
 }
@@ -93,7 +93,7 @@ function charts(signal) {
       small('Requests a second', 'requests', samples.at(-1)?.requests),
       figure('Delivery latency', metrics.streams.events ? `${number(metrics.push_ms.p50)} ms` : '–',
         h('small', metrics.streams.events ? `99 % within ${number(metrics.push_ms.p99)} ms` : 'No change was sent yet')))
-    say(peak, peakOf(steps, stepMs))
+    setText(peak, peakOf(steps, stepMs))
     large.replaceChildren(line('Changes delivered a second', 'events', '.tall'),
       h('figcaption.row.apart.dim.m', h('span', since), h('span', `now ${measured(samples.at(-1)?.events)}`)))
   }
@@ -110,10 +110,10 @@ function charts(signal) {
 
 function peakOf(steps, stepMs) {
   if (!steps.length) return ''
-  const most = Math.max(...steps.map((step) => step.events))
-  if (!most) return 'none in this time'
-  const { time } = steps.find((step) => step.events === most)
-  const rounded = most < 10 ? Math.max(most, 0.01) : Math.round(most)
+  const maximum = Math.max(...steps.map((step) => step.events))
+  if (!maximum) return 'none in this time'
+  const { time } = steps.find((step) => step.events === maximum)
+  const rounded = maximum < 10 ? Math.max(maximum, 0.01) : Math.round(maximum)
   const peak = `at most ${number(rounded)}, at ${moment(time)}`
   return stepMs > 1000 ? `${peak}, as an average of ${duration(stepMs)}` : peak
 }
@@ -150,16 +150,16 @@ function pausesOf({ throttled, throttled_seconds }) {
   return `The kernel has paused the node ${count(throttled, 'time')} at its CPU quota, for ${number(throttled_seconds)} s in all.`
 }
 
-function showNode(place, { signal }) {
-  const head = headline(), room = h('tbody'), pauses = h('p.dim'), last = h('p.dim')
-  const changes = justChanged(signal), limits = section('Capacity', h('table.room', room), pauses, last)
+function showNode(container, { signal }) {
+  const head = headline(), meters = h('tbody'), pauses = h('p.dim'), last = h('p.dim')
+  const changes = justChanged(signal), limits = section('Capacity', h('table.room', meters), pauses, last)
   const list = table('Problems', ['Problem', 'What to do', 'Node', 'Since'], ({ name, message, remedy, node, since }) => [
     h('td.long', h('b.bad', message), h('div.m.dim', name)), h('td.long', remedy), h('td.m', node), h('td.dim', clock(since))])
   list.hidden = true
   const refusals = recentRefusals(signal)
-  place.append(h('div.stack', head, refusals), list, ...charts(signal), h('div.two', changes, limits))
+  container.append(h('div.stack', head, refusals), list, ...charts(signal), h('div.two', changes, limits))
 
-  // A member that has just died delays this answer, so it is not part of the pulse.
+  // A member that has just died delays this reply, so it is not part of the pulse.
   let ofAllNodes = []
   every(2000, signal, async () => {
     ofAllNodes = pulse.nodes.length > 1 ? (await get('/admin/problems')).problems : []
@@ -170,29 +170,29 @@ function showNode(place, { signal }) {
   onPulse(signal, () => {
     const { metrics, isHidden } = pulse
     limits.hidden = isHidden
-    if (isHidden) return head.say(...hidden)
+    if (isHidden) return head.setLines(...hidden)
     const own = pulse.nodes.find((node) => node.node_id === metrics.node_id)?.address
     const problems = [...metrics.problems.map((problem) => ({ ...problem, node: own })), ...ofAllNodes.filter(({ node }) => node !== own)]
-    head.say(...verdict(problems, !refusals.hidden, metrics))
+    head.setLines(...verdict(problems, !refusals.hidden, metrics))
     list.hidden = !problems.length
     list.show(problems)
 
     const meter = (label, used, limit, unit) => h('tr', rowHead(label), h('td.whole', `${unit(used)} of ${unit(limit)}`),
       h('td', h('svg.meter', { 'aria-hidden': 'true' }, h('rect', { width: `${100 * used / (limit || Infinity)}%`, height: '100%' }))))
-    room.replaceChildren(meter('Records', metrics.keyspace_bytes, metrics.memory.limit_bytes, bytes),
+    meters.replaceChildren(meter('Records', metrics.keyspace_bytes, metrics.memory.limit_bytes, bytes),
       meter('Buffers', metrics.client_memory.used_bytes, metrics.client_memory.limit_bytes, bytes),
       meter('Connections', metrics.connections.open, metrics.connections.limit, number))
     if (metrics.bandwidth) {
       const used = linkUse(metrics), limit = metrics.bandwidth.limit_bytes
-      room.append(meter(used > fullLinkPart * limit ? h('span.bad', 'Link (full)') : 'Link', used, limit, bitRate))
+      meters.append(meter(used > fullLinkPart * limit ? h('span.bad', 'Link (full)') : 'Link', used, limit, bitRate))
     }
     pauses.hidden = !metrics.cpu_quota
     if (metrics.cpu_quota) {
-      room.append(meter('CPU quota', processorUse(metrics), metrics.cpu_quota.cores, number))
-      say(pauses, pausesOf(metrics.cpu_quota))
+      meters.append(meter('CPU quota', processorUse(metrics), metrics.cpu_quota.cores, number))
+      setText(pauses, pausesOf(metrics.cpu_quota))
     }
     const { taken, bytes: size } = metrics.snapshots
-    say(last, `The journal has ${bytes(metrics.wal_size)} on disk.${taken ? ` The last snapshot has ${bytes(size)}.` : ''}`)
+    setText(last, `The journal has ${bytes(metrics.wal_size)} on disk.${taken ? ` The last snapshot has ${bytes(size)}.` : ''}`)
   })
 
   let topics, following
@@ -204,17 +204,17 @@ function showNode(place, { signal }) {
     topics = wanted
     following?.abort()
     following = new AbortController()
-    follow(`/subscribe?initial=false${topics}`, following.signal, changes.hear, changes.start)
+    follow(`/subscribe?initial=false${topics}`, following.signal, changes.handleEvent, changes.start)
   })
 }
 
-function showSpace(place, { me, signal }) {
+function showSpace(container, { me, signal }) {
   const head = headline(`Your space, ${me.name}.`, 'Only you and your API keys can read it.')
   const figures = h('dl.figures'), history = h('div'), changes = justChanged(signal, ownSpace)
-  place.append(head, figures, section('Requests, last 48 hours', history), h('div.two', changes,
+  container.append(head, figures, section('Requests, last 48 hours', history), h('div.two', changes,
     section('Write from a program', h('p', h('a', { href: '#api-keys' }, 'Create an API key'), ', and send it with each request.'),
       command(`curl -X PUT -H "X-API-Key: $KEY" -d Hello ${location.origin}/v1/kv/greeting`))))
-  follow('/v1/subscribe?initial=false', signal, changes.hear, changes.start)
+  follow('/v1/subscribe?initial=false', signal, changes.handleEvent, changes.start)
   every(10_000, signal, async () => {
     figures.replaceChildren(...sums((await get('/usage/stats')).today, ' today'))
     history.replaceChildren(usageChart('hour', (await get('/usage?period=hour')).usage))
@@ -225,11 +225,11 @@ function showSpace(place, { me, signal }) {
 function justChanged(signal, space) {
   const body = h('tbody'), waiting = h('p.dim'), newest = new Map()
   let isPaused = false
-  const toggle = button('Pause', () => say(toggle, (isPaused = !isPaused) ? 'Resume' : 'Pause'), '.link')
+  const toggle = button('Pause', () => setText(toggle, (isPaused = !isPaused) ? 'Resume' : 'Pause'), '.link')
   const made = h('section.stack', h('div.row.apart', h('h2', 'Just changed'), h('div.row', toggle, h('a', { href: '#keys' }, 'All keys'))),
     h('table.changes', body), waiting)
-  made.start = () => say(waiting, 'Listening. The next change appears here.')
-  made.hear = (event) => {
+  made.start = () => setText(waiting, 'Listening. The next change appears here.')
+  made.handleEvent = (event) => {
     if (event.initial) return
     const name = space ? event.key : `${event.table}/${event.key}`, last = newest.get(name)?.event
     const before = last?.event === 'Updated' ? last.value : undefined

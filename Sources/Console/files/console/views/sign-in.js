@@ -10,7 +10,7 @@ one('[data-node]').textContent = location.host
 // The sentence goes beneath the field that it is about, and that field gets the focus.
 function refuse({ status, message }) {
   const field = who ? password : [[/e-?mail/i, email], [/password/i, password], [/name/i, username]]
-    .find(([word]) => (status === 400 || status === 409) && word.test(message))?.[1]
+    .find(([pattern]) => (status === 400 || status === 409) && pattern.test(message))?.[1]
   wrong.textContent = !status ? `${location.host} does not answer.`
     : who && status === 401 ? 'The account or the password is wrong.'
     : status === 403 ? 'On this node only the admin creates accounts. Ask them for one.'

@@ -18,9 +18,9 @@ function series(period, usage) {
 
 export function usageChart(period, usage) {
   const entries = series(period, usage), requests = entries.map((entry) => entry.requests ?? 0), { last, format } = periods[period]
-  const most = `at most ${number(Math.max(...requests))}`
-  return h('figure', barChart(`Requests each ${period}: ${most}`, requests), h('figcaption.row.apart',
-    h('small', new Date(entries[0].time).toLocaleString('en-GB', format)), h('small', most),
+  const peak = `at most ${number(Math.max(...requests))}`
+  return h('figure', barChart(`Requests each ${period}: ${peak}`, requests), h('figcaption.row.apart',
+    h('small', new Date(entries[0].time).toLocaleString('en-GB', format)), h('small', peak),
     h('small', `${last}, ${number(requests.at(-1))} so far`)))
 }
 
@@ -29,15 +29,15 @@ export const sums = (used, when = '') => [
   figure(`Received${when}`, bytes(used.bytes_in)), figure(`Sent${when}`, bytes(used.bytes_out)),
 ]
 
-export function show(place, { signal }) {
+export function show(container, { signal }) {
   const head = headline('Usage'), days = h('div'), figures = h('dl.figures'), hours = h('div')
-  place.append(head, days, figures, section('The last 48 hours', hours))
+  container.append(head, days, figures, section('The last 48 hours', hours))
   every(10_000, signal, async () => {
     const [daily, hourly] = await Promise.all([get('/usage?period=day'), get('/usage?period=hour')])
     const month = series('day', daily.usage)
     const used = Object.fromEntries(['requests', 'reads', 'writes', 'deletes', 'failures', 'bytes_in', 'bytes_out']
       .map((name) => [name, month.reduce((sum, entry) => sum + (entry[name] ?? 0), 0)]))
-    head.say(`${count(used.requests, 'request')} in 30 days.`,
+    head.setLines(`${count(used.requests, 'request')} in 30 days.`,
       `${used.failures ? number(used.failures) : 'None'} failed. These are the requests to your private space, under /v1.`)
     days.replaceChildren(usageChart('day', daily.usage))
     figures.replaceChildren(...sums(used))
