@@ -100,12 +100,12 @@ struct post {
     struct posts *posts;
     uint64_t number;
     int kind, refused_count, allowed_count;
-    size_t answer_count;
+    size_t reply_count;
     void *fields;
 };
 
-// An answer's body is read only so that its connection can be used again.
-enum { answer_bytes_max = 64 << 10, idle_connections_max = 256, events_max = 256 };
+// A reply's body is read only so that its connection can be used again.
+enum { reply_bytes_max = 64 << 10, idle_connections_max = 256, events_max = 256 };
 static const uint64_t waker_tag = UINT64_MAX;
 
 static int64_t now_ms(void) {
@@ -155,8 +155,8 @@ static int open_socket(void *context, int purpose, struct address *to) {
 
 static size_t discard(const char *part, size_t size, size_t count, void *context) {
     struct post *post = context;
-    post->answer_count += size * count;
-    return post->answer_count > answer_bytes_max ? 0 : size * count;
+    post->reply_count += size * count;
+    return post->reply_count > reply_bytes_max ? 0 : size * count;
 }
 
 static int load(struct posts *posts) {

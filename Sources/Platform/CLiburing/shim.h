@@ -33,7 +33,7 @@ static inline const char *nt_liburing_version(void)
 #endif
 }
 
-// Copies at most `max` completions out of the ring and gives their places back.
+// Copies at most `max` completions out of the ring and releases their slots.
 static inline unsigned nt_ring_take(struct io_uring *ring, struct io_uring_cqe *out, unsigned max)
 {
     unsigned head = *ring->cq.khead;

@@ -41,19 +41,19 @@ long machine_peer_user(int socket_) {
     struct {
         struct nlmsghdr head;
         struct inet_diag_req_v2 body;
-    } question;
-    memset(&question, 0, sizeof question);
-    question.head.nlmsg_len = sizeof question;
-    question.head.nlmsg_type = SOCK_DIAG_BY_FAMILY;
-    question.head.nlmsg_flags = NLM_F_REQUEST;
-    question.body.sdiag_protocol = IPPROTO_TCP;
-    question.body.idiag_states = ~0u;
+    } request;
+    memset(&request, 0, sizeof request);
+    request.head.nlmsg_len = sizeof request;
+    request.head.nlmsg_type = SOCK_DIAG_BY_FAMILY;
+    request.head.nlmsg_flags = NLM_F_REQUEST;
+    request.body.sdiag_protocol = IPPROTO_TCP;
+    request.body.idiag_states = ~0u;
     // The client's end of the connection: what is its own there is our peer here.
-    question.body.sdiag_family =
-        put(&peer, question.body.id.idiag_src, &question.body.id.idiag_sport);
-    put(&own, question.body.id.idiag_dst, &question.body.id.idiag_dport);
-    question.body.id.idiag_cookie[0] = INET_DIAG_NOCOOKIE;
-    question.body.id.idiag_cookie[1] = INET_DIAG_NOCOOKIE;
+    request.body.sdiag_family =
+        put(&peer, request.body.id.idiag_src, &request.body.id.idiag_sport);
+    put(&own, request.body.id.idiag_dst, &request.body.id.idiag_dport);
+    request.body.id.idiag_cookie[0] = INET_DIAG_NOCOOKIE;
+    request.body.id.idiag_cookie[1] = INET_DIAG_NOCOOKIE;
 
     int netlink = socket(AF_NETLINK, SOCK_DGRAM | SOCK_CLOEXEC, NETLINK_SOCK_DIAG);
     if (netlink < 0) return -errno;
@@ -62,20 +62,20 @@ long machine_peer_user(int socket_) {
         struct nlmsghdr head;
         struct inet_diag_msg body;
         char more[512];
-    } answer;
-    // The kernel answers such a question before send returns.
-    ssize_t count = send(netlink, &question, sizeof question, 0);
-    if (count >= 0) count = recv(netlink, &answer, sizeof answer, MSG_DONTWAIT);
+    } reply;
+    // The kernel answers such a request before send returns.
+    ssize_t count = send(netlink, &request, sizeof request, 0);
+    if (count >= 0) count = recv(netlink, &reply, sizeof reply, MSG_DONTWAIT);
     if (count < 0) {
         user = -errno;
-    } else if (count >= (ssize_t)(sizeof answer.head + sizeof answer.body)) {
-        if (answer.head.nlmsg_type == SOCK_DIAG_BY_FAMILY) {
+    } else if (count >= (ssize_t)(sizeof reply.head + sizeof reply.body)) {
+        if (reply.head.nlmsg_type == SOCK_DIAG_BY_FAMILY) {
             // The kernel reports a closed socket as root's, and a listener in place of one that is gone.
-            int isOpen = answer.body.idiag_inode != 0 && answer.body.idiag_state != TCP_LISTEN;
-            user = isOpen ? (long)answer.body.idiag_uid : -ENOTCONN;
-        } else if (answer.head.nlmsg_type == NLMSG_ERROR) {
+            int isOpen = reply.body.idiag_inode != 0 && reply.body.idiag_state != TCP_LISTEN;
+            user = isOpen ? (long)reply.body.idiag_uid : -ENOTCONN;
+        } else if (reply.head.nlmsg_type == NLMSG_ERROR) {
             int error;
-            memcpy(&error, &answer.body, sizeof error);
+            memcpy(&error, &reply.body, sizeof error);
             if (error < 0) user = error;
         }
     }

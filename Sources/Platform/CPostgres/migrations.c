@@ -1,4 +1,4 @@
-// The compiler embeds the files of deploy/migrations. A new file takes an array and a place in the list.
+// The compiler embeds the files of deploy/migrations. A new file needs an array and a list entry.
 #include "CPostgres.h"
 
 #pragma clang diagnostic ignored "-Wc23-extensions"

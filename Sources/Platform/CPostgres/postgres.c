@@ -124,8 +124,8 @@ static int await_result(struct postgres *pg, long end_ms) {
 int postgres_run(struct postgres *pg, const char *sql, const char *values, int count, int timeout_ms) {
     if (count > values_max) return fail(pg, "", "a statement has too many values");
     const char *texts[values_max];
-    for (int place = 0; place < count; place++) {
-        texts[place] = values;
+    for (int i = 0; i < count; i++) {
+        texts[i] = values;
         values += strlen(values) + 1;
     }
     int is_sent = count ? pg->PQsendQueryParams(pg->connection, sql, count, NULL, texts, NULL, NULL, 0)

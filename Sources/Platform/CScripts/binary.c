@@ -79,7 +79,7 @@ static int next_field(struct walk *w) {
 }
 
 // Where the field has its byte of this significance. 0 is the lowest.
-static size_t place_of(const struct walk *w, size_t significance) {
+static size_t byte_offset(const struct walk *w, size_t significance) {
     return w->start + (w->is_big_endian ? w->bytes - 1 - significance : significance);
 }
 
@@ -110,7 +110,7 @@ static double number_of_bits(const struct walk *w, uint64_t all) {
 static char *cover_field(const struct walk *w, script *s) {
     size_t end = w->start + w->bytes, more = end - s->scratch.count;
     // One byte more, so that an empty result has an address too.
-    char *added = end <= s->used_max ? bytes_room(&s->scratch, more + 1) : NULL;
+    char *added = end <= s->used_max ? bytes_reserve(&s->scratch, more + 1) : NULL;
     if (!added) luaL_error(w->L, "not enough memory");
     memset(added, 0, more);
     s->scratch.count = end;
@@ -135,7 +135,7 @@ static int struct_pack(lua_State *L) {
         } else {
             uint64_t all = bits_of_number(&w, luaL_checknumber(L, value));
             char *result = cover_field(&w, s);
-            for (size_t i = 0; i < w.bytes; i++, all >>= 8) result[place_of(&w, i)] = (char)all;
+            for (size_t i = 0; i < w.bytes; i++, all >>= 8) result[byte_offset(&w, i)] = (char)all;
         }
     }
     lua_pushlstring(L, s->scratch.count ? s->scratch.at : "", s->scratch.count);
@@ -177,7 +177,7 @@ static int struct_unpack(lua_State *L) {
         } else if (w.kind != FILLER) {
             uint64_t all = 0;
             for (size_t i = 0; i < w.bytes && i < 8; i++) {
-                all |= (uint64_t)(unsigned char)data[place_of(&w, i)] << 8 * i;
+                all |= (uint64_t)(unsigned char)data[byte_offset(&w, i)] << 8 * i;
             }
             lua_pushnumber(L, number_of_bits(&w, all));
         }

@@ -180,7 +180,7 @@ static int fail_at(struct text *t, const char *expected, const char *found, cons
         t->L, "Expected %s but found %s at character %d", expected, found, (int)(at - t->start) + 1);
 }
 
-// What is at this place, in the words of an error.
+// What is at this position, as an error names it.
 static int unexpected(struct text *t, const char *expected) {
     const char *found = "invalid token";
     if (t->at >= t->end) {
@@ -294,9 +294,9 @@ static void push_text(struct text *t, const char *expected) {
     t->at++;
 }
 
-static int is_word(struct text *t, const char *word) {
-    size_t size = strlen(word);
-    if ((size_t)(t->end - t->at) < size || memcmp(t->at, word, size) != 0) return 0;
+static int skip_keyword(struct text *t, const char *keyword) {
+    size_t size = strlen(keyword);
+    if ((size_t)(t->end - t->at) < size || memcmp(t->at, keyword, size) != 0) return 0;
     t->at += size;
     return 1;
 }
@@ -367,16 +367,16 @@ static void push_json(struct text *t) {
     case '[': push_array(t); return;
     case '"': push_text(t, "value"); return;
     }
-    if (is_word(t, "true")) lua_pushboolean(L, 1);
-    else if (is_word(t, "false")) lua_pushboolean(L, 0);
-    else if (is_word(t, "null")) lua_pushlightuserdata(L, NULL);
+    if (skip_keyword(t, "true")) lua_pushboolean(L, 1);
+    else if (skip_keyword(t, "false")) lua_pushboolean(L, 0);
+    else if (skip_keyword(t, "null")) lua_pushlightuserdata(L, NULL);
     else if (c && strchr("+-0123456789iInN", c)) {
         // As C reads numbers, hexadecimal ones, infinity and nan included. The text ends with a zero byte.
         char *end;
         double number = strtod(t->at, &end);
         if (end == t->at) {
-            int is_word = strchr("iInN", c) != NULL;
-            fail_at(t, "value", is_word ? "invalid token" : "invalid number", t->at);
+            int is_keyword = strchr("iInN", c) != NULL;
+            fail_at(t, "value", is_keyword ? "invalid token" : "invalid number", t->at);
         }
         t->at = end;
         lua_pushnumber(L, number);
@@ -413,13 +413,13 @@ void reset_json(script *s) {
     s->json.invalid_numbers = 0;
 }
 
-static int number_setting(lua_State *L, int *value, int least, int most) {
+static int number_setting(lua_State *L, int *value, int minimum, int maximum) {
     luaL_argcheck(L, lua_gettop(L) <= 1, 2, "found too many arguments");
     if (!lua_isnoneornil(L, 1)) {
         int wanted = luaL_checkint(L, 1);
         char why[64];
-        snprintf(why, sizeof why, "expected integer between %d and %d", least, most);
-        luaL_argcheck(L, wanted >= least && wanted <= most, 1, why);
+        snprintf(why, sizeof why, "expected integer between %d and %d", minimum, maximum);
+        luaL_argcheck(L, wanted >= minimum && wanted <= maximum, 1, why);
         *value = wanted;
     }
     lua_pushinteger(L, *value);

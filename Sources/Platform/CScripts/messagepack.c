@@ -58,7 +58,7 @@ static void add_number(lua_State *L, script *s, double number) {
 
 // How many elements the array on the top of the stack has; -1: it is a map.
 static int array_length(lua_State *L) {
-    double most = 0;
+    double key_max = 0;
     int count = 0;
     lua_pushnil(L);
     while (lua_next(L, -2)) {
@@ -68,10 +68,10 @@ static int array_length(lua_State *L) {
             lua_pop(L, 1);
             return -1;
         }
-        if (key > most) most = key;
+        if (key > key_max) key_max = key;
         count++;
     }
-    return most == count ? count : -1;
+    return key_max == count ? count : -1;
 }
 
 static void add_value(lua_State *L, script *s, int depth);
@@ -249,7 +249,7 @@ static void push_value(struct input *in) {
 }
 
 // Reads `limit` values (0: all) from an offset on. With either given, the first result is where to go on.
-static int unpack(lua_State *L, int limit, int offset, int tells) {
+static int unpack(lua_State *L, int limit, int offset, int returns_offset) {
     size_t count;
     const char *text = luaL_checklstring(L, 1, &count);
     if (offset < 0 || limit < 0) {
@@ -262,7 +262,7 @@ static int unpack(lua_State *L, int limit, int offset, int tells) {
     }
     const unsigned char *start = (const unsigned char *)text;
     struct input in = {L, start + offset, start + count, 0};
-    if (tells) lua_pushinteger(L, -1);
+    if (returns_offset) lua_pushinteger(L, -1);
     int first = lua_gettop(L), values = 0;
     while (in.at < in.end && (limit == 0 || values < limit)) {
         luaL_checkstack(
@@ -270,7 +270,7 @@ static int unpack(lua_State *L, int limit, int offset, int tells) {
         push_value(&in);
         values++;
     }
-    if (!tells) return values;
+    if (!returns_offset) return values;
     if (in.at < in.end) {
         lua_pushinteger(L, in.at - start);
         lua_replace(L, first);

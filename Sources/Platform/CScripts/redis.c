@@ -169,7 +169,7 @@ static int has_field(lua_State *L, const char *name, int type) {
     return 0;
 }
 
-// A head whose number is known once its elements are written: it gets ten digits of room.
+// A head whose number is known once its elements are written: it gets space for ten digits.
 static size_t begin_many(lua_State *L, script *s) {
     add(L, s, "             ", 13);
     return s->out.count;
@@ -319,8 +319,8 @@ static int fail(lua_State *L, int raises, const char *text) {
     return raises ? lua_error(L) : 1;
 }
 
-// Puts the arguments into `out`, packed as the node's commands are: the count of words, where each lies, and
-// their bytes. NULL, or what is wrong with them.
+// Puts the arguments into `out`, packed as the node's commands are: the count of arguments, where each lies,
+// and their bytes. NULL, or what is wrong with them.
 static const char *pack(lua_State *L, script *s) {
     int count = lua_gettop(L);
     if (count == 0) return "ERR Please specify at least one argument for this redis lib call";
@@ -339,11 +339,11 @@ static const char *pack(lua_State *L, script *s) {
     }
     all = (all + 7) & ~(size_t)7;
     s->out.count = 0;
-    char *to = all <= s->used_max ? bytes_room(&s->out, all) : NULL;
+    char *to = all <= s->used_max ? bytes_reserve(&s->out, all) : NULL;
     if (!to) luaL_error(L, "not enough memory");
     memset(to + all - 8, 0, 8);
-    uint64_t words = (uint64_t)count;
-    memcpy(to, &words, 8);
+    uint64_t argument_count = (uint64_t)count;
+    memcpy(to, &argument_count, 8);
     uint32_t at = 8 + (uint32_t)count * 8;
     for (int i = 1; i <= count; i++) {
         size_t size;
@@ -358,15 +358,15 @@ static const char *pack(lua_State *L, script *s) {
     return NULL;
 }
 
-// With `asks` the node only answers whether the command would be allowed.
-static int command(lua_State *L, int raises, int asks) {
+// With `is_acl_check` the node only answers whether the command would be allowed.
+static int command(lua_State *L, int raises, int is_acl_check) {
     script *s = script_of(L);
     if (s->is_registering) {
         return fail(L, 1, "ERR redis.call/pcall can only be called inside a script invocation");
     }
     const char *wrong = pack(L, s);
     if (wrong) return fail(L, raises, wrong);
-    s->asks = asks;
+    s->is_acl_check = is_acl_check;
     script_leave(s, SCRIPT_CALLS);
     int is_error = s->reply && *s->reply == '-';
     push_reply(L, s->reply ? s->reply : "", s->reply_count);
@@ -594,10 +594,10 @@ static int math_random(lua_State *L) {
     if (bounds > 2) return luaL_error(L, "wrong number of arguments");
     double drawn = erand48(script_of(L)->random);
     if (bounds > 0) {
-        double least = bounds == 2 ? luaL_checkint(L, 1) : 1;
-        double choices = luaL_checkint(L, bounds) - least + 1;
+        double minimum = bounds == 2 ? luaL_checkint(L, 1) : 1;
+        double choices = luaL_checkint(L, bounds) - minimum + 1;
         luaL_argcheck(L, choices >= 1, bounds, "interval is empty");
-        drawn = least + floor(drawn * choices);
+        drawn = minimum + floor(drawn * choices);
     }
     lua_pushnumber(L, drawn);
     return 1;

@@ -182,9 +182,9 @@ static int guard_find(lua_State *L) {
     const char *text = luaL_checklstring(L, 1, &count);
     const char *wanted = luaL_checklstring(L, 2, &wanted_count);
     if (!lua_toboolean(L, 4) && strpbrk(wanted, "$%(*+-.?[^")) return guard_pattern(L);
-    lua_Integer place = luaL_optinteger(L, 3, 1);
-    if (place < 0) place += (lua_Integer)count + 1;
-    size_t skipped = place < 1 ? 0 : (size_t)place > count ? count : (size_t)place - 1;
+    lua_Integer start = luaL_optinteger(L, 3, 1);
+    if (start < 0) start += (lua_Integer)count + 1;
+    size_t skipped = start < 1 ? 0 : (size_t)start > count ? count : (size_t)start - 1;
     const char *found = memmem(text + skipped, count - skipped, wanted, wanted_count);
     if (!found) {
         lua_pushnil(L);

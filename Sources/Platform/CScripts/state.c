@@ -73,7 +73,7 @@ static void free_inside(script *s) { (void)s; }
 
 #include <ucontext.h>
 
-struct place {
+struct coroutine {
     ucontext_t context;
     void *fiber;
 };
@@ -89,7 +89,7 @@ static void enter(void) {
 }
 
 static int make_inside(script *s) {
-    struct place *inside = calloc(1, sizeof *inside), *outside = calloc(1, sizeof *outside);
+    struct coroutine *inside = calloc(1, sizeof *inside), *outside = calloc(1, sizeof *outside);
     s->inside = inside;
     s->outside = outside;
     if (!inside || !outside || getcontext(&inside->context) != 0) return 0;
@@ -104,7 +104,7 @@ static int make_inside(script *s) {
 }
 
 static void go_in(script *s) {
-    struct place *inside = s->inside, *outside = s->outside;
+    struct coroutine *inside = s->inside, *outside = s->outside;
     entering = s;
 #ifdef THREAD_SANITIZER
     outside->fiber = __tsan_get_current_fiber();
@@ -121,7 +121,7 @@ static void go_in(script *s) {
 }
 
 static void go_out(script *s) {
-    struct place *inside = s->inside, *outside = s->outside;
+    struct coroutine *inside = s->inside, *outside = s->outside;
 #ifdef THREAD_SANITIZER
     __tsan_switch_to_fiber(outside->fiber, 0);
 #endif
@@ -137,7 +137,7 @@ static void go_out(script *s) {
 
 static void free_inside(script *s) {
 #ifdef THREAD_SANITIZER
-    struct place *inside = s->inside;
+    struct coroutine *inside = s->inside;
     if (inside && inside->fiber) __tsan_destroy_fiber(inside->fiber);
 #endif
     free(s->inside);
@@ -200,7 +200,7 @@ static void *allocate(void *context, void *old, size_t old_bytes, size_t bytes) 
     return made;
 }
 
-char *bytes_room(struct bytes *b, size_t more) {
+char *bytes_reserve(struct bytes *b, size_t more) {
     if (more > b->capacity - b->count) {
         size_t capacity = b->capacity * 2 > b->count + more ? b->capacity * 2 : b->count + more;
         if (capacity < 256) capacity = 256;
@@ -217,7 +217,7 @@ char *bytes_room(struct bytes *b, size_t more) {
 }
 
 int bytes_add(struct bytes *b, const void *from, size_t count) {
-    char *to = bytes_room(b, count);
+    char *to = bytes_reserve(b, count);
     if (!to) return 0;
     if (count) memcpy(to, from, count);
     b->count += count;
@@ -428,7 +428,7 @@ static int describe(lua_State *L) {
 // The text of an error, on one line.
 static void write_error(script *s, const char *text, size_t count) {
     while (count && (text[count - 1] == '\n' || text[count - 1] == '\r')) count--;
-    char *to = bytes_room(&s->out, count + 3);
+    char *to = bytes_reserve(&s->out, count + 3);
     if (!to) return;
     *to++ = '-';
     for (size_t i = 0; i < count; i++) *to++ = text[i] == '\n' || text[i] == '\r' ? ' ' : text[i];
@@ -629,7 +629,7 @@ int script_run(script *s, uint64_t until_ns) {
 
 const void *script_words(const script *s) { return s->out.at; }
 
-int script_asks(const script *s) { return s->asks; }
+int script_asks(const script *s) { return s->is_acl_check; }
 
 int script_version(const script *s) { return s->reply_version; }
 

@@ -31,8 +31,8 @@ struct bytes {
     size_t count, capacity;
 };
 
-// Room for `more` bytes at the end; NULL: no memory.
-char *bytes_room(struct bytes *b, size_t more);
+// Reserves `more` bytes at the end; NULL: no memory.
+char *bytes_reserve(struct bytes *b, size_t more);
 int bytes_add(struct bytes *b, const void *from, size_t count);
 
 script *script_of(lua_State *L);
@@ -128,7 +128,7 @@ struct script {
     // Set only until the reply is a value of Lua. The timer does not interrupt the script meanwhile.
     const char *volatile reply;
     size_t reply_count;
-    int asks;
+    int is_acl_check;
     // Where cjson and cmsgpack put a text together.
     struct bytes scratch;
     struct {

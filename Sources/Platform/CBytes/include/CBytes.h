@@ -71,11 +71,11 @@ extern const uint16_t nt_crc16_double_steps[256];
 /// CRC-16/XMODEM: polynomial 0x1021, start 0, nothing reflected; 0x31C3 for "123456789".
 static inline uint16_t nt_crc16(const uint8_t *bytes, size_t count) {
     uint32_t crc = 0;
-    size_t place = 0;
-    for (; place + 1 < count; place += 2)
-        crc = nt_crc16_double_steps[(crc >> 8) ^ bytes[place]] ^
-              nt_crc16_steps[(crc & 0xFF) ^ bytes[place + 1]];
-    if (place < count) crc = (crc << 8 & 0xFFFF) ^ nt_crc16_steps[(crc >> 8) ^ bytes[place]];
+    size_t offset = 0;
+    for (; offset + 1 < count; offset += 2)
+        crc = nt_crc16_double_steps[(crc >> 8) ^ bytes[offset]] ^
+              nt_crc16_steps[(crc & 0xFF) ^ bytes[offset + 1]];
+    if (offset < count) crc = (crc << 8 & 0xFFFF) ^ nt_crc16_steps[(crc >> 8) ^ bytes[offset]];
     return (uint16_t)crc;
 }
 
@@ -96,13 +96,13 @@ NT_INLINE bool nt_word_has_brace(const uint8_t *bytes) {
 /// Whether one of the bytes is a `{`: eight at a time, for a call of memchr takes longer than most keys.
 static inline bool nt_has_brace(const uint8_t *bytes, size_t count) {
     if (count < 8) {
-        for (size_t place = 0; place < count; place++)
-            if (bytes[place] == '{') return true;
+        for (size_t offset = 0; offset < count; offset++)
+            if (bytes[offset] == '{') return true;
         return false;
     }
     // The last word may overlap the one before.
-    for (size_t place = 0; place + 8 < count; place += 8)
-        if (nt_word_has_brace(bytes + place)) return true;
+    for (size_t offset = 0; offset + 8 < count; offset += 8)
+        if (nt_word_has_brace(bytes + offset)) return true;
     return nt_word_has_brace(bytes + count - 8);
 }
 

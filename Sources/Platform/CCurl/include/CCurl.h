@@ -10,7 +10,7 @@ struct posts;
 // The kind of a request. Pushes never share a connection with webhooks, which may go to more addresses.
 enum { POSTS_PUSH = 1, POSTS_SECURE = 2 };
 
-// Asked before each connection. An IPv4 address comes in its mapped form. Returns 0 to refuse it.
+// Called before each connection. An IPv4 address comes in its mapped form. Returns 0 to refuse it.
 typedef int (*posts_check)(void *context, int kind, uint64_t high, uint64_t low, int is_ipv6);
 
 // `waker` is an eventfd that ends `posts_wait`. NULL: there is no descriptor or no memory.
@@ -26,7 +26,7 @@ void posts_wait(struct posts *, int timeout_ms);
 
 struct posts_result {
     uint64_t number;
-    // 0 without an answer. Then `is_refused` or `reason` says why.
+    // 0 without a reply. Then `is_refused` or `reason` says why.
     long status;
     // 0 without a Retry-After field.
     int64_t retry_after_s;

@@ -3,8 +3,8 @@
 // What a fatal signal leaves behind: one report on fd 2, and an exit status that shows the signal.
 
 // Installs the handlers and gives the calling thread its alternate stack. The build id and the
-// places of all loaded objects are read here, since the handler may not ask for them. `program` is
-// the name shown for the executable; both strings are copied and cut to 63 bytes.
+// addresses of all loaded objects are read here, since the handler may not ask for them. `program`
+// is the name shown for the executable; both strings are copied and cut to 63 bytes.
 void crash_install(const char *program, const char *version);
 
 // Core dumps off: memory holds tokens, keys and other people's records.

@@ -50,7 +50,7 @@ int script_run(script *s, uint64_t until_ns);
 
 // The command, packed as RESPWords are.
 const void *script_words(const script *s);
-// Whether the command is not to be carried out: the script asks whether it may be (1 or 0).
+// Whether the command is not to be executed: the script asks whether it may be (1 or 0).
 int script_asks(const script *s);
 // The RESP version that the command's reply has to have.
 int script_version(const script *s);
