@@ -21,8 +21,8 @@ def login(node, user, secret):
         headers={"Content-Type": "application/json"},
         method="POST",
     )
-    with urllib.request.urlopen(request) as answer:
-        return json.load(answer)["token"]
+    with urllib.request.urlopen(request) as reply:
+        return json.load(reply)["token"]
 
 
 async def count(node, steps):
@@ -30,19 +30,19 @@ async def count(node, steps):
     async with websockets.connect(f"ws://{node}/ws?access_token={token}") as socket:
         ids = itertools.count(1)
 
-        async def ask(op, **members):
+        async def call(op, **members):
             await socket.send(json.dumps({"id": next(ids), "op": op, "key": "count", **members}))
             return json.loads(await socket.recv())
 
-        record = (await ask("get")).get("record")
+        record = (await call("get")).get("record")
         for _ in range(steps):
             while True:
                 if record:
-                    answer = await ask("put", value=record["value"] + 1, ifMatch=record["version"])
+                    reply = await call("put", value=record["value"] + 1, ifMatch=record["version"])
                 else:
-                    answer = await ask("put", value=1, ifNoneMatch="*")
-                record = answer["record"]
-                if answer["status"] == 201:
+                    reply = await call("put", value=1, ifNoneMatch="*")
+                record = reply["record"]
+                if reply["status"] == 201:
                     break
         print(record["value"])
 

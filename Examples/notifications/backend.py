@@ -99,16 +99,16 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_GET(self):
         if self.path == "/":
-            self.answer(200, (HERE / "index.html").read_text().replace("NODE_ADDRESS", NODE), "text/html")
+            self.send_reply(200, (HERE / "index.html").read_text().replace("NODE_ADDRESS", NODE), "text/html")
         elif self.path == "/style.css":
-            self.answer(200, (HERE / "style.css").read_text(), "text/css")
+            self.send_reply(200, (HERE / "style.css").read_text(), "text/css")
         elif self.path == "/service-worker.js":
-            self.answer(200, (CLIENTS / "javascript/service-worker.js").read_text(), "text/javascript")
+            self.send_reply(200, (CLIENTS / "javascript/service-worker.js").read_text(), "text/javascript")
         elif self.path == "/me":
             session = sessions.get(self.cookie())
-            self.answer(200, json.dumps(session and describe(session)))
+            self.send_reply(200, json.dumps(session and describe(session)))
         else:
-            self.answer(404, "{}")
+            self.send_reply(404, "{}")
 
     def do_POST(self):
         body = json.loads(self.rfile.read(min(int(self.headers.get("Content-Length", 0)), 10_000)))
@@ -116,7 +116,7 @@ class Handler(BaseHTTPRequestHandler):
             self.post(body, sessions.get(self.cookie()))
         except (Refused, httpx.TransportError) as error:
             self.log_error("the node: %r", error)
-            self.answer(502, "{}")
+            self.send_reply(502, "{}")
 
     def post(self, body, session):
         user = next(
@@ -127,24 +127,24 @@ class Handler(BaseHTTPRequestHandler):
             sign_out(self.cookie())
             cookie = secrets.token_urlsafe()
             sessions[cookie] = Session(user, secrets.token_urlsafe(12))
-            self.answer(200, "{}", cookie=f"session={cookie}; HttpOnly; SameSite=Strict")
+            self.send_reply(200, "{}", cookie=f"session={cookie}; HttpOnly; SameSite=Strict")
         elif self.path == "/logout":
             sign_out(self.cookie())
-            self.answer(200, "{}", cookie="session=; Max-Age=0")
+            self.send_reply(200, "{}", cookie="session=; Max-Age=0")
         elif self.path == "/send" and session and body["to"] in USERS:
             send(session.user, USERS[body["to"]], body["text"])
-            self.answer(200, "{}")
+            self.send_reply(200, "{}")
         elif self.path == "/send" and session and body["to"] == "everybody" and session.user.is_staff:
             if errors := send_to_everybody(body["text"]):
                 self.log_error("not delivered: %r", errors)
-            self.answer(502 if errors else 200, "{}")
+            self.send_reply(502 if errors else 200, "{}")
         elif self.path == "/dismiss" and session and OFFSET.fullmatch(body["offset"]):
             dismiss(session.user, body["offset"])
-            self.answer(200, "{}")
+            self.send_reply(200, "{}")
         else:
-            self.answer(403, "{}")
+            self.send_reply(403, "{}")
 
-    def answer(self, status, text, kind="application/json", cookie=None):
+    def send_reply(self, status, text, kind="application/json", cookie=None):
         self.send_response(status)
         self.send_header("Content-Type", kind)
         self.send_header("Cache-Control", "no-store")

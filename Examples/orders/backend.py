@@ -71,20 +71,20 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         if self.path in FILES:
             name, kind = FILES[self.path]
-            self.answer(200, (HERE / name).read_text().replace("NODE_ADDRESS", PUBLIC_NODE), kind)
+            self.send_reply(200, (HERE / name).read_text().replace("NODE_ADDRESS", PUBLIC_NODE), kind)
         elif self.path == "/me":
-            self.answer(200, json.dumps(self.me()), "application/json", cache="no-store")
+            self.send_reply(200, json.dumps(self.me()), "application/json", cache="no-store")
         else:
-            self.answer(404, "There is no such page.")
+            self.send_reply(404, "There is no such page.")
 
     def do_POST(self):
         if self.path == "/login":
             self.sign_in()
         elif self.path == "/logout":
             sign_out(self.cookie())
-            self.answer(200, "", cookie="session=; Max-Age=0")
+            self.send_reply(200, "", cookie="session=; Max-Age=0")
         else:
-            self.answer(404, "There is no such page.")
+            self.send_reply(404, "There is no such page.")
 
     def me(self):
         session = sessions.get(self.cookie())
@@ -97,18 +97,18 @@ class Handler(BaseHTTPRequestHandler):
         form = dict(parse_qsl(self.rfile.read(length).decode()))
         customer = CUSTOMERS.get(form.get("user"))
         if not customer or customer.password != form.get("password"):
-            self.answer(403, "The name or the password is wrong.")
+            self.send_reply(403, "The name or the password is wrong.")
             return
         sign_out(self.cookie())
         cookie = secrets.token_urlsafe()
         sessions[cookie] = Session(customer, secrets.token_urlsafe(12))
-        self.answer(200, "", cookie=f"session={cookie}; HttpOnly; SameSite=Strict")
+        self.send_reply(200, "", cookie=f"session={cookie}; HttpOnly; SameSite=Strict")
 
     def cookie(self):
         cookie = SimpleCookie(self.headers.get("Cookie", "")).get("session")
         return cookie.value if cookie else None
 
-    def answer(self, status, text, kind="text/plain", cache="no-cache", cookie=None):
+    def send_reply(self, status, text, kind="text/plain", cache="no-cache", cookie=None):
         self.send_response(status)
         self.send_header("Content-Type", kind)
         self.send_header("Cache-Control", cache)
