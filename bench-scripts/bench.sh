@@ -69,7 +69,7 @@ mkdir -p "$results"
 bench() { taskset -c "$CLIENT_CPUS" "$BENCH" "$@"; }
 
 # Does a single request of this kind succeed?
-answers() { bench "$@" --requests 1 --connections 1 --timeout 1s --quiet --json 2>/dev/null |
+responds() { bench "$@" --requests 1 --connections 1 --timeout 1s --quiet --json 2>/dev/null |
     python3 -c 'import json,sys; sys.exit(json.load(sys.stdin)["figures"].get("replies_2xx", 0) != 1)' 2>/dev/null; }
 
 if [[ ! $TARGET ]]; then
@@ -80,7 +80,7 @@ if [[ ! $TARGET ]]; then
         >"$temp/log" 2>&1 &
     server=$!
     PID=$server
-    until answers get "$TARGET/health"; do
+    until responds get "$TARGET/health"; do
         if ((SECONDS >= ready_seconds_max)) || ! kill -0 "$server" 2>/dev/null; then
             echo "bench.sh: the server does not answer" >&2
             tail -n 5 "$temp/log" >&2
@@ -121,8 +121,8 @@ run health-half get "$TARGET/health" --rate "$(rate_of health | awk '{ print int
 table=(--keys "$KEYS" --size "$SIZE")
 user=()
 export NEEDLETAIL_BENCH_SECRET=${NEEDLETAIL_BENCH_SECRET:-canonical-workload}
-if ! answers put "$TARGET" && answers put "$TARGET" --user bench; then user=(--user bench); fi
-if answers put "$TARGET" "${user[@]}"; then
+if ! responds put "$TARGET" && responds put "$TARGET" --user bench; then user=(--user bench); fi
+if responds put "$TARGET" "${user[@]}"; then
     run put put "$TARGET" "${table[@]}" "${user[@]}"
     run get get "$TARGET" "${table[@]}" "${user[@]}" --fill
     run mixed-zipf mixed "$TARGET" "${table[@]}" "${user[@]}" --distribution zipf --reads 0.9
@@ -131,7 +131,7 @@ if answers put "$TARGET" "${user[@]}"; then
 else
     missing+=(put get mixed-zipf push)
 fi
-if answers resp "$TARGET" --command ping; then
+if responds resp "$TARGET" --command ping; then
     run resp-set resp "$TARGET" "${table[@]}" --command set
     run resp-get resp "$TARGET" "${table[@]}" --command get
     run resp-get-p16 resp "$TARGET" "${table[@]}" --command get --pipeline 16
@@ -159,14 +159,14 @@ for name in sys.argv[2:]:
     figures, latencies = result["figures"], result["latencies_ns"]
     rows = [(name, k) for k in ("latency", "read", "write", "delivery", "by the kernel", "last listener")
             if k in latencies]
-    for place, (_, kind) in enumerate(rows):
+    for index, (_, kind) in enumerate(rows):
         l = latencies[kind]
-        label = name if place == 0 and kind == "latency" else f"{name} {kind}" if place == 0 else f"  {kind}"
+        label = name if index == 0 and kind == "latency" else f"{name} {kind}" if index == 0 else f"  {kind}"
         line = f"{label:14}"
         rate = figures.get("rate", figures.get("delivery_rate", 0))
-        line += f"{rate:11,.0f}" if place == 0 else " " * 11
+        line += f"{rate:11,.0f}" if index == 0 else " " * 11
         line += "".join(f"{time(l[p]):>9}" for p in ("p50", "p99", "p99.9", "max"))
-        if place == 0 and "server.cpu" in figures:
+        if index == 0 and "server.cpu" in figures:
             each = figures.get("server.cpu_user", 0) + figures.get("server.cpu_system", 0)
             line += f"{figures['server.cpu']:11.0f}%{each:8.2f}{figures.get('server.rss', 0) / 2**20:9.1f}"
             line += f"{max(figures.get('generator.cpu', 0), figures.get('listening.cpu', 0)):10.0f}%"

@@ -96,7 +96,9 @@ def load(kind, node, *options, launcher=()):
     if "--requests" not in options:
         command += ["--duration", f"{SECONDS}s", "--warmup", "500ms", "--size", len(VALUE)]
     found = json.loads(
-        subprocess.check_output([str(word) for word in [*command, *options]], env={"NEEDLETAIL_BENCH_SECRET": ADMIN})
+        subprocess.check_output(
+            [str(argument) for argument in [*command, *options]], env={"NEEDLETAIL_BENCH_SECRET": ADMIN}
+        )
     )
     assert found["figures"].keys() & {"replies_4xx", "replies_5xx"} == set()
     return found
@@ -124,18 +126,18 @@ def p99(times):
     return sorted(times)[len(times) * 99 // 100]
 
 
-def delays_ms(nodes, admin, listeners, rate, seconds):
-    """How long events take. Each listener has its own key, which is written on the node before its own."""
+def delays_ms(nodes, admin, subscribers, rate, seconds):
+    """How long events take. Each subscriber has its own key, which is written on the node before its own."""
     with ExitStack() as stack, selectors.DefaultSelector() as selector:
         writers = [stack.enter_context(closing(Connection(node))) for node in nodes]
-        streams = [stack.enter_context(closing(listen(nodes[(key + 1) % 3], key))) for key in range(listeners)]
+        streams = [stack.enter_context(closing(listen(nodes[(key + 1) % 3], key))) for key in range(subscribers)]
         for peer in writers + streams:
             selector.register(peer.socket, selectors.EVENT_READ, peer)
         time.sleep(1)
-        sent, heard, began, count = [], 0, now(), rate * seconds
-        while heard < count:
+        sent, received, began, count = [], 0, now(), rate * seconds
+        while received < count:
             if len(sent) < count and now() >= began + len(sent) / rate:
-                key = len(sent) % listeners
+                key = len(sent) % subscribers
                 put = encode_request("PUT", f"/live/key/{key}", {"value": len(sent)}, admin)
                 sent.append(now())
                 writers[key % 3].send(put)
@@ -147,10 +149,10 @@ def delays_ms(nodes, admin, listeners, rate, seconds):
                     continue
                 *lines, peer.unread = (peer.unread + piece).split(b"\n")
                 for number in values(lines):
-                    heard += 1
+                    received += 1
                     yield 1000 * (arrived - sent[number])
             if now() > began + seconds + 30:
-                assert heard == count
+                assert received == count
 
 
 def heard():
@@ -269,7 +271,8 @@ def times_ms(write, clients):
 class Etcd(Server):
     """One member of etcd, through its JSON gateway."""
 
-    #: etcd drops a write that it has passed to a dead leader, and says so only after seconds. So the client repeats it.
+    #: etcd drops a write that it has forwarded to a dead leader, and says so only after seconds.
+    #: So the client repeats it.
     put_wait_s = 0.05
 
     def __init__(self, port, ports, folder, options):
@@ -301,10 +304,10 @@ class Etcd(Server):
     def call(self, path, wait_s=5, **texts):
         fields = {name: base64.b64encode(text.encode()).decode() for name, text in texts.items()}
         with closing(Connection(self, wait_s)) as http:
-            answer = http.request("POST", "/v3/" + path, fields)
-        if answer.status != 200:
-            raise ConnectionError(f"etcd answered {answer}")
-        return answer.json
+            reply = http.request("POST", "/v3/" + path, fields)
+        if reply.status != 200:
+            raise ConnectionError(f"etcd answered {reply}")
+        return reply.json
 
     def status(self):
         return self.call("maintenance/status")
@@ -313,8 +316,8 @@ class Etcd(Server):
         return self.call("kv/put", self.put_wait_s, key=key, value="1")
 
     def keys(self, prefix):
-        answer = eventually(lambda: self.call("kv/range", key=prefix, range_end=prefix + "~"), "etcd lists no keys")
-        return [base64.b64decode(record["key"]).decode() for record in answer.get("kvs", [])]
+        reply = eventually(lambda: self.call("kv/range", key=prefix, range_end=prefix + "~"), "etcd lists no keys")
+        return [base64.b64decode(record["key"]).decode() for record in reply.get("kvs", [])]
 
 
 @contextmanager
@@ -400,9 +403,9 @@ def append_request(inbox, token, has_key=True, table="inbox", value=VALUE):
     return encode_request("POST", f"/{table}/append/{inbox}", {"value": value}, token, headers)
 
 
-def check_written(answer):
-    if answer.status not in (200, 201):
-        sys.exit(f"a write was answered with {answer}")
+def check_written(reply):
+    if reply.status not in (200, 201):
+        sys.exit(f"a write was answered with {reply}")
 
 
 def write_ms(http, text):
@@ -440,12 +443,12 @@ def report_append_delays(nodes, admin):
 
 
 def report_append_rates(nodes):
-    def append_rate(place):
-        connections = len(range(place, 64, len(nodes)))
+    def append_rate(index):
+        connections = len(range(index, 64, len(nodes)))
         # With equal seeds, all generators would choose the same inbox at the same time.
         return load(
             "put",
-            nodes[place],
+            nodes[index],
             "--publish-method",
             "POST",
             "--publish-path",
@@ -569,24 +572,24 @@ class Audience:
 
     def __init__(self, nodes, count):
         self.nodes, self.selector, self.away_max = nodes, selectors.DefaultSelector(), 0
-        self.all = [SimpleNamespace(key=key, place=key, id=None, value=None, retry=1) for key in range(count)]
-        self.away, self.unanswered = [], set()
+        self.all = [SimpleNamespace(key=key, node_index=key, id=None, value=None, retry=1) for key in range(count)]
+        self.away, self.connecting = [], set()
         for one in self.all:
             assert self.connect(one) is True
-        while self.unanswered:
+        while self.connecting:
             self.turn()
         self.away_max = 0
 
     def connect(self, one):
-        one.place, one.due = one.place + 1, now()
+        one.node_index, one.due = one.node_index + 1, now()
         with suppress(OSError):
-            one.stream = subscribe(self.nodes[one.place % 3], one.key, one.id)
+            one.stream = subscribe(self.nodes[one.node_index % 3], one.key, one.id)
             self.selector.register(one.stream.socket, selectors.EVENT_READ, one)
-            self.unanswered.add(one.key)
+            self.connecting.add(one.key)
             return True
 
     def take(self, one, piece):
-        self.unanswered.discard(one.key)
+        self.connecting.discard(one.key)
         *lines, one.stream.unread = (one.stream.unread + piece).split(b"\n")
         for line in lines:
             name, _, text = line.decode().partition(": ")
@@ -608,7 +611,7 @@ class Audience:
                 one.stream.close()
                 one.due = now() + one.retry
                 self.away.append(one)
-        self.away_max = max(self.away_max, len(self.away) + len(self.unanswered))
+        self.away_max = max(self.away_max, len(self.away) + len(self.connecting))
         self.away = [one for one in self.away if now() < one.due or not self.connect(one)]
 
 
@@ -625,9 +628,9 @@ def rolling():
 
         def write():
             """Each write also makes a key of its own, so that a later write cannot hide its loss."""
-            place, began = 0, now()
+            node_index, began = 0, now()
             while True:
-                with suppress(OSError), closing(Connection(nodes[place % 3])) as http:
+                with suppress(OSError), closing(Connection(nodes[node_index % 3])) as http:
                     while True:
                         number = len(acknowledged)
                         time.sleep(max(0, began + number / 250 - now()))
@@ -641,7 +644,7 @@ def rolling():
                             return
                 if restarts.done() and restarts.exception():
                     return
-                place += 1
+                node_index += 1
 
         restarts = pool.submit(restart)
         writes = pool.submit(write)
@@ -835,7 +838,7 @@ if __name__ == "__main__":
     parts = {
         part.__name__: part for part in [heard, eventual, home, strong, appends, small, rolling, join, start, failover]
     }
-    names = [word for word in sys.argv[1:] if word != "--smoke"] or list(parts)
+    names = [argument for argument in sys.argv[1:] if argument != "--smoke"] or list(parts)
     if set(names) - set(parts):
         sys.exit(__doc__)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))

@@ -52,7 +52,7 @@ home=${DIR:-$temp}/durable
 mkdir -p "$home"
 figures=$temp/figures
 touch "$figures"
-say() { echo "$script: $*" >&2; }
+progress() { echo "$script: $*" >&2; }
 # A value on the list that the last part reads: NAME VALUE.
 note() { echo "$@" >>"$figures"; }
 # One figure of a JSON result.
@@ -88,7 +88,7 @@ if has policies; then
     for depth in 1 16; do
         for ((round = 1; round <= ROUNDS; round++)); do
             for name in ${BASELINE:+base} no everysec; do
-                say "policies, $name, P$depth, round $round"
+                progress "policies, $name, P$depth, round $round"
                 note "policy.$name.$depth $(puts $name 50 $depth | of 'f["rate"]')"
             done
         done
@@ -102,7 +102,7 @@ if has always; then
     start_needletail always --shards 1 --io "$IO" --fsync always
     token always
     for ((round = 1; round <= ROUNDS; round++)); do
-        say "always, round $round"
+        progress "always, round $round"
         # A record is the value, its key and some thirty bytes more.
         read -r rate p50 _ < <(taskset -c "$SERVER_CPUS" .build/floor-sync "$home" $((SIZE + 52)) "$SECONDS_EACH")
         note "floor.rate $rate"
@@ -136,7 +136,7 @@ snapshot() { # snapshot NAME: returns when it is written
     token=$(curl -s -m 10 -H 'Content-Type: application/json' -d "{\"secret\":\"$ADMIN_PASSWORD\"}" "http://127.0.0.1:${port[$1]}/auth/admin" |
         python3 -c 'import json,sys; print(json.load(sys.stdin)["token"])') || fail "no admin's token"
     local code deadline=$((SECONDS + 300))
-    # One may be under way, as the log has grown: 409 then, or no answer in time.
+    # One may be under way, as the log has grown: 409 then, or no reply in time.
     while true; do
         : >"$temp/snapshot"
         code=$(curl -s -m 300 -o "$temp/snapshot" -w '%{http_code}' -X POST -H "Authorization: Bearer $token" \
@@ -203,7 +203,7 @@ redis_started() { # redis with the same records, and a dump of them
 }
 
 if has start; then
-    say "start: 100,000 records"
+    progress "start: 100,000 records"
     wipe kept
     needletail_command kept --shards 1 --fsync everysec
     start kept --ready is_ready "${command[@]}"
@@ -228,7 +228,7 @@ if has start; then
 fi
 
 if has million || has snapshot; then
-    say "$MANY records"
+    progress "$MANY records"
     wipe kept
     needletail_command kept --shards 1 --fsync everysec
     start kept --ready is_ready "${command[@]}"
@@ -255,7 +255,7 @@ if has snapshot; then
             --duration "$1" --warmup 200ms --quiet --json
     }
     for ((round = 1; round <= ROUNDS; round++)); do
-        say "snapshot, round $round"
+        progress "snapshot, round $round"
         rss=$(awk '/VmRSS/ { print $2 }' "/proc/${pid[kept]}/status")
         read -r long0 _ < <(turns)
         note "snapshot.without.p99 $(gets "$SECONDS_EACH" | of 'l["latency"]["p99"]')"
@@ -273,11 +273,11 @@ if has snapshot; then
         note "snapshot.seconds $(awk -v ns=$(($(date +%s%N) - began)) 'BEGIN { print ns / 1e9 }')"
         wait "$during"
         read -r long2 _ < <(turns)
-        most=$(awk '/VmHWM/ { print $2 }' "/proc/${pid[kept]}/status")
+        peak_rss=$(awk '/VmHWM/ { print $2 }' "/proc/${pid[kept]}/status")
         note "snapshot.during.p99 $(of 'l["latency"]["p99"]' <"$temp/during")"
         note "snapshot.long-turns.without $((long1 - long0))"
         note "snapshot.long-turns.during $((long2 - long1))"
-        note "snapshot.rss $(awk -v a="$most" -v b="$rss" 'BEGIN { print a / b }')"
+        note "snapshot.rss $(awk -v a="$peak_rss" -v b="$rss" 'BEGIN { print a / b }')"
     done
 fi
 
@@ -296,7 +296,7 @@ stop kept
 rm -rf "$home/kept"
 
 if has replay; then
-    say "replay: $MANY records in the log alone"
+    progress "replay: $MANY records in the log alone"
     for ((round = 1; round <= ROUNDS; round++)); do
         wipe kept
         needletail_command kept --shards "$(nproc)" --fsync everysec
@@ -347,10 +347,10 @@ def skip(text): print(f"SKIP  {text}: not run")
 
 if has("baseline"):
     base = figures["baseline"][0]
-    words = "no journal" if base == "base" else "--fsync no, which stands for no journal"
-    for depth, least in ((1, 0.85), (16, 0.6)):
+    baseline_name = "no journal" if base == "base" else "--fsync no, which stands for no journal"
+    for depth, minimum in ((1, 0.85), (16, 0.6)):
         got = ratio(f"policy.everysec.{depth}", f"policy.{base}.{depth}")
-        bar(f"everysec beside {words}, P{depth}: at least {least}", got >= least, f"{got:.2f} ({mid(f'policy.everysec.{depth}'):,.0f} and {mid(f'policy.{base}.{depth}'):,.0f} PUT/s)")
+        bar(f"everysec beside {baseline_name}, P{depth}: at least {minimum}", got >= minimum, f"{got:.2f} ({mid(f'policy.everysec.{depth}'):,.0f} and {mid(f'policy.{base}.{depth}'):,.0f} PUT/s)")
 else: skip("everysec beside no journal")
 if has("always.50.rate"):
     got = ratio("always.50.rate", "always.1.rate")
@@ -360,8 +360,8 @@ if has("always.50.rate"):
 else: skip("always")
 if has("start.ms"):
     bar("100,000 records: storage.db at most 10 MB", mid("start.storage") <= 10e6 and mid("start.storage") > 0, mib(mid("start.storage")))
-    most = max(mid("start.directory"), mid("start.allocated"))
-    bar("100,000 records: the directory after a drain at most 12 MB", most <= 12e6, f"{mib(mid('start.directory'))}, {mib(mid('start.allocated'))} allocated; redis' dump {mib(mid('redis.dump'))}")
+    largest = max(mid("start.directory"), mid("start.allocated"))
+    bar("100,000 records: the directory after a drain at most 12 MB", largest <= 12e6, f"{mib(mid('start.directory'))}, {mib(mid('start.allocated'))} allocated; redis' dump {mib(mid('redis.dump'))}")
     bar("100,000 records: start to ready at most 100 ms", mid("start.ms") <= 100, f"{mid('start.ms'):.1f} ms")
     bar("100,000 records: start to ready at most redis-server's", ratio("start.ms", "start.redis.ms") <= 1, f"{ratio('start.ms', 'start.redis.ms'):.2f} of its {mid('start.redis.ms'):.1f} ms")
 else: skip("100,000 records")

@@ -63,15 +63,15 @@ def busy_s(node):
     return sum(int(open(f"{tasks}/{task}/schedstat").read().split()[0]) for task in os.listdir(tasks)) / 1e9
 
 
-def ask_all(node, status, requests):
+def send_all(node, status, requests):
     """Over 64 connections, because each waits for one request about hooks at a time."""
     links = [Connection(node) for _ in range(64)]
     for first in range(0, COUNT, 64):
         for number, link in zip(range(first, COUNT), links):
             link.send(requests(number))
         for _, link in zip(range(first, COUNT), links):
-            if (answer := link.read()).status != status:
-                raise AssertionError(f"the node answered {answer}")
+            if (reply := link.read()).status != status:
+                raise AssertionError(f"the node answered {reply}")
     for link in links:
         link.close()
 
@@ -131,9 +131,9 @@ def push_hooks(node, plain):
         return encode_request("PUT", "/hooks/browser", body, user(number))
 
     empty = resident_mb(node)
-    ask_all(node, 200, lambda number: encode_request("GET", "/hooks", token=user(number)))
+    send_all(node, 200, lambda number: encode_request("GET", "/hooks", token=user(number)))
     known = resident_mb(node)
-    ask_all(node, 201, hook)
+    send_all(node, 201, hook)
     until(
         lambda: (
             f"needletail_hooks {COUNT}\n".encode()
@@ -146,7 +146,7 @@ def push_hooks(node, plain):
     print(
         f"{COUNT:,} push hooks take {taken:.1f} MB (bar: 100 MB for 100,000); their users and tokens took {known - empty:.1f} MB before"
     )
-    ask_all(plain, 200, lambda number: encode_request("GET", "/hooks", token=user(number)))
+    send_all(plain, 200, lambda number: encode_request("GET", "/hooks", token=user(number)))
     for prefix in ["session/", "inbox/guest-"]:
         pairs = [(write_ns(node, prefix), write_ns(plain, prefix)) for _ in range(7)]
         beside, without = (statistics.median(times) for times in zip(*pairs))

@@ -78,11 +78,11 @@ def notify_all(node, users, keep, headers=()):
     with closing(Connection(node)) as http:
         for first in range(0, users, BATCH_KEYS_MAX):
             keys = [str(user) for user in range(first, min(users, first + BATCH_KEYS_MAX))]
-            answer = http.expect(
+            reply = http.expect(
                 200, "POST", "/inbox/append" + retention(keep), {"keys": keys, "value": NOTIFICATION}, BACKEND, headers
             )
-            if b'"errors":{}' not in answer.body:
-                raise AssertionError(f"the node refused a notification: {next(iter(answer.json['errors'].values()))}")
+            if b'"errors":{}' not in reply.body:
+                raise AssertionError(f"the node refused a notification: {next(iter(reply.json['errors'].values()))}")
 
 
 def fill(node, users, keep):

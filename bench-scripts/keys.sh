@@ -50,11 +50,11 @@ reply_bytes=$(curl -si "http://127.0.0.1:${port[one]}/bench/key/key00000042" | w
 start ceiling .build/ceiling "${port[ceiling]}" "$reply_bytes"
 echo "a reply has $reply_bytes bytes; $KEYS keys, $CONNECTIONS connections, $IO"
 
-# run NAME TARGET WORD DEPTH [OPTION…]: appends a line of JSON to $temp/runs.
+# run NAME TARGET SUBCOMMAND DEPTH [OPTION…]: appends a line of JSON to $temp/runs.
 run() {
-    local name=$1 target=$2 word=$3 depth=$4 before after
+    local name=$1 target=$2 subcommand=$3 depth=$4 before after
     before=$(awk '{ print $14 + $15 }' "/proc/${pid[$target]}/stat")
-    bench "$word" "127.0.0.1:${port[$target]}" --keys "$KEYS" --size $((SIZE - 2)) \
+    bench "$subcommand" "127.0.0.1:${port[$target]}" --keys "$KEYS" --size $((SIZE - 2)) \
         --pipeline "$depth" --duration "$SECONDS_EACH" --warmup 0 --connections "$CONNECTIONS" \
         --quiet --json "${@:5}" >"$temp/run"
     after=$(awk '{ print $14 + $15 }' "/proc/${pid[$target]}/stat")
@@ -163,10 +163,10 @@ print("under callgrind, on epoll:")
 print("\n".join("  " + line for line in instructions.splitlines()))
 print()
 failed = False
-def bar(name, got, least, note=""):
+def bar(name, got, minimum, note=""):
     global failed
-    failed |= not got >= least
-    print(f"{'PASS' if got >= least else 'FAIL'}  {name}: {got:.2f}, at least {least:.2f}{note}")
+    failed |= not got >= minimum
+    print(f"{'PASS' if got >= minimum else 'FAIL'}  {name}: {got:.2f}, at least {minimum:.2f}{note}")
 by_cpu = lambda name, depth: f"  (by server CPU {1 / ratio(name, 'ceiling', depth, 'cpu'):.2f})"
 bar(f"GET of real keys against the ceiling, P1, {io}", ratio("get", "ceiling", 1), 0.92, by_cpu("get", 1))
 bar(f"GET of real keys against the ceiling, P16, {io}", ratio("get", "ceiling", 16), 0.75, by_cpu("get", 16))

@@ -58,10 +58,10 @@ done
 
 # or_skip NEED COMMAND…
 or_skip() {
-    local said
-    said=$("${@:2}" 2>&1) && return
+    local output
+    output=$("${@:2}" 2>&1) && return
     echo "0 passed, 0 failed, 1 skipped"
-    echo "skipped $script: the link needs $1 ($said)"
+    echo "skipped $script: the link needs $1 ($output)"
     exit 77
 }
 
@@ -101,7 +101,7 @@ results=$temp/results
 mkdir "$results"
 "$NEEDLETAIL" cert --out "$temp" >/dev/null
 
-# begin CASE SERVER: starts the server. Sets its $target, and $words for the generator's listeners and writers.
+# begin CASE SERVER: starts the server. Sets its $target, and $generator_options for the generator's subscribers and writers.
 begin() {
     local shards=1 cpus=$SERVER_CPUS more=()
     target=$server_address:${port[$2]}
@@ -109,7 +109,7 @@ begin() {
         start_nchan nchan "listen $nchan_tls_port ssl backlog=4096; ssl_protocols TLSv1.3;
             ssl_certificate $temp/cert.pem; ssl_certificate_key $temp/key.pem;"
         [[ $1 != busy-tls ]] || target=$server_address:$nchan_tls_port
-        words=(--publish-method POST --body raw --subscribe-path '/sub/{key}' --publish-path '/pub/{key}')
+        generator_options=(--publish-method POST --body raw --subscribe-path '/sub/{key}' --publish-path '/pub/{key}')
         return
     fi
     [[ $2 != paced ]] || more+=(--bandwidth ${megabits}Mbit)
@@ -118,7 +118,7 @@ begin() {
     ADMIN_PASSWORD=$NEEDLETAIL_BENCH_SECRET SERVER_CPUS=$cpus \
         start_needletail "$2" --shards $shards "${more[@]}" "${options[@]}"
     sign_in "$2"
-    words=("${auth[@]}")
+    generator_options=("${auth[@]}")
 }
 
 # end CASE SERVER
@@ -163,7 +163,7 @@ count_link() {
 
 # push RUN
 push() {
-    generate "$1" push "$target" "${words[@]}" --listeners "$LISTENERS" --keys "$LISTENERS" \
+    generate "$1" push "$target" "${generator_options[@]}" --listeners "$LISTENERS" --keys "$LISTENERS" \
         --rate $((LISTENERS / 5)) --duration "$SECONDS_EACH"
     collect "$1"
 }
@@ -172,12 +172,12 @@ push() {
 broadcast() {
     local path=/bench/subscribe/key00000000
     [[ $2 != nchan ]] || path=/sub/key00000000
-    # One more listener shows an event's bytes. The link's counters would include those that were sent twice.
+    # One more subscriber shows an event's bytes. The link's counters would include those that were sent twice.
     curl -sN --raw -H 'Accept: text/event-stream' "http://127.0.0.1:${port[$2]}$path" >"$results/$1.stream" &
     pid[curl]=$!
     disown
     count_link "$1.link"
-    generate "$1" push "$target" "${words[@]}" --listeners "$LISTENERS" --keys 1 --rate 1 --arrivals even \
+    generate "$1" push "$target" "${generator_options[@]}" --listeners "$LISTENERS" --keys 1 --rate 1 --arrivals even \
         --duration $((SECONDS_EACH * 2))
     collect "$1"
     count_link "$1.link"
@@ -187,7 +187,7 @@ broadcast() {
 # flood RUN SERVER: `busy` times GETs and a quiet topic too, but on threads that wait for those that read the flood.
 # So two more generators take these times, and the flood goes on until they have ended.
 flood() {
-    local listeners=$((LISTENERS / 5)) tls=() reads=() topic=() read_path=
+    local subscribers=$((LISTENERS / 5)) tls=() reads=() topic=() read_path=
     [[ $1 != busy-tls.* ]] || tls=(--tls)
     # Without a pipeline, requests would pile up in the generator as soon as a reply takes 40 ms.
     local others=(--rate 100 --arrivals even --connections 4 --pipeline 64)
@@ -196,20 +196,20 @@ flood() {
         read_path=/health
         topic=(--subscribe-path '/sub/other-{key}' --publish-path '/pub/other-{key}')
     else
-        words+=(--messages)
+        generator_options+=(--messages)
         reads=("${auth[@]}" --table reads --keys 16 --fill)
         topic=(--table other)
     fi
-    generate "$1" busy "$target$read_path" "${words[@]}" "${tls[@]}" --flood --listeners $listeners \
+    generate "$1" busy "$target$read_path" "${generator_options[@]}" "${tls[@]}" --flood --listeners $subscribers \
         --warmup 0 --duration 1h --pid "${pid[$2]}"
     # The writer connects when all streams are open.
     local deadline=$((SECONDS + 60))
-    until (($(ss -Htn state established dst $client_address | wc -l) > listeners)); do
+    until (($(ss -Htn state established dst $client_address | wc -l) > subscribers)); do
         ((SECONDS < deadline)) && kill -0 "${pid[$1]}" 2>/dev/null || fail "$1: the listeners could not connect"
         sleep 0.1
     done
     generate "$1.get" get "$target$read_path" "${reads[@]}" "${others[@]}"
-    generate "$1.quiet" push "$target" "${words[@]}" "${topic[@]}" --listeners 1 "${others[@]}"
+    generate "$1.quiet" push "$target" "${generator_options[@]}" "${topic[@]}" --listeners 1 "${others[@]}"
     sleep 1
     count_link "$1.link"
     # Unlike a command in the foreground, `wait` lets a signal end the script at once.

@@ -68,7 +68,7 @@ python3 - "$temp/results" "$ROUNDS" "$LOGS" "$LISTENERS" $PARTS <<'PYTHON'
 import json, sys
 from statistics import median
 
-folder, rounds, logs, listeners, *parts = sys.argv[1:]
+folder, rounds, logs, subscribers, *parts = sys.argv[1:]
 failed = False
 
 def runs(name): return [json.load(open(f"{folder}/{name}.{number + 1}")) for number in range(int(rounds))]
@@ -87,7 +87,7 @@ def all_arrive(appends):
 def crowd(protocol):
     entries, messages = ([figure(run, "server.cpu_delivery") for run in runs(f"crowd.{protocol}.{kind}")] for kind in ("log", "messages"))
     ratio = median(entry / message if entry and message else float("inf") for entry, message in zip(entries, messages))
-    bar(f"{listeners} listeners over {protocol}, an entry costs at most 1.4 times a message", ratio <= 1.4,
+    bar(f"{subscribers} listeners over {protocol}, an entry costs at most 1.4 times a message", ratio <= 1.4,
         f"{ratio:.2f} ({median(entries):.0f} and {median(messages):.0f} ns a delivery)")
     all_arrive(runs(f"crowd.{protocol}.log"))
 

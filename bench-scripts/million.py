@@ -59,9 +59,9 @@ def requests(first):
     """The first request puts its fields into the table of HPACK, and the others refer to them."""
     fields = b"\x41" + literal(b"node") + b"\x53" + literal(b"text/event-stream") + b"\x58" + literal(b"no-cache")
     frames = []
-    for place in range(STREAMS_PER_SOCKET):
-        path = literal(b"/default/subscribe/" + key(first + place))
-        frames.append(frame(HEADERS, END_HEADERS | END_STREAM, 2 * place + 1, b"\x82\x86\x04" + path + fields))
+    for index in range(STREAMS_PER_SOCKET):
+        path = literal(b"/default/subscribe/" + key(first + index))
+        frames.append(frame(HEADERS, END_HEADERS | END_STREAM, 2 * index + 1, b"\x82\x86\x04" + path + fields))
         fields = b"\xc0\xbf\xbe"
     return b"".join(frames)
 
@@ -164,10 +164,10 @@ def drain(sockets):
 def measure(node):
     figures, part = {}, COUNT / 1e6
 
-    def judge(name, value, unit, most=None, least=None):
-        holds = value <= most if least is None else value >= least
+    def judge(name, value, unit, maximum=None, minimum=None):
+        holds = value <= maximum if minimum is None else value >= minimum
         figures[name] = {"value": value, "unit": unit, "holds": holds}
-        bar = f"at most {most:g}" if least is None else f"at least {least}"
+        bar = f"at most {maximum:g}" if minimum is None else f"at least {minimum}"
         print(f"{name:24}{round(value, 3):>12} {unit:6}{bar:20}{'PASS' if holds else 'FAIL'}", flush=True)
 
     time.sleep(1)
@@ -177,9 +177,9 @@ def measure(node):
     cores, beats = idle(sockets)
     megabytes = resident_megabytes(node)
     judge("idle load", cores, "cores", IDLE_CORES_MAX * part)
-    judge("heartbeats", beats, "", least=COUNT)
+    judge("heartbeats", beats, "", minimum=COUNT)
     delays = write(sockets)
-    judge("events", len(delays), "", least=WRITING_S * WRITES_PER_S)
+    judge("events", len(delays), "", minimum=WRITING_S * WRITES_PER_S)
     delays = delays or [float("inf")]
     judge("p99 to the listener", delays[len(delays) * 99 // 100], "ms", P99_MS_MAX)
     print(f"  median {delays[len(delays) // 2]:.3f} ms, longest {delays[-1]:.3f} ms")
@@ -188,7 +188,7 @@ def measure(node):
     print(f"  {megabytes / part:.0f} bytes a stream")
     seconds, byes = drain(sockets)
     judge("drain", seconds, "s", DRAIN_S_MAX)
-    judge("goodbyes", byes, "", least=COUNT)
+    judge("goodbyes", byes, "", minimum=COUNT)
     if node.process.poll() != 0:
         sys.exit(f"SIGTERM did not end the node well:\n{node.log()}")
     return figures
@@ -204,7 +204,7 @@ def main():
     if os.cpu_count() < 2:
         server_cpus = client_cpus = "0"
     subprocess.run(["taskset", "-pc", client_cpus, str(os.getpid())], check=True, stdout=subprocess.DEVNULL)
-    # Each stream counts 1 KiB, and listeners never get all of it.
+    # Each stream counts 1 KiB, and subscribers never get all of it.
     options = ["--client-memory", f"{max(256, COUNT * 3 // 2 >> 10)}MiB", "--heartbeat", str(HEARTBEAT_S)]
     with (
         tempfile.TemporaryDirectory() as home,

@@ -3,7 +3,7 @@
 
 Each of the CLIENTS (5,000) joins a channel of its own, and a backend triggers 300 signed events a second. A delay runs
 from the moment that a trigger was due until the kernel had the event for its client. The memory of a client is
-compared with that of a native WebSocket listener, on another node with the same settings.
+compared with that of a native WebSocket subscriber, on another node with the same settings.
 
   NEEDLETAIL_BINARY   the server                                   (.build/release/needletail)
   SECONDS_EACH        how long events are triggered                (10)
@@ -64,23 +64,23 @@ def connect(node):
     return link
 
 
-def expect(link, word):
-    heard = b""
-    while word not in heard:
-        heard += link.recv(4096) or sys.exit(f"expected {word}, but the node closed after {heard}")
+def expect(link, expected):
+    received = b""
+    while expected not in received:
+        received += link.recv(4096) or sys.exit(f"expected {expected}, but the node closed after {received}")
 
 
-def upgrade(node, path, word):
+def upgrade(node, path, expected):
     link = connect(node)
     link.sendall(
         f"GET {path} HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
         "Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n".encode()
     )
-    expect(link, word)
+    expect(link, expected)
     return link
 
 
-def native_listener(node, number):
+def native_subscriber(node, number):
     return upgrade(node, f"/bench/subscribe/channel-{number}", b" 101 ")
 
 
@@ -150,7 +150,7 @@ def delays_ms(backend, clients):
 
 
 with fresh_node() as (node, stack):
-    native_bytes = open_all(node, stack, native_listener)[1]
+    native_bytes = open_all(node, stack, native_subscriber)[1]
 with fresh_node() as (node, stack):
     clients, pusher_bytes = open_all(node, stack, pusher_client)
     delays = delays_ms(stack.enter_context(connect(node)), clients)

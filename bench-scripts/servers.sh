@@ -116,11 +116,11 @@ free_ports() {
 # to be handed back, with as much kept between them (KEEP_MEMORY, 6144 MiB in all, at most half of
 # what is free) until the end.
 keep_memory() {
-    local features reports=0 most=${KEEP_MEMORY:-6144} free
+    local features reports=0 limit_mib=${KEEP_MEMORY:-6144} free
     for features in /sys/bus/virtio/drivers/virtio_balloon/virtio*/features; do
         [[ ! -f $features || $(cut -c6 "$features") != 1 ]] || reports=1
     done
-    ((reports && most)) || return 0
+    ((reports && limit_mib)) || return 0
     free=$(awk '/^MemAvailable/ { print int($2 / 2048) }' /proc/meminfo)
     # shellcheck disable=SC2016
     python3 -c '
@@ -132,7 +132,7 @@ used = b"x" * piece
 for start in range(0, size, piece): memory[start:start + piece] = used
 for start in range(0, size, 2 * piece): memory.madvise(mmap.MADV_DONTNEED, start, piece)
 open(sys.argv[2], "w").close()
-signal.pause()' $(((most < free ? most : free) & ~1)) "$temp/kept" &
+signal.pause()' $(((limit_mib < free ? limit_mib : free) & ~1)) "$temp/kept" &
     pid[memory]=$!
     disown "${pid[memory]}"
     until [[ -f $temp/kept ]] || ! kill -0 "${pid[memory]}" 2>/dev/null; do sleep 0.1; done
@@ -208,8 +208,8 @@ group() {
 # group_path NAME: for needletail-bench --cgroup.
 group_path() { echo "/${groups[$1]##*/}"; }
 
-# What is really in force, read back, in words.
-group_words() {
+# What is really in force, read back, as text.
+describe_group() {
     local directory text=
     for directory in ${groups[$1]}; do
         local file

@@ -129,12 +129,12 @@ need_pushers() {
     need_pushpin
     version Pushpin pushpin --version
 }
-# preset SERVER: the options that say where its listeners and writers go, in $words.
+# preset SERVER: the options that say where its subscribers and writers go, in $options.
 preset() {
     case $1 in
-        needletail) words=() ;;
-        pushpin) words=(--peer pushpin --publish-path ":$second_port/publish/") ;;
-        *) words=(--peer "$1") ;;
+        needletail) options=() ;;
+        pushpin) options=(--peer pushpin --publish-path ":$second_port/publish/") ;;
+        *) options=(--peer "$1") ;;
     esac
 }
 
@@ -155,8 +155,8 @@ work_push() {
         for server in "${servers[@]}"; do
             [[ $server != pushpin ]] || start_pushpin pushpin --group pushpin "$second_port"
             preset $server
-            [[ $server != needletail ]] || words=("${auth[@]}")
-            measure "$1" $server push "$(at $server)" "${words[@]}" --listeners "$LISTENERS" \
+            [[ $server != needletail ]] || options=("${auth[@]}")
+            measure "$1" $server push "$(at $server)" "${options[@]}" --listeners "$LISTENERS" \
                 --duration $((SECONDS_EACH * 2)) --warmup 1s "${@:2}"
             # Pushpin is busy with closed streams for a while, which would slow down the next server.
             stop pushpin
@@ -178,9 +178,9 @@ work_busy() {
     for _ in $(rounds); do
         for server in needletail nchan; do
             preset $server
-            [[ $server != needletail ]] || words=("${auth[@]}" --messages)
+            [[ $server != needletail ]] || options=("${auth[@]}" --messages)
             measure "Deliveries of a busy topic to $((LISTENERS / 5)) listeners" $server busy "$(at $server)/health" \
-                "${words[@]}" --listeners $((LISTENERS / 5)) "${short[@]}"
+                "${options[@]}" --listeners $((LISTENERS / 5)) "${short[@]}"
         done
     done
 }
@@ -191,13 +191,13 @@ work_idle() {
     for server in needletail nchan ntfy pushpin; do
         group $server 0 0 || fail "no control group can be made here"
         case $server in
-            needletail) words=(--shards 1) ;;
-            pushpin) words=("$second_port") ;;
-            *) words=() ;;
+            needletail) options=(--shards 1) ;;
+            pushpin) options=("$second_port") ;;
+            *) options=() ;;
         esac
-        "start_$server" $server --group $server "${words[@]}"
+        "start_$server" $server --group $server "${options[@]}"
         preset $server
-        measure "An idle listener" $server hold "$(at $server)" "${words[@]:0:2}" --listeners "$LISTENERS" \
+        measure "An idle listener" $server hold "$(at $server)" "${options[@]:0:2}" --listeners "$LISTENERS" \
             --keys "$LISTENERS" --duration $((SECONDS_EACH * 2))
         clear_away
         end_group $server
@@ -205,7 +205,7 @@ work_idle() {
     # over_tls WORK SERVER PORT ARGUMENTS…
     over_tls() {
         preset "$2"
-        measure "$1" "$2" hold "127.0.0.1:$3" "${words[@]:0:2}" --tls --listeners "$LISTENERS" --keys "$LISTENERS" \
+        measure "$1" "$2" hold "127.0.0.1:$3" "${options[@]:0:2}" --tls --listeners "$LISTENERS" --keys "$LISTENERS" \
             --warmup 3s --duration 100ms "${@:4}"
         clear_away
     }
@@ -353,10 +353,10 @@ work_synced() {
     value=$(head -c $size /dev/zero | tr '\0' x | base64 -w0)
     for _ in $(rounds); do
         for clients in "1 client" "50 clients"; do
-            words=("${short[@]}" --connections "${clients% *}" --keys 10000)
-            measure "Write synced to disk, $clients" needletail put "$(at needletail)" "${auth[@]}" --size $size "${words[@]}"
+            options=("${short[@]}" --connections "${clients% *}" --keys 10000)
+            measure "Write synced to disk, $clients" needletail put "$(at needletail)" "${auth[@]}" --size $size "${options[@]}"
             measure "Write synced to disk, $clients" etcd put "$(at etcd)/v3/kv/put" --publish-method POST \
-                --payload "{\"key\":\"{key}=\",\"value\":\"$value\"}" "${words[@]}"
+                --payload "{\"key\":\"{key}=\",\"value\":\"$value\"}" "${options[@]}"
         done
     done
 }

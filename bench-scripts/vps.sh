@@ -14,7 +14,7 @@
 #   BY         groups: made here; systemd: by systemd-run; none: no limits         (the first that works)
 #   SERVER_CPUS, CLIENT_CPUS, NEEDLETAIL, BENCH                                    as in servers.sh
 #
-# Other words go to verify: --only, --duration, --smoke, --quiet.
+# Other arguments go to verify: --only, --duration, --smoke, --quiet.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . bench-scripts/servers.sh
@@ -30,12 +30,12 @@ need_needletail
 keep_memory
 
 # launcher NAME CPUS MIB: writes a program that becomes the node within the limits, and says in
-# $words which those are.
+# $limits_text which those are.
 launcher() {
     local name=$1 cpus=$2 bytes=$(($3 << 20)) inside=() directory
     if [[ ! $BY || $BY == groups ]]; then
         if group "$name" "$cpus" "$bytes"; then
-            words=$(group_words "$name")
+            limits_text=$(describe_group "$name")
             for directory in ${groups[$name]}; do inside+=("echo \$\$ >$directory/cgroup.procs || exit 1"); done
         elif [[ $BY ]]; then
             fail "a control group with these limits can't be made here; BY=systemd or as root"
@@ -46,13 +46,13 @@ launcher() {
         local percent
         percent=$(awk -v cpus="$cpus" 'BEGIN { printf "%g%%", cpus * 100 }')
         inside=("set -- systemd-run --scope -q -p CPUQuota=$percent -p MemoryMax=$bytes -p MemorySwapMax=0 \"\$@\"")
-        words="systemd-run: CPUQuota $percent, MemoryMax $bytes, no swap"
+        limits_text="systemd-run: CPUQuota $percent, MemoryMax $bytes, no swap"
     elif [[ ! ${inside[*]} && $BY == systemd ]]; then
         fail "systemd-run can't make a scope here"
     fi
     if [[ ! ${inside[*]} ]]; then
         [[ $BY == none ]] || fail "neither control groups nor systemd-run work here; BY=none measures without limits"
-        words="no limits"
+        limits_text="no limits"
     fi
     printf '%s\n' '#!/bin/sh' "${inside[@]}" "exec taskset -c $SERVER_CPUS \"\$@\"" >"$temp/launcher.$name"
     chmod +x "$temp/launcher.$name"
@@ -73,10 +73,10 @@ status=0
 for limit in $LIMITS; do
     name=${limit/:/-}
     launcher "$name" "${limit%:*}" "${limit#*:}"
-    echo "== ${limit%:*} CPU, ${limit#*:} MiB: $words; node on cpu $SERVER_CPUS, generator outside on cpu $CLIENT_CPUS"
-    words=(verify --needletail "$(realpath "$NEEDLETAIL")" --launcher "$temp/launcher.$name" "$@")
+    echo "== ${limit%:*} CPU, ${limit#*:} MiB: $limits_text; node on cpu $SERVER_CPUS, generator outside on cpu $CLIENT_CPUS"
+    arguments=(verify --needletail "$(realpath "$NEEDLETAIL")" --launcher "$temp/launcher.$name" "$@")
     # The generator is only pinned: real-time priority here would take the node's CPU on small machines.
-    taskset -c "$CLIENT_CPUS" "$BENCH" "${words[@]}" || status=1
+    taskset -c "$CLIENT_CPUS" "$BENCH" "${arguments[@]}" || status=1
     echo "$(throttled "$name")"
     echo
     end_group "$name"

@@ -50,7 +50,7 @@ class Client(Redis):
         self.file = self.socket.makefile("rb", 1 << 20)
 
     def reply(self):
-        """Reads a reply and answers its first line."""
+        """Reads a reply and returns its first line."""
         line = self.file.readline()
         if not line:
             raise EOFError("the connection was closed")
@@ -66,7 +66,7 @@ class Client(Redis):
         return line
 
 
-def others(port, is_over, answer):
+def others(port, is_over, results):
     """The second client: one small GET after another."""
     hurry()
     client, longest = Client(types.SimpleNamespace(port=port)), 0
@@ -75,18 +75,18 @@ def others(port, is_over, answer):
         client("GET", "other")
         longest = max(longest, time.perf_counter() - start)
         time.sleep(0.0005)
-    answer.put(longest * 1000)
+    results.put(longest * 1000)
 
 
 def wait_beside(node, attack):
-    is_over, answer = multiprocessing.Event(), multiprocessing.Queue()
-    process = multiprocessing.Process(target=others, args=(node.port, is_over, answer))
+    is_over, results = multiprocessing.Event(), multiprocessing.Queue()
+    process = multiprocessing.Process(target=others, args=(node.port, is_over, results))
     process.start()
     time.sleep(0.1)
     attack()
     time.sleep(0.05)
     is_over.set()
-    longest = answer.get(timeout=120)
+    longest = results.get(timeout=120)
     process.join()
     return longest
 
@@ -108,7 +108,7 @@ def names(count):
 def fill_keys(client, count=KEYS):
     all_names = names(count)
     for start in range(0, count, 1000):
-        client(b"MSET", *[word for name in all_names[start : start + 1000] for word in (name, b"v")])
+        client(b"MSET", *[argument for name in all_names[start : start + 1000] for argument in (name, b"v")])
 
 
 def fill_long_keys(client):
@@ -127,8 +127,8 @@ def fill_collections(client, start=0, suffix=b""):
     for first in range(start, start + MEMBERS, 10_000):
         members = [b"member:%07d" % number for number in range(first, first + 10_000)]
         client("SADD", b"set" + suffix, *members)
-        client("ZADD", b"zset" + suffix, *[w for place, m in enumerate(members) for w in (first + place, m)])
-        client("HSET", b"hash" + suffix, *[word for member in members for word in (member, b"v")])
+        client("ZADD", b"zset" + suffix, *[w for index, m in enumerate(members) for w in (first + index, m)])
+        client("HSET", b"hash" + suffix, *[argument for member in members for argument in (member, b"v")])
 
 
 def grow_ranking(client):
@@ -200,7 +200,7 @@ ATTACKS = {
     "mset": (
         f"MSET of {KEYS // 3:,} keys",
         nothing,
-        pipeline(("MSET", *[word for name in some_names for word in (name, b"v")])),
+        pipeline(("MSET", *[argument for name in some_names for argument in (name, b"v")])),
     ),
     "flushall": (f"FLUSHALL, {KEYS:,} keys", fill_keys, pipeline(("FLUSHALL",))),
     "delset": (f"DEL of a set of {MEMBERS:,} members", fill_collections, pipeline(("DEL", "set"))),

@@ -15,7 +15,7 @@
 // `getown` reads one key of `/v1/kv` with such a value.
 // `respget` and `respset` do the same as a Redis client does. `hset` overwrites one of 100 fields of
 // one hash. `evalsha` runs a script that reads a record with `redis.call`.
-// `append` adds such a value to one log, and `publish` sends it to one listener.
+// `append` adds such a value to one log, and `publish` sends it to one subscriber.
 // RECORDS in the environment replaces the 100,000. It is a multiple of 50.
 
 #define _GNU_SOURCE
@@ -49,17 +49,17 @@ static long connections, depth;
 static int speaks_resp;
 static unsigned records = 100000;
 /// The event stream of `publish`.
-static int listener = -1;
+static int subscriber = -1;
 
-/// One request; its key's digits, where it has one, stand at `key_place`.
+/// One request; its key's digits, where it has one, stand at `key_offset`.
 struct request {
     char text[request_bytes_max];
     size_t bytes;
-    size_t key_place;
+    size_t key_offset;
     /// How many different keys it asks for, if not all records.
     unsigned keys;
 };
-static struct request asked;
+static struct request workload;
 static unsigned long long dice = 42;
 
 __attribute__((format(printf, 1, 2))) static void fail(const char *format, ...) {
@@ -141,16 +141,16 @@ enum { key_digits = sizeof key_sample - 2 };
 
 static void write_request(char *to, const struct request *request, unsigned key) {
     memcpy(to, request->text, request->bytes);
-    for (size_t digit = key_digits; request->key_place && key; key /= 10) {
-        to[request->key_place + --digit] = (char)('0' + key % 10);
+    for (size_t digit = key_digits; request->key_offset && key; key /= 10) {
+        to[request->key_offset + --digit] = (char)('0' + key % 10);
     }
 }
 
 static void fill_batch(void) {
     for (long i = 0; i < depth; i++) {
         dice = dice * 6364136223846793005u + 1442695040888963407u;
-        unsigned key = (unsigned)((dice >> 33) % (asked.keys ? asked.keys : records));
-        write_request(batch + (size_t)i * asked.bytes, &asked, key);
+        unsigned key = (unsigned)((dice >> 33) % (workload.keys ? workload.keys : records));
+        write_request(batch + (size_t)i * workload.bytes, &workload, key);
     }
 }
 
@@ -184,11 +184,11 @@ static struct request about_a_key(const char *method, long port, int with_token,
         port, with_token ? "Authorization: Bearer " : "", with_token ? token : "",
         with_token ? "\r\n" : "", length, body);
     if (request.bytes >= sizeof request.text) fail("TOKEN is too long");
-    request.key_place = (size_t)(strstr(request.text, key_sample) - request.text) + 1;
+    request.key_offset = (size_t)(strstr(request.text, key_sample) - request.text) + 1;
     return request;
 }
 
-/// What a Redis client says of a key.
+/// A Redis command on a key.
 static struct request command_on_a_key(int with_value) {
     struct request request = {0};
     char value[value_bytes + 16];
@@ -198,7 +198,7 @@ static struct request command_on_a_key(int with_value) {
             key_digits + 1, key_sample, value_bytes, value)
         : snprintf(request.text, sizeof request.text, "*2\r\n$3\r\nGET\r\n$%d\r\n%s\r\n",
             key_digits + 1, key_sample));
-    request.key_place = (size_t)(strstr(request.text, key_sample) - request.text) + 1;
+    request.key_offset = (size_t)(strstr(request.text, key_sample) - request.text) + 1;
     return request;
 }
 
@@ -208,7 +208,7 @@ static struct request command_on_a_field(int fd) {
     request.bytes = (size_t)snprintf(request.text, sizeof request.text,
         "*4\r\n$4\r\nHSET\r\n$4\r\nhash\r\n$%d\r\n%s\r\n$12\r\nAda Lovelace\r\n",
         key_digits + 1, key_sample);
-    request.key_place = (size_t)(strstr(request.text, key_sample) - request.text) + 1;
+    request.key_offset = (size_t)(strstr(request.text, key_sample) - request.text) + 1;
     for (unsigned field = 0; field < fields; field++) {
         char text[request_bytes_max];
         write_request(text, &request, field);
@@ -229,7 +229,7 @@ static struct request call_of_a_script(int fd) {
     request.bytes = (size_t)snprintf(request.text, sizeof request.text,
         "*4\r\n$7\r\nEVALSHA\r\n%.*s$1\r\n1\r\n$%d\r\n%s\r\n", (int)reply_bytes, expected,
         key_digits + 1, key_sample);
-    request.key_place = (size_t)(strstr(request.text, key_sample) - request.text) + 1;
+    request.key_offset = (size_t)(strstr(request.text, key_sample) - request.text) + 1;
     return request;
 }
 
@@ -250,23 +250,25 @@ static void load_records(int fd, long port) {
     write_request(text, &put, 0);
     send_all(fd, text, put.bytes);
     learn_reply(fd);
-    char *puts = malloc(put.bytes * load_depth), *answers = malloc(reply_bytes * load_depth);
-    if (!puts || !answers) fail("no memory");
+    char *puts = malloc(put.bytes * load_depth), *put_replies = malloc(reply_bytes * load_depth);
+    if (!puts || !put_replies) fail("no memory");
     // Twice: the first time a record is overwritten it gets a little longer and moves, once.
     for (unsigned key = 0; key < 2 * records; key += load_depth) {
         for (unsigned i = 0; i < load_depth; i++) {
             write_request(puts + i * put.bytes, &put, (key + i) % records);
         }
         send_all(fd, puts, put.bytes * load_depth);
-        receive_all(fd, answers, reply_bytes * load_depth);
-        if (memcmp(answers, stored, strlen(stored)) != 0) fail("not stored: %.60s", answers);
+        receive_all(fd, put_replies, reply_bytes * load_depth);
+        if (memcmp(put_replies, stored, strlen(stored)) != 0) {
+            fail("not stored: %.60s", put_replies);
+        }
     }
     free(puts);
-    free(answers);
+    free(put_replies);
 }
 
-/// One request on a connection of its own; its whole answer is in `text`.
-static void ask(long port, const char *request, size_t count, char *text) {
+/// One request on a connection of its own; its whole reply is in `text`.
+static void request_once(long port, const char *request, size_t count, char *text) {
     int fd = open_connection(port);
     send_all(fd, request, count);
     size_t got = 0;
@@ -298,7 +300,7 @@ static void wait_until_ready(long port) {
     static const char ready[] = "GET /ready HTTP/1.1\r\nHost: t\r\nConnection: close\r\n\r\n";
     char text[request_bytes_max + 1];
     for (;;) {
-        ask(port, ready, sizeof ready - 1, text);
+        request_once(port, ready, sizeof ready - 1, text);
         if (strncmp(text, "HTTP/1.1 200 ", 13) == 0 && access(getenv("STARTED_FILE"), F_OK) == 0) return;
         keep_awake(port);
     }
@@ -313,7 +315,7 @@ static void print_token(long port) {
         "POST /auth/admin HTTP/1.1\r\nHost: 127.0.0.1:%ld\r\nConnection: close\r\n"
         "Content-Length: %zu\r\n\r\n%s", port, sizeof body - 1, body);
     wait_until_ready(port);
-    ask(port, request, (size_t)bytes, text);
+    request_once(port, request, (size_t)bytes, text);
     char *start = strstr(text, "\"token\":\"");
     char *end = start ? strchr(start + 9, '"') : NULL;
     if (!end) fail("no token: %.80s", text);
@@ -341,7 +343,7 @@ static struct request about_an_own_key(long port) {
     int bytes = snprintf(request.text, sizeof request.text,
         "PUT /v1/kv/%s HTTP/1.1\r\nHost: t\r\nAuthorization: Bearer %s\r\nConnection: close\r\n"
         "Content-Length: %d\r\n\r\n%s", key_sample, getenv("TOKEN"), value_bytes, value);
-    ask(port, request.text, (size_t)bytes, text);
+    request_once(port, request.text, (size_t)bytes, text);
     request.bytes = (size_t)snprintf(request.text, sizeof request.text,
         "GET /v1/kv/%s HTTP/1.1\r\nHost: 127.0.0.1:%ld\r\nAuthorization: Bearer %s\r\n\r\n",
         key_sample, port, getenv("TOKEN"));
@@ -364,7 +366,7 @@ static struct request post_to(const char *path, long port) {
 static void receive_lines(long count, char last) {
     static char text[1 << 16];
     for (char before = 0; count > 0;) {
-        ssize_t received = recv(listener, text, sizeof text, 0);
+        ssize_t received = recv(subscriber, text, sizeof text, 0);
         if (received <= 0) fail("the event stream has ended");
         for (ssize_t i = 0; i < received; i++) {
             if (text[i] == '\n' && before == last) count--;
@@ -374,10 +376,10 @@ static void receive_lines(long count, char last) {
 }
 
 /// Subscribes to a topic, and returns the request that publishes to it.
-static struct request message_to_a_listener(long port) {
+static struct request message_to_a_subscriber(long port) {
     static const char subscribe[] = "GET /counts/subscribe/topic HTTP/1.1\r\nHost: t\r\n\r\n";
-    listener = open_connection(port);
-    send_all(listener, subscribe, sizeof subscribe - 1);
+    subscriber = open_connection(port);
+    send_all(subscriber, subscribe, sizeof subscribe - 1);
     // An empty comment says that the stream is live.
     receive_lines(1, ':');
     return post_to("/counts/publish/topic", port);
@@ -386,7 +388,7 @@ static struct request message_to_a_listener(long port) {
 static void run_rounds(long rounds) {
     for (long round = 0; round < rounds; round++) {
         for (long i = 0; i < connections; i++) {
-            if (asked.key_place) fill_batch();
+            if (workload.key_offset) fill_batch();
             send_all(sockets[i], batch, batch_bytes);
         }
         for (long i = 0; i < connections; i++) {
@@ -399,7 +401,7 @@ static void run_rounds(long rounds) {
                 fail("a reply is not like the first: %.60s … %.60s", replies, last);
             }
         }
-        if (listener >= 0) receive_lines(connections * depth, '}');
+        if (subscriber >= 0) receive_lines(connections * depth, '}');
     }
 }
 
@@ -438,31 +440,31 @@ int main(int count, char **arguments) {
 
     const char *what = arguments[2];
     int is_ruled = !strcmp(what, "getruled");
-    if (!strcmp(what, "get")) asked = about_a_key("GET", port, 0, 0);
-    else if (!strcmp(what, "getauth") || is_ruled) asked = about_a_key("GET", port, 1, 0);
-    else if (!strcmp(what, "getown")) asked = about_an_own_key(port);
-    else if (!strcmp(what, "put")) asked = about_a_key("PUT", port, 1, 1);
-    else if (!strcmp(what, "append")) asked = post_to("/counts/append/log", port);
-    else if (!strcmp(what, "publish")) asked = message_to_a_listener(port);
+    if (!strcmp(what, "get")) workload = about_a_key("GET", port, 0, 0);
+    else if (!strcmp(what, "getauth") || is_ruled) workload = about_a_key("GET", port, 1, 0);
+    else if (!strcmp(what, "getown")) workload = about_an_own_key(port);
+    else if (!strcmp(what, "put")) workload = about_a_key("PUT", port, 1, 1);
+    else if (!strcmp(what, "append")) workload = post_to("/counts/append/log", port);
+    else if (!strcmp(what, "publish")) workload = message_to_a_subscriber(port);
     else if (*what != '/') {
         speaks_resp = 1;
-        if (!strcmp(what, "hset")) asked = command_on_a_field(sockets[0]);
-        else if (!strcmp(what, "evalsha")) asked = call_of_a_script(sockets[0]);
-        else asked = command_on_a_key(!strcmp(what, "respset"));
+        if (!strcmp(what, "hset")) workload = command_on_a_field(sockets[0]);
+        else if (!strcmp(what, "evalsha")) workload = call_of_a_script(sockets[0]);
+        else workload = command_on_a_key(!strcmp(what, "respset"));
     }
     else {
-        asked.bytes = (size_t)snprintf(asked.text, sizeof asked.text,
+        workload.bytes = (size_t)snprintf(workload.text, sizeof workload.text,
             "GET %s HTTP/1.1\r\nHost: 127.0.0.1:%ld\r\n\r\n", what, port);
     }
-    batch_bytes = asked.bytes * (size_t)depth;
+    batch_bytes = workload.bytes * (size_t)depth;
     batch = malloc(batch_bytes);
     if (!batch) fail("no memory");
     fill_batch();
-    if (asked.key_place && !asked.keys) load_records(sockets[0], port);
+    if (workload.key_offset && !workload.keys) load_records(sockets[0], port);
     if (is_ruled) set_read_rule(port, "owner");
-    send_all(sockets[0], batch, asked.bytes);
+    send_all(sockets[0], batch, workload.bytes);
     learn_reply(sockets[0]);
-    if (listener >= 0) receive_lines(1, '}');
+    if (subscriber >= 0) receive_lines(1, '}');
     replies = malloc(reply_bytes * (size_t)depth);
     if (!replies) fail("no memory");
 
