@@ -217,8 +217,7 @@ import Testing
                 let number = UInt32(isState ? token.dropFirst() : token) ?? 0
                 let stamp = Stamp(
                     run: 1, event: number - 1, key: 0, sequence: number,
-                    acknowledgedUpTo: number - 1,
-                    sentNs: 1)
+                    acknowledgedUpTo: number - 1, sentNs: 1)
                 switch account.recordEvent(stamp, isState: isState, isMeasured: true) {
                 case .new: verdicts += "n"
                 case .overtaken: verdicts += "v"

@@ -325,8 +325,7 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
     @Test func `a stamp is found again in whatever is put around it`() {
         let stamp = Stamp(
             run: 0xdead_beef, event: 7, key: 99, sequence: 0xffff_ffff,
-            acknowledgedUpTo: 0x1234_5678,
-            sentNs: 1 << 62)
+            acknowledgedUpTo: 0x1234_5678, sentNs: 1 << 62)
         var bytes = [UInt8](repeating: 0x2E, count: Stamp.byteCount)
         var buffer = bytes.mutableSpan
         stamp.write(to: &buffer, at: 0)

@@ -61,16 +61,14 @@ struct Hostile: Sendable {
     ) -> Hostile {
         Hostile(
             name: name, bytes: bytes(text),
-            replies: [ExpectedReply(statuses: statuses, toHead: true)],
-            after: after)
+            replies: [ExpectedReply(statuses: statuses, toHead: true)], after: after)
     }
 
     /// The bytes, then the end of them.
     static func ends(_ statuses: [Int], _ name: String, _ text: String) -> Hostile {
         Hostile(
             name: name, bytes: bytes(text), replies: [ExpectedReply(statuses: statuses)],
-            after: .closes,
-            ends: true)
+            after: .closes, ends: true)
     }
 
     /// Closed, with or without a reply.

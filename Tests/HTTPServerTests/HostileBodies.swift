@@ -432,7 +432,6 @@ extension Hostile {
         Hostile(
             name: "a request and half of one", bytes: bytes(get() + "GET /hea"),
             replies: [ExpectedReply(statuses: [200]), ExpectedReply(statuses: [400, 408])],
-            after: .closes,
-            ends: true),
+            after: .closes, ends: true),
     ]
 }

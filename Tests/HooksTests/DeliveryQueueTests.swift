@@ -49,8 +49,7 @@ private struct Host {
         let event = HookEvent(.updated, revision: UInt64(number), version: 1, entries: entries)
         queue.enqueueChange(
             makeNote("log", event), for: 0, id: bytes("0"), hook: hooks[0]!,
-            isRecovered: isRecovered,
-            atMs: nowMs)
+            isRecovered: isRecovered, atMs: nowMs)
     }
 
     mutating func due() -> [DeliveryQueue.Attempt] {

@@ -18,8 +18,8 @@ import Testing
         func logsOut(_ claims: Claims, nowS: UInt64 = noonS) {
             store(
                 ended.makeRevocation(
-                    login: claims.login, of: claims.subject, nowS: nowS, lifetimeS: 100),
-                nowS: nowS)
+                    login: claims.login, of: claims.subject, nowS: nowS, lifetimeS: 100), nowS: nowS
+            )
         }
 
         func logsOutEverywhere(_ claims: Claims, nowS: UInt64 = noonS) {

@@ -59,8 +59,7 @@ private struct Office: ~Copyable {
             secrets[password.encoded] = text
             logins.didHashNewPassword(
                 attempt: hashing.attempt, password: fails ? nil : password,
-                id: identifier(UInt64(hashes)),
-                nowMs: nowS * 1000, nowNs: nowS * second)
+                id: identifier(UInt64(hashes)), nowMs: nowS * 1000, nowNs: nowS * second)
         }
         return true
     }

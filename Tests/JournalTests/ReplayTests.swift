@@ -52,9 +52,8 @@ import Testing
             sample.withRecord { record in
                 let incoming = IncomingRecord(
                     Key(0, record.key, hasher: keyspace.hasher),
-                    Value(record.valueKind, record.value),
-                    version: record.version, stamp: record.stamp, created: record.created,
-                    owner: .anonymous)
+                    Value(record.valueKind, record.value), version: record.version,
+                    stamp: record.stamp, created: record.created, owner: .anonymous)
                 let applied = keyspace.mergeRemote(
                     incoming, splicing: record.splice, on: record.base, at: now)
                 return applied == .applied && keyspace.spliced.position != keyspace.position

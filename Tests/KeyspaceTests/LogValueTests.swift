@@ -84,9 +84,9 @@ private final class Logs {
     private static func incoming(_ record: Record, _ shard: Shard) -> IncomingRecord {
         IncomingRecord(
             Key(record.table, record.key, hasher: shard.space.hasher),
-            Value(record.kind, record.usedValue),
-            version: record.version, stamp: record.stamp, created: record.created,
-            owner: record.owner, expiresAt: record.expiresAt, isTombstone: record.isTombstone)
+            Value(record.kind, record.usedValue), version: record.version, stamp: record.stamp,
+            created: record.created, owner: record.owner, expiresAt: record.expiresAt,
+            isTombstone: record.isTombstone)
     }
 
     /// Merges the records of another node.

@@ -73,8 +73,7 @@ final class Shard {
                     Command(
                         kind, Key(table, key, hasher: space.hasher), by: Principal(rawValue: owner),
                         writableOwners: reach,
-                        value: Value(valueKind, value, contentType: contentType),
-                        expiry: expiry,
+                        value: Value(valueKind, value, contentType: contentType), expiry: expiry,
                         condition: condition), at: now)
             }
         }

@@ -21,8 +21,7 @@ import Testing
     mutating func marker(_ origin: UInt8, leftMs: Int64? = nil, at nowMs: Int64 = 0) {
         index.recordMarker(
             PresenceMarker(origin: origin, terms: terms, leftMs: leftMs), of: origin, for: name,
-            hash: 7,
-            at: nowMs)
+            hash: 7, at: nowMs)
     }
 
     @Test mutating func `only the first present client and the last one cause a write`() {

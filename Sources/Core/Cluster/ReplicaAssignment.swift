@@ -119,8 +119,8 @@ struct ReplicaAssignment {
                     let assignee = assignees[index]
                     return (
                         min(2, inZone(index)), assignee.isLiving ? 0 : 1,
-                        assignee.held.has(group) ? 0 : 1,
-                        assignee.load.last, shardLoad(of: group, on: assignee)
+                        assignee.held.has(group) ? 0 : 1, assignee.load.last,
+                        shardLoad(of: group, on: assignee)
                     )
                 }
                 assignees[assigned.max { rank($0) < rank($1) }!].wanted.remove(group: group)

@@ -153,15 +153,14 @@ public enum Route: UInt8, CaseIterable, Sendable {
                     summary: "Write a record", parameters: .ttl, body: .value, access: .writer),
                 patch: Operation(
                     summary: "Change fields of a record", parameters: .ttl, body: .patch,
-                    access: .writer),
-                delete: Operation(summary: "Delete a record", access: .writer))
+                    access: .writer), delete: Operation(summary: "Delete a record", access: .writer)
+            )
         case .append:
             Row(
                 path: "/{table}/append/{key}",
                 post: Operation(
                     summary: "Append an entry to a log", parameters: [.ttl, .retention],
-                    body: .value,
-                    access: .writer))
+                    body: .value, access: .writer))
         case .batchAppend:
             Row(
                 path: "/{table}/append",
@@ -247,8 +246,7 @@ public enum Route: UInt8, CaseIterable, Sendable {
                 path: "/ws",
                 get: Operation(
                     summary: "Read, write and subscribe over one WebSocket",
-                    parameters: .accessToken),
-                isUpgrade: true)
+                    parameters: .accessToken), isUpgrade: true)
         case .login:
             Row(
                 path: "/auth/{user}",
@@ -377,8 +375,7 @@ public enum Route: UInt8, CaseIterable, Sendable {
                 get: Operation(summary: "The landing page", parameters: .any),
                 post: Operation(
                     summary: "Write many records of the table default", parameters: .ttl,
-                    body: .values,
-                    access: .writer))
+                    body: .values, access: .writer))
         case .page:
             Row(
                 path: "/client",

@@ -216,8 +216,7 @@ public struct DeliveryQueue {
     /// found it.
     public mutating func enqueueChange(
         _ trigger: HookTrigger, for number: UInt64, id: [UInt8], hook: Hook,
-        hasCapacity: Bool = true,
-        bytesMax: Int = .max, isRecovered: Bool = false, atMs nowMs: Int64
+        hasCapacity: Bool = true, bytesMax: Int = .max, isRecovered: Bool = false, atMs nowMs: Int64
     ) {
         let state = findOrAddState(for: number, id: id, hook: hook)
         defer { reschedule(state, atMs: nowMs) }

@@ -40,8 +40,7 @@ public enum HookBody {
         }
         var hook = Hook(
             topics: topics, url: object.string(forField: "url") ?? [], secret: secret,
-            publicKey: [], waitMs: 0,
-            creator: creator)
+            publicKey: [], waitMs: 0, creator: creator)
         guard (given("url") == nil) != (given("push") == nil) else {
             throw HookFault("A hook needs either url or push")
         }

@@ -214,8 +214,8 @@ public struct JournalSource: Hashable, Sendable {
     /// forwarding records through a mailbox.
     public func readRecords(
         _ disk: any Disk, for shard: Int, of count: Int, verdicts: [Verdict],
-        incomplete: Set<UInt64>,
-        skipped: (borrowing JournalRecord) -> Void, _ body: (borrowing JournalRecord) -> Void
+        incomplete: Set<UInt64>, skipped: (borrowing JournalRecord) -> Void,
+        _ body: (borrowing JournalRecord) -> Void
     ) throws(JournalFailure) {
         let verdict = verdicts[self.shard]
         let routes = count != epoch.shards

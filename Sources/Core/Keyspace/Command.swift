@@ -136,8 +136,8 @@ public enum Condition: Equatable, Sendable, BitwiseCopyable {
     @inlinable
     public init(
         _ kind: Kind, _ key: Key, by principal: Principal = .anonymous,
-        writableOwners: OwnerSet? = nil,
-        value: Value = unsafe .none, expiry: Expiry = .never, condition: Condition = .none
+        writableOwners: OwnerSet? = nil, value: Value = unsafe .none, expiry: Expiry = .never,
+        condition: Condition = .none
     ) {
         self.kind = kind
         unsafe self.key = key

@@ -96,8 +96,7 @@ extension Keyspace {
     /// if the current value's stamp is not `base`.
     public mutating func apply(
         _ incoming: borrowing IncomingRecord, splicing splice: ListSplice, on base: Stamp,
-        at now: Int64,
-        isJournaled: Bool = false
+        at now: Int64, isJournaled: Bool = false
     ) -> ApplyResult {
         let key = unsafe incoming.key
         let before = unsafe get(key, at: now)?.valueCount ?? 0

@@ -147,8 +147,7 @@ struct LoadedEntries: ~Copyable {
             at: count,
             to: KeyOrder.Entry(
                 sortKey: record.sortKey(skipping: 0), nextSortKey: record.sortKey(skipping: 8),
-                ref: ref,
-                table: record.table))
+                ref: ref, table: record.table))
         count += 1
     }
 

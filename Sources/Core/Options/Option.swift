@@ -44,8 +44,7 @@ public struct Option: Sendable {
     /// `alias` is a second environment variable: the name that older products used.
     init(
         _ name: String, _ section: Section, _ parser: OptionParser, default: Default,
-        kind: Kind = .flag,
-        alias: String? = nil, brief: String? = nil, doc: String
+        kind: Kind = .flag, alias: String? = nil, brief: String? = nil, doc: String
     ) {
         self.name = name
         self.section = section
@@ -239,8 +238,7 @@ public struct OptionParser: Sendable {
             "CIDR",
             expects:
                 "a comma-separated list of at most \(Network.listCountMax) IP addresses or CIDR "
-                + "blocks, as in 10.0.0.0/8 or fd00::/8",
-            value: Network.parseList, set: set)
+                + "blocks, as in 10.0.0.0/8 or fd00::/8", value: Network.parseList, set: set)
     }
 
     static func replicas(_ set: @escaping @Sendable (inout Configuration, Replicas) -> Void)

@@ -23,8 +23,7 @@ extension Option {
             .text("PATH", expects: "the path of a directory", where: { !$0.isEmpty }) {
                 $0.dir = $1
             },
-            default: .value("./data"),
-            brief: "Where the node keeps its data.",
+            default: .value("./data"), brief: "Where the node keeps its data.",
             doc: "The data directory. It is created with mode 0700, and locked against a second "
                 + "process."),
         Option(

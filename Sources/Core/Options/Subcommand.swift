@@ -50,8 +50,7 @@ enum Subcommand: String, CaseIterable {
         case .migrate:
             helpText(
                 example: "DATABASE_URL=postgres://HOST/DATABASE needletail migrate",
-                options: "DATABASE_URL",
-                "OUTBOX_URL")
+                options: "DATABASE_URL", "OUTBOX_URL")
         }
     }
 

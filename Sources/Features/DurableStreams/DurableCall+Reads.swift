@@ -164,8 +164,7 @@ extension DurableCall {
                 mayFollow
                 && LogFollowing.awaitEntries(
                     for: connection, in: topic, after: found.end, options: subscriber,
-                    timeoutMs: Self.longPollMs,
-                    on: &shard
+                    timeoutMs: Self.longPollMs, on: &shard
                 ) { shard, connection, credential in
                     self.connection = connection
                     self.credential = credential

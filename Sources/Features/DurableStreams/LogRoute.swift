@@ -21,8 +21,7 @@ enum LogRoute {
             let name = LogName(table: Array(path.table), key: Array(path.key))
             call = try makeCall(
                 connection, request: request, format: format, name: name,
-                credential: credential(connection, request, on: &shard),
-                on: &shard)
+                credential: credential(connection, request, on: &shard), on: &shard)
         } catch {
             return sendReply(error, to: connection, format: format, on: &shard)
         }
@@ -58,8 +57,7 @@ enum LogRoute {
         guard let consistency = request.consistency else { throw .badRequest(.badConsistency) }
         let call = DurableCall(
             name, request: try DurableRequest(request, table: name.table), credential: credential,
-            consistency: consistency,
-            connection: connection,
+            consistency: consistency, connection: connection,
             format: writes && shard.store.isInCluster ? format.union(.withToken) : format)
         if request.method == .put || request.method == .post {
             guard let options = AppendOptions(request.queryItems, request.span) else {
@@ -177,8 +175,7 @@ enum LogRoute {
                     do throws(DurableReply) {
                         let call = try makeCall(
                             connection, request: request, format: format, name: name,
-                            credential: credential, makesTable: step == nil,
-                            on: &shard)
+                            credential: credential, makesTable: step == nil, on: &shard)
                         call.network = network
                         call.location = location.map { String(decoding: $0, as: UTF8.self) }
                         guard let step else { return call.execute(request, on: &shard) }

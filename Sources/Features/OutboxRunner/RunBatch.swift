@@ -115,8 +115,7 @@ final class RunBatch {
         }
         unsafe shard.withWork(
             .logStep, form: run.kind == .entries ? .log : .record, as: .nodeComponent(.postgres),
-            in: table,
-            key: run.key, value: run.values.bytes
+            in: table, key: run.key, value: run.values.bytes
         ) { shard, work in
             unsafe work.with(step) { work in
                 if route.isStrong {

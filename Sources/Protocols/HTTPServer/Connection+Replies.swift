@@ -192,8 +192,7 @@ extension Connection {
         }
         let writer = unsafe KeyRoute.writeReplyHead(
             self, format: format, status: result.status, tag: result.tag, extras: result.extras,
-            count: result.body.count,
-            on: &shard)
+            count: result.body.count, on: &shard)
         shard.commitOutput(self, from: writer)
         if format.contains(.headOnly) { return }
         let isSent =

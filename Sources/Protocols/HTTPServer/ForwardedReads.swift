@@ -188,8 +188,7 @@ enum ForwardedReads {
         for index in 0..<PlainRead.batchMax where mask & (1 << index) != 0 {
             shard.sendReply(
                 status: .serviceUnavailable, extras: ReplyExtras(retryAfterS: 1),
-                body: .error(.tooBusy),
-                ticket: shard[.http].pipelinedReads[index].ticket)
+                body: .error(.tooBusy), ticket: shard[.http].pipelinedReads[index].ticket)
         }
     }
 

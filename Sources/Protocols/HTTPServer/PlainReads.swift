@@ -78,9 +78,8 @@ enum PlainReads {
             // Prefetch the records of the whole pipeline before the first one is needed.
             let parsed = unsafe parsePipeline(
                 connection, input: bytes, from: used, count: count, keyOffset: &keyOffset,
-                into: reads,
-                table: table, served: served, requestsMax: requestsMax, isSingleShard: true,
-                on: &shard)
+                into: reads, table: table, served: served, requestsMax: requestsMax,
+                isSingleShard: true, on: &shard)
             guard parsed > 0 else { break }
             for index in 0..<parsed {
                 reads[index].record = shard.store.keyspace.prefetchRecord(reads[index].hash)
@@ -105,8 +104,7 @@ enum PlainReads {
                 guard writer.hasCapacity(size.total) else { break answering }
                 unsafe writePlainReply(
                     record, size,
-                    to: UnsafeMutableRawPointer(writer.appendUninitialized(size.count)),
-                    on: &shard)
+                    to: UnsafeMutableRawPointer(writer.appendUninitialized(size.count)), on: &shard)
                 used = reads[index].end
                 served &+= 1
             }
@@ -130,8 +128,8 @@ enum PlainReads {
         let reads = shard[.http].pipelinedReads
         let parsed = unsafe parsePipeline(
             connection, input: bytes, from: 0, count: count, keyOffset: &keyOffset, into: reads,
-            table: table,
-            served: 0, requestsMax: connection.turnRequests, isSingleShard: false, on: &shard)
+            table: table, served: 0, requestsMax: connection.turnRequests, isSingleShard: false,
+            on: &shard)
         let served = unsafe ForwardedReads.serveOrForward(
             connection, input: bytes, count: parsed, table: table, on: &shard)
         guard served > 0 else { return 0 }
@@ -155,8 +153,7 @@ enum PlainReads {
     private static func parsePipeline(
         _ connection: Connection, input bytes: UnsafePointer<UInt8>, from start: Int, count: Int,
         keyOffset: inout Int, into reads: ImmortalArray<PlainRead>, table: TableNumber,
-        served: Int32,
-        requestsMax: Int32, isSingleShard: Bool, on shard: inout Shard
+        served: Int32, requestsMax: Int32, isSingleShard: Bool, on shard: inout Shard
     ) -> Int {
         var parsed = 0
         var offset = start

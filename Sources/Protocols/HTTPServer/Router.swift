@@ -98,8 +98,7 @@ enum Router {
         case .append:
             serve(
                 path.key.count > 0 ? .append : .batchAppend, for: connection, request: request,
-                format: format, path: path,
-                on: &shard)
+                format: format, path: path, on: &shard)
         case .entries:
             serve(
                 .entries, for: connection, request: request, format: format, path: path, on: &shard)
@@ -142,8 +141,7 @@ enum Router {
         {
             return connection.replyError(
                 format, .notFound,
-                message: "This path is served only at the address of --operations",
-                on: &shard)
+                message: "This path is served only at the address of --operations", on: &shard)
         }
         serve(route, for: connection, request: request, format: format, on: &shard)
     }
@@ -316,8 +314,7 @@ enum Router {
             let name = ClientText(path.table)
             return connection.replyError(
                 format, .badRequest,
-                message: "No table can be called \(name): the name is reserved",
-                on: &shard)
+                message: "No table can be called \(name): the name is reserved", on: &shard)
         }
         if request.method == .options {
             return replyOptions(

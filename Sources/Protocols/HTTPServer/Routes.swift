@@ -11,8 +11,7 @@ public struct Routes {
     /// have been admitted; nil: the node has too many tables.
     public typealias UpgradeHandler = (
         Connection, borrowing Request, ReplyFormat, _ topics: [Streams.RequestedTopic]?,
-        Streams.SubscriberOptions,
-        inout Shard
+        Streams.SubscriberOptions, inout Shard
     ) -> Void
 
     private(set) var handlers: [Route: Handler] = [:]

@@ -158,8 +158,7 @@ enum SubscribeRoutes {
     /// The holds of a subscribe URL.
     static func authorizePresences(
         _ request: borrowing Request, query: SubscribeQuery,
-        subscriber: inout Streams.SubscriberOptions,
-        on shard: inout Shard
+        subscriber: inout Streams.SubscriberOptions, on shard: inout Shard
     ) throws(RequestRefusal) {
         let caller = subscriber.credential.caller(atMs: shard.turn.wallMs)
         for path in query.presences.keys {
@@ -339,8 +338,7 @@ enum SubscribeRoutes {
         if shard.isServedElsewhere(KeyName(table: name, key: key)) {
             forwardCount(
                 KeyName(table: name, key: key), table: table, caller: caller, adding: others,
-                ticket: ticket,
-                on: &shard)
+                ticket: ticket, on: &shard)
             return .pending
         }
         guard let table else {

@@ -93,8 +93,8 @@ public enum CatchUps {
             let isHeld = shard[.subscribers][stream].flags.contains(.headWaits)
             sendRequest(
                 for: stream, subscription: subscription, serial: serial,
-                missing: isHeld ? .fromNow : state.missing, topic: topic, after: [],
-                seq: 0, to: shard.store.shard(of: topic.key.bytes, in: topic.table), on: &shard)
+                missing: isHeld ? .fromNow : state.missing, topic: topic, after: [], seq: 0,
+                to: shard.store.shard(of: topic.key.bytes, in: topic.table), on: &shard)
             return true
         }
         if catchUp.missing == .stale {
@@ -105,8 +105,7 @@ public enum CatchUps {
             let target = shard.store.shard(of: key.bytes, in: topic.table)
             sendRequest(
                 for: stream, subscription: subscription, serial: serial, missing: .stale,
-                topic: staleKey, after: [], seq: 0, to: target,
-                isKeyUnderPrefix: true, on: &shard)
+                topic: staleKey, after: [], seq: 0, to: target, isKeyUnderPrefix: true, on: &shard)
             return true
         }
         for target in 0..<catchUp.parts.count where catchUp.parts[target].state == .waiting {
@@ -116,8 +115,8 @@ public enum CatchUps {
             let part = catchUp.parts[target]
             sendRequest(
                 for: stream, subscription: subscription, serial: serial, missing: catchUp.missing,
-                topic: topic, after: part.after,
-                seq: part.seq, to: target, listPosition: part.listPosition, on: &shard)
+                topic: topic, after: part.after, seq: part.seq, to: target,
+                listPosition: part.listPosition, on: &shard)
             return true
         }
         return false
@@ -132,18 +131,17 @@ public enum CatchUps {
         shard[.subscribers][stream].requestsInFlight += 1
         let head = Message.CatchUpRequest(
             connection: shard[.subscribers][stream].connection,
-            stream: shard[.subscribers][stream].serial,
-            subscription: subscription, serial: serial, missing: missing,
+            stream: shard[.subscribers][stream].serial, subscription: subscription, serial: serial,
+            missing: missing,
             caller: shard[.subscribers][stream].credential.caller(atMs: shard.turn.wallMs),
             isKey: topic.isKey, isKeyUnderPrefix: isKeyUnderPrefix, table: topic.table,
-            byteCount: UInt32(topic.key.count),
-            afterCount: UInt32(after.count), hash: topic.hash, seq: seq,
+            byteCount: UInt32(topic.key.count), afterCount: UInt32(after.count), hash: topic.hash,
+            seq: seq,
             tenant: shard.tenant(
                 of: shard.transport.connection(shard[.subscribers][stream].connection)),
             log: LogFollowing.makeLogRequest(
                 for: topic, missing: missing, isKeyUnderPrefix: isKeyUnderPrefix, stream: stream,
-                on: &shard),
-            listPosition: listPosition,
+                on: &shard), listPosition: listPosition,
             endsAtMs: shard[.subscribers][stream].credential.endsAtMs)
         sendRequestToShard(head, about: topic, after: after, to: target, on: &shard)
     }

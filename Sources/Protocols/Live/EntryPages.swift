@@ -16,8 +16,8 @@ public enum EntryPages {
 
     static func addEntries(
         of topic: Topic, for request: Message.CatchUpRequest,
-        logRequest: Message.CatchUpRequest.LogRequest,
-        to page: inout EventPage, on shard: inout Shard
+        logRequest: Message.CatchUpRequest.LogRequest, to page: inout EventPage,
+        on shard: inout Shard
     ) -> AddResult {
         let key = unsafe Key(topic.table, topic.key.bytes.unsafeBuffer, hash: topic.hash)
         var record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs)
@@ -114,8 +114,7 @@ public enum EntryPages {
 
     private static func addRenderedEntries(
         of record: Record?, at key: Key, logRequest: Message.CatchUpRequest.LogRequest,
-        to page: inout EventPage,
-        on shard: inout Shard
+        to page: inout EventPage, on shard: inout Shard
     ) -> AddResult {
         guard let renderer = shard[.live].entryRenderer, let record = unsafe record,
             let offset = logRequest.from.offset

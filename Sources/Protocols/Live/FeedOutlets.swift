@@ -207,8 +207,7 @@ enum FeedOutlets {
             caller: caller, isKey: isKey, isKeyUnderPrefix: isKeyUnderPrefix, table: table,
             byteCount: UInt32(bytes.count), afterCount: UInt32(after.count), hash: topic.hash,
             seq: 0, tenant: Tenant(caller), log: logRequest, listPosition: listPosition,
-            reach: reach,
-            routedMs: shard.turn.nowMs)
+            reach: reach, routedMs: shard.turn.nowMs)
         Publishing.handleCatchUpRequest(
             request, key: bytes, after: after, from: outletID, on: &shard)
     }

@@ -142,8 +142,7 @@ enum FeedSources {
     @inline(never)
     static func routeRequest(
         _ request: inout Message.CatchUpRequest, topic: Topic, after: [UInt8], from sender: Int,
-        feeds: Feeds,
-        on shard: inout Shard
+        feeds: Feeds, on shard: inout Shard
     ) -> Bool {
         guard sender < Feeds.firstOutlet else {
             return FeedOutlets.admitRequest(request, ofOutlet: sender, in: feeds, on: &shard)

@@ -20,8 +20,7 @@ public enum LogFollowing {
     /// Splits the id that a client resumes from, and gives each log its offset.
     package static func applyResumeID(
         to topics: inout [Streams.RequestedTopic], options: inout Streams.SubscriberOptions,
-        from id: [UInt8],
-        on shard: inout Shard
+        from id: [UInt8], on shard: inout Shard
     ) {
         let (rest, positions) = LogPositions.split(id) ?? (id, LogPositions())
         var hasKeys = false
@@ -321,8 +320,7 @@ public enum LogFollowing {
             }
             sendLogEvent(
                 logHead, text: entry.text.bytes, long: entry.long, to: stream, withID: withID,
-                isNamed: isNamed,
-                on: &shard)
+                isNamed: isNamed, on: &shard)
         }
         if isNamed {
             followLog(topic, from: .after(end), for: stream, on: &shard)

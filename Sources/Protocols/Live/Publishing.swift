@@ -206,8 +206,7 @@ enum Publishing {
             head.table, isKey: head.isKey, hash: head.hash, Array(body.read(count: head.byteCount)))
         updateInterest(
             in: topic, subscription: head.subscription, from: sender, begins: head.begins,
-            isLast: head.isLast,
-            on: &shard)
+            isLast: head.isLast, on: &shard)
         if head.begins {
             shard[.live].shared.subscriptionsInFlight.countReceived(by: shard.shardIndex)
         }
@@ -317,9 +316,8 @@ enum Publishing {
     {
         EventPage.Head(
             connection: request.connection, stream: request.stream,
-            subscription: request.subscription,
-            serial: request.serial, from: UInt16(truncatingIfNeeded: shard.shardIndex),
-            missing: request.missing,
+            subscription: request.subscription, serial: request.serial,
+            from: UInt16(truncatingIfNeeded: shard.shardIndex), missing: request.missing,
             isKeyUnderPrefix: request.isKeyUnderPrefix, seq: shard.store.events.recent.lastSeq)
     }
 
@@ -392,8 +390,7 @@ enum Publishing {
     /// there is no memory now.
     private static func addRecords(
         of topic: Topic, for request: Message.CatchUpRequest, after: [UInt8],
-        to page: inout EventPage,
-        on shard: inout Shard
+        to page: inout EventPage, on shard: inout Shard
     ) -> [UInt8]? {
         let access = shard.store.readAccess(to: topic.table, for: request.caller)
         var scan = shard.store.keyspace.beginListing(

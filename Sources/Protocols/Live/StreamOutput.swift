@@ -119,8 +119,7 @@ public enum StreamOutput {
     /// Queues a frame, or a part of it.
     static func enqueue(
         _ frame: Frame, range part: Range<Int>? = nil, to stream: SubscriberID,
-        joinsNext: Bool = false,
-        on shard: inout Shard
+        joinsNext: Bool = false, on shard: inout Shard
     ) {
         if shard[.subscribers][stream].flags.contains(.isUnterminated) {
             shard[.subscribers][stream].flags.remove(.isUnterminated)
@@ -189,8 +188,7 @@ public enum StreamOutput {
             return sendBytes(
                 to: stream,
                 capacity: data.count + idBytesMax(for: stream, on: &shard)
-                    + EventStream.laggedBytesMax,
-                on: &shard
+                    + EventStream.laggedBytesMax, on: &shard
             ) {
                 shard, writer in
                 if skipped > 0 { EventStream.writeLagged(skipped: UInt64(skipped), into: &writer) }

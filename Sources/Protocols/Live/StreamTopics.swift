@@ -36,8 +36,7 @@ public enum StreamTopics {
     /// follow.
     public static func addTopics(
         _ topics: [Streams.RequestedTopic], to stream: SubscriberID,
-        options: Streams.SubscriberOptions,
-        on shard: inout Shard
+        options: Streams.SubscriberOptions, on shard: inout Shard
     ) -> Bool {
         if options.needsToken { shard[.subscribers][stream].flags.insert(.needsToken) }
         let resume = Streams.replayPositions(for: stream, options: options, on: &shard)

@@ -187,8 +187,7 @@ public enum Streams {
     /// Adds a topic to a stream. No event of the topic is sent before its shards have answered.
     static func subscribe(
         _ stream: SubscriberID, to requested: RequestedTopic,
-        resumingAt resume: [EventID.Position]?, skipsInitial: Bool,
-        on shard: inout Shard
+        resumingAt resume: [EventID.Position]?, skipsInitial: Bool, on shard: inout Shard
     ) -> Bool {
         let resume = requested.from == nil ? resume : nil
         let topic = Topic(

@@ -357,8 +357,7 @@ extension Call {
         if start <= end {
             return unsafe replaceBytes(
                 start..<max(start, min(end, start + added.count)), of: record, with: added,
-                key: key,
-                event: event)
+                key: key, event: event)
         }
         let zeros = [UInt8](repeating: 0, count: start - end)
         let padded = zeros + Array(added)

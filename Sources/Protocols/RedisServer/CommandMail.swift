@@ -69,8 +69,7 @@ enum CommandMail {
     /// again next turn.
     static func sendCommand(
         for connection: Connection, metadata: CommandMetadata, arguments: RESPArguments,
-        context: RESPContext,
-        to target: Int, on shard: inout Shard
+        context: RESPContext, to target: Int, on shard: inout Shard
     ) -> Bool {
         let packed = arguments.packedBytes
         let isInline = packed <= ReplyMemory.inlineBytesMax
@@ -107,8 +106,7 @@ enum CommandMail {
     /// for this shard itself runs at once, or waits while its keys are locked.
     static func postCommand(
         _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
-        to target: Int,
-        ticket: UInt64, on shard: inout Shard
+        to target: Int, ticket: UInt64, on shard: inout Shard
     ) {
         let packed = arguments.packedBytes
         let isInline = packed <= ReplyMemory.inlineBytesMax

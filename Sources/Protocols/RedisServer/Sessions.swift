@@ -408,8 +408,8 @@ enum Sessions {
             let ticket = shard.enqueuePendingReply(connection, format: [], in: slot)
             unsafe CommandMail.holdReplyUntilDurable(
                 shard[.redis].out.written.bytes,
-                parts: LongReplies.referencedParts(of: shard[.redis].out),
-                revealing: revealed, to: shard.shardIndex, ticket: ticket, on: &shard)
+                parts: LongReplies.referencedParts(of: shard[.redis].out), revealing: revealed,
+                to: shard.shardIndex, ticket: ticket, on: &shard)
         } else {
             if revealed > 0 {
                 connection.revealedTurn = shard.turn.number

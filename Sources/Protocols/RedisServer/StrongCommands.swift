@@ -111,8 +111,7 @@ enum StrongCommands {
 
     static func proposeCommand(
         _ metadata: CommandMetadata, _ arguments: RESPArguments, for connection: Connection,
-        context: RESPContext,
-        on shard: inout Shard
+        context: RESPContext, on shard: inout Shard
     ) -> Monitors.HookVerdict {
         guard shard.replySlots.hasFreeSlots(.request) else { return waitForReplySlot(on: &shard) }
         let state = unsafe shard.stateAddress(of: .redis)

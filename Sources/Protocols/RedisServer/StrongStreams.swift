@@ -86,8 +86,7 @@ enum StrongStreams {
     /// is the result of `checkFlushAllowed`.
     static func admitCommand(
         _ connection: Connection, metadata: CommandMetadata, arguments: RESPArguments,
-        context: RESPContext,
-        isFlushAllowed: Bool?, on shard: inout Shard
+        context: RESPContext, isFlushAllowed: Bool?, on shard: inout Shard
     ) -> Monitors.HookVerdict? {
         let use = consensusRequirement(metadata, arguments, context: context, on: &shard)
         if use == .keys, !metadata.mayBlock(arguments) {
@@ -188,8 +187,7 @@ enum StrongStreams {
     @inline(never)
     static func divertToStrongLog(
         _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
-        ticket: UInt64,
-        from sender: Int, on shard: inout Shard
+        ticket: UInt64, from sender: Int, on shard: inout Shard
     ) {
         InfoCommand.countCommand(metadata, on: &shard)
         var queue = CommandQueue()

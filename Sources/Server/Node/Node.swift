@@ -160,8 +160,8 @@ public struct Node {
         var loading = Loading(
             setup.disk, in: setup.path, shardCount: setup.shardCount, keyspace: setup.keyspace,
             registry: shardStart.registry, owners: shardStart.owners,
-            contentTypes: shardStart.contentTypes,
-            parseSettings: TableSettingsBody.readStored, log: log)
+            contentTypes: shardStart.contentTypes, parseSettings: TableSettingsBody.readStored,
+            log: log)
         loading.signals = signals
         loading.memberEnds = setup.cluster?.journalEnds
         let loaded = try loading.load(

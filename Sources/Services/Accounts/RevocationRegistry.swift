@@ -102,8 +102,7 @@ public final class RevocationRegistry: Sendable {
                 let user = RevocationEvent.user(revoked.user)
                 recordRevocation(
                     revoked.session == revoked.user ? user : .login(revoked.session.low),
-                    wider: user,
-                    in: &state)
+                    wider: user, in: &state)
             case .renewed: break
             }
             return state.ended.apply(end, nowS: nowS)

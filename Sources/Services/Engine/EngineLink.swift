@@ -220,8 +220,7 @@ public final class EngineLink {
         ])
         let isSent = sendAPIRequest(
             "DIRECT.GET.\(streamName(of: read.subject))", body: body.description,
-            for: .read(ticket: ticket, []),
-            within: readWaitMs)
+            for: .read(ticket: ticket, []), within: readWaitMs)
         guard isSent else { return }
         var read = read
         read.attempts.append(number)

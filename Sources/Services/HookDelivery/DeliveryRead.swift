@@ -101,8 +101,7 @@ public struct DeliveryRead: Sendable {
         }
         return makeMessage(
             bodyWithinPushLimit(body, event: "Updated"), change: unsafe "\(record.revision)",
-            part: part,
-            expiresAtMs: unsafe record.expiresAt)
+            part: part, expiresAtMs: unsafe record.expiresAt)
     }
 
     private func readLogEntry(of record: Record, entries: HookEvent.Entries, in store: inout Store)
@@ -157,8 +156,8 @@ public struct DeliveryRead: Sendable {
         }
         return unsafe makeMessage(
             bodyWithinPushLimit(body, event: "Appended", offset: entry.offset),
-            change: entry.offset.text, part: part,
-            expiresAtMs: record.expiresAt, followsGap: !hook.isPush && after < log.start)
+            change: entry.offset.text, part: part, expiresAtMs: record.expiresAt,
+            followsGap: !hook.isPush && after < log.start)
     }
 
     private func pusherMessage(isHeld: Bool, part: DeliveryQueue.Part) -> Result {

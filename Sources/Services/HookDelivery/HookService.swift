@@ -415,8 +415,8 @@ public final class HookService {
             let memory = store.replyMemory.client
             queue.enqueueChange(
                 trigger, for: number, id: stored.id, hook: stored.hook,
-                hasCapacity: memory.hasCapacity(for: 1),
-                bytesMax: memory.bytesMax / 2, atMs: store.wallMs)
+                hasCapacity: memory.hasCapacity(for: 1), bytesMax: memory.bytesMax / 2,
+                atMs: store.wallMs)
         }
         return true
     }
@@ -519,8 +519,7 @@ public final class HookService {
         if !flight.isPush, wasFine || isGone {
             exchange.log.warn(
                 isGone ? "webhook deleted" : "webhook failed",
-                ("hook", Self.hookName(fromID: stored.id)),
-                ("error", reason))
+                ("hook", Self.hookName(fromID: stored.id)), ("error", reason))
         }
     }
 

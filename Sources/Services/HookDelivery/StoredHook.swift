@@ -42,8 +42,7 @@ extension Store {
                     Command(
                         value == nil ? .delete : .put,
                         Key(ReservedTable.hooks, key, hasher: keyspace.hasher), by: owner,
-                        writableOwners: .all,
-                        value: Value(.bytes, bytes), expiry: expiry)
+                        writableOwners: .all, value: Value(.bytes, bytes), expiry: expiry)
                 ).status
             }
         }

@@ -89,8 +89,7 @@ public struct MetricsText {
             value: snapshot.snapshots.bytes)
         beginFamily(
             "needletail_snapshot_duration_seconds", type: "gauge",
-            help: "How long the last snapshot took.",
-            unit: "seconds")
+            help: "How long the last snapshot took.", unit: "seconds")
         text += "needletail_snapshot_duration_seconds "
         text += "\(Decimals.text(snapshot.snapshots.durationMs, places: 3))\n"
         addCounter(
@@ -123,8 +122,7 @@ public struct MetricsText {
         addHistogram(
             "needletail_push_duration_seconds",
             "Time from a change until a shard's last subscriber is sent it.",
-            counts: snapshot.pushes,
-            sumNs: snapshot.sum(\.pushNs))
+            counts: snapshot.pushes, sumNs: snapshot.sum(\.pushNs))
         addHooksAndFiles(snapshot)
         addLimits(snapshot)
         if let lagMs = snapshot.outboxLagMs {
@@ -309,8 +307,7 @@ public struct MetricsText {
         }
         beginFamily(
             "needletail_start_time_seconds", type: "gauge",
-            help: "Unix time at which the node started.",
-            unit: "seconds")
+            help: "Unix time at which the node started.", unit: "seconds")
         text += "needletail_start_time_seconds "
         text += "\(Decimals.text(UInt64(clamping: nodeInfo.startedMs), places: 3))\n"
         addGauge("needletail_shards", "Shards: one thread each.", value: snapshot.shards.count)

@@ -188,8 +188,7 @@ public struct ClusterBootstrap {
     {
         let joining = JoinClient(
             member: member, objection: incompatibilityReason, keys: keys, directory: directory,
-            log: log,
-            engine: engine, engineListen: engineListen, timeoutMs: timeoutMs)
+            log: log, engine: engine, engineListen: engineListen, timeoutMs: timeoutMs)
         return try joining.join { local in
             let host = advertisedHost(local: local)
             return Membership.Member(
@@ -220,8 +219,8 @@ public struct ClusterBootstrap {
         var settings = ClusterSettings(
             directory: directory, nodeID: nodeID, address: advertisedAddress(host: host),
             engineListen: engineListen,
-            engineAddress: Self.addressText(host: host, port: enginePort),
-            engine: engine, signingKey: signingKey,
+            engineAddress: Self.addressText(host: host, port: enginePort), engine: engine,
+            signingKey: signingKey,
             rules: { [engineRule, pusherRules] in [engineRule] + pusherRules + options().sharedRules
             },
             options: options, spreadExceptions: spreadExceptions,

@@ -187,8 +187,7 @@ extension Store {
     ) -> Rendered {
         unsafe render(
             text.isInitial ? .initialEvent : .event, record: record, of: table, as: wanted,
-            mayWait: mayWait,
-            measure: { unsafe LongEvent.byteCount(textBytes: text.byteCount) },
+            mayWait: mayWait, measure: { unsafe LongEvent.byteCount(textBytes: text.byteCount) },
             write: { writer in LongEvent.write(into: &writer) { unsafe text.write(into: &$0) } })
     }
 

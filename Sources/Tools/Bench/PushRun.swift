@@ -48,8 +48,7 @@ struct PushRun {
         do throws(SystemError) {
             subscribers = try SubscriberThreads.start(
                 plans: makeThreadPlans(), peer: peer, log: log, request: subscription,
-                cpus: settings.cpus,
-                control: control)
+                cpus: settings.cpus, control: control)
         } catch {
             throw RunError("\(error)")
         }
@@ -88,8 +87,7 @@ struct PushRun {
         // HTTP/2's statuses are not decoded, so one more request asks for the reason.
         let reply = try? HTTPExchange.perform(
             "GET", settings.effectiveSubscribePath, headers: headers, peer: peer,
-            host: settings.target,
-            timeoutSeconds: 5, isStream: true)
+            host: settings.target, timeoutSeconds: 5, isStream: true)
         if let reply, reply.status >= 300 {
             return reply.refusal.text(count: missing, of: "stream")
         }

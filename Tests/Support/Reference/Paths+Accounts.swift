@@ -11,8 +11,7 @@ extension Reply {
 extension Paths {
     private static let user = Parameter(
         name: "user", location: .path,
-        text: "1 to 64 letters, digits, dots, dashes and underscores.",
-        schema: Schemas.userName,
+        text: "1 to 64 letters, digits, dots, dashes and underscores.", schema: Schemas.userName,
         isRequired: true)
 
     /// The account of the samples, as the admin sees it.
@@ -120,8 +119,7 @@ extension Paths {
                         schema:
                             #"{"type":"object","required":["problems"],"properties":{"problems":{"type":"array","items":{"type":"object"}}}}"#
                     ), .badRequest, .ended, .notAdmin,
-                ],
-                sample: Sample("/admin/problems", reply: #"{"problems":[]}"#))
+                ], sample: Sample("/admin/problems", reply: #"{"problems":[]}"#))
         ])
 
     static let channels = PathDescription(
@@ -147,8 +145,7 @@ extension Paths {
                         schema:
                             #"{"type":"object","required":["app","channels"],"properties":{"channels":{"type":"object"}}}"#
                     ), .badRequest, .ended, .notAdmin,
-                ],
-                sample: Sample("/admin/channels", reply: #"{"app":null,"channels":{}}"#))
+                ], sample: Sample("/admin/channels", reply: #"{"app":null,"channels":{}}"#))
         ])
 
     private static let search = [

@@ -72,8 +72,7 @@ extension Paths {
                     .field(
                         "Stream-Fork-Sub-Offset",
                         "How many more messages or bytes to copy after that offset.", whole),
-                ],
-                body: entries,
+                ], body: entries,
                 replies: [
                     .withOffset(201, "The log is created."),
                     .withOffset(200, "It exists with the same settings."), .badRequest, .noToken,
@@ -81,8 +80,7 @@ extension Paths {
                     .error(
                         409, "The key holds another type of value, or a log with other settings."),
                     .tooLong, .full,
-                ],
-                sample: .ofLog("PUT", "[]")),
+                ], sample: .ofLog("PUT", "[]")),
             Operation(
                 method: "POST", name: "appendToLog", title: "Append to a log, or close it",
                 text: "With the three `Producer-` headers, a request can be retried safely.",

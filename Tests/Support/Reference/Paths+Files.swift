@@ -111,8 +111,7 @@ extension Paths {
         path: "/cluster/file", group: .operations,
         operations: [
             Operation(
-                method: "POST", name: "getFilePiece",
-                title: "Send part of a file to another node",
+                method: "POST", name: "getFilePiece", title: "Send part of a file to another node",
                 text:
                     "Internal, between nodes. Both bodies are encrypted with a key derived from `CLUSTER_SECRET`.",
                 access: .anyone,

@@ -80,8 +80,7 @@ extension Paths {
                 replies: [
                     Reply(status: 200, text: "The hook.", schema: hookSchema), .badRequest,
                     .noToken, noHook,
-                ],
-                sample: webhookSample("GET", reply: "{\(hookFields)}")),
+                ], sample: webhookSample("GET", reply: "{\(hookFields)}")),
             Operation(
                 method: "POST", name: "markSeen", title: "Mark entries of a log as seen",
                 text: "The hook no longer sends the log's entries up to this offset.",

@@ -42,8 +42,7 @@ extension Parameter {
         name: "lastEventId", location: .query,
         text:
             "The `id:` of the last event you received: the stream continues after it. Browsers send it "
-            + "by themselves, as `Last-Event-ID`.",
-        schema: #"{"type":"string"}"#)
+            + "by themselves, as `Last-Event-ID`.", schema: #"{"type":"string"}"#)
     fileprivate static let accessToken = Parameter(
         name: "access_token", location: .query,
         text: "The token, for a browser's `EventSource`, which can't send it as a header.",
@@ -171,8 +170,7 @@ extension Paths {
                     .upgrade, .badRequest, .error(426, "The request is not a WebSocket upgrade."),
                 ],
                 sample: Sample(
-                    "/ws", reply: #"{"id":1,"status":404,"error":"Key not found"}"#,
-                    curl: "",
+                    "/ws", reply: #"{"id":1,"status":404,"error":"Key not found"}"#, curl: "",
                     javascript: """
                         const socket = new WebSocket('ws://127.0.0.1:6660/ws')
                         socket.onopen = () => socket.send('{"id":1,"op":"get","table":"flights","key":"none"}')

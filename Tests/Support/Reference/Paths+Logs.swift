@@ -47,8 +47,7 @@ extension Paths {
                     gets every entry, in order. A limit or a `ttl` that is left out stays as it is, and 0 \
                     removes a limit.
                     """,
-                access: .owner,
-                parameters: [.table, .key, .ifMatch] + Parameter.ofAppend,
+                access: .owner, parameters: [.table, .key, .ifMatch] + Parameter.ofAppend,
                 body: Body(text: "Any JSON as `value`.", schema: Schemas.reference("Value")),
                 replies: [
                     Reply(

@@ -45,8 +45,7 @@ extension Paths {
                 text:
                     "`1` gives the `points` of the console's charts instead, for the last 24 hours.",
                 schema: #"{"type":"string"}"#)
-        ],
-        replies: [.badRequest],
+        ], replies: [.badRequest],
         reply:
             #"{"node_id":"5e07a4d4ff3f66ee","key_count":11,"wal_size":16960,"timestamp":1797508689533}"#
     )

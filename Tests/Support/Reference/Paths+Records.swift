@@ -246,8 +246,7 @@ extension Paths {
                     ),
                     .error(403, "You may change no key with this prefix."),
                     .error(409, "In a cluster: the table is strong. Delete its keys one by one."),
-                ],
-                sample: Sample("/flights/keys?prefix=LH455", reply: #"{"deleted":1}"#)),
+                ], sample: Sample("/flights/keys?prefix=LH455", reply: #"{"deleted":1}"#)),
         ])
 
     static let count = PathDescription(
@@ -264,8 +263,7 @@ extension Paths {
                         schema:
                             #"{"type":"object","required":["count"],"properties":{"count":{"type":"integer"}}}"#
                     ), .badRequest, .notReadable,
-                ],
-                sample: Sample("/flights/count?prefix=LH", reply: #"{"count":2}"#))
+                ], sample: Sample("/flights/count?prefix=LH", reply: #"{"count":2}"#))
         ])
 
     static let store = PathDescription(
@@ -384,8 +382,7 @@ extension Paths {
                 method: "PUT", name: "putTable", title: "Set a table's rules",
                 text:
                     "They apply at once, also to open connections. `keep` and `keep_for` [trim all logs](logs.md#limit-all-logs-of-a-table) of the table.",
-                access: .admin,
-                parameters: [.table],
+                access: .admin, parameters: [.table],
                 body: Body(
                     text: "A rule that is left out stays as it is.",
                     schema: Schemas.reference("TableRules")),

@@ -116,8 +116,7 @@ extension Paths {
                     .notJSON,
                 ],
                 sample: Sample(
-                    "/token/refresh", body: #"{"refresh_token":"eyJhbGci…"}"#,
-                    reply: tokensReply,
+                    "/token/refresh", body: #"{"refresh_token":"eyJhbGci…"}"#, reply: tokensReply,
                     curl: """
                         REFRESH=$(curl -s --json '\(adaLogin)' \(Operation.node)/login | sed 's/.*"refresh_token":"//; s/".*//')
                         curl --json '{"refresh_token":"'$REFRESH'"}' \(Operation.node)/token/refresh
@@ -261,8 +260,7 @@ extension Paths {
                     Any bytes, in a space that only you see: [a key-value service](../guides/service.md). After `/v1/kv/` a \
                     slash is a part of the key.
                     """,
-                access: .signedIn,
-                parameters: [.key, .ttl, .ifMatch, .ifNoneMatch, consistency],
+                access: .signedIn, parameters: [.key, .ttl, .ifMatch, .ifNoneMatch, consistency],
                 body: Body(
                     text: "The bytes.", schema: #"{"type":"string","format":"binary"}"#,
                     types: ["application/octet-stream"]),

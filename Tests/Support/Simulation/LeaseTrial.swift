@@ -336,8 +336,7 @@ public struct LeaseTrial {
         for other in nodes.indices {
             send(
                 .heartbeat(end: end(of: me), isUnhealthy: isUnhealthy, map: nodes[me].map),
-                from: me,
-                to: other)
+                from: me, to: other)
             send(.changes(nodes[me].chain), from: me, to: other)
         }
     }

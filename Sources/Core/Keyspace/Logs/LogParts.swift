@@ -183,8 +183,7 @@ extension Keyspace {
             guard
                 let next = unsafe page(
                     isFar ? found.farNumber : found.number - 1,
-                    stamp: isFar ? found.far : found.previous,
-                    of: log)
+                    stamp: isFar ? found.far : found.previous, of: log)
             else { return nil }
             found = next
         }

@@ -45,8 +45,8 @@ enum APIKeyRoutes {
         {
             return connection.replyError(
                 format, .forbidden,
-                message: "Only the admin can make a key with the scope admin or backend",
-                on: &shard)
+                message: "Only the admin can make a key with the scope admin or backend", on: &shard
+            )
         }
         guard let owner = UserName(shard.store.owners.name(of: principal.owner)) else {
             return connection.replyError(
@@ -55,8 +55,7 @@ enum APIKeyRoutes {
         guard shard.accounts.keyRing.reserveKeySlot(for: principal.user) else {
             return connection.replyError(
                 format, .conflict,
-                message: "You have reached the limit of 100 API keys: delete one",
-                on: &shard)
+                message: "You have reached the limit of 100 API keys: delete one", on: &shard)
         }
         let nowMs = UInt64(shard.turn.wallMs)
         let secret = APIKey.make(random: Randomness.bytes(APIKey.randomBytes).bytes)

@@ -47,8 +47,7 @@ enum AccountRoutes {
         }
         if unsafe !shard.sendLogin(
             name: name.bytes, secret: secret.bytes, from: address, ticket: ticket,
-            onlyKnown: !mayCreate,
-            isLocal: isLocal)
+            onlyKnown: !mayCreate, isLocal: isLocal)
         {
             replyTooManyLogins(ticket: ticket, on: &shard)
         }
@@ -161,17 +160,15 @@ enum AccountRoutes {
             case .none:
                 return connection.replyError(
                     format, .badRequest,
-                    message: "The body must be empty, or an object with the field all",
-                    on: &shard)
+                    message: "The body must be empty, or an object with the field all", on: &shard)
             }
         }
         shard.submitAccountOperation(
             .logOut(
                 LogOut(
-                    login: principal.login, user: principal.user,
-                    expiresAtS: principal.expiresAtS, everywhere: everywhere,
-                    revocationsSeen: revocationsSeen)),
-            for: connection, format: format)
+                    login: principal.login, user: principal.user, expiresAtS: principal.expiresAtS,
+                    everywhere: everywhere, revocationsSeen: revocationsSeen)), for: connection,
+            format: format)
     }
 
     /// `POST /password` `{"secret":…,"new_secret":…}`: replies with a new token and revokes all

@@ -41,8 +41,7 @@ enum RevocationRoute {
         {
             return connection.replyError(
                 format, .forbidden,
-                message: "A backend that may write nothing may not revoke tokens",
-                on: &shard)
+                message: "A backend that may write nothing may not revoke tokens", on: &shard)
         }
         guard
             let body = SignupRoutes.requireJSONBody(

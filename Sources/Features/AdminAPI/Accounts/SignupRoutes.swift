@@ -82,8 +82,7 @@ enum SignupRoutes {
         } catch {
             return connection.replyError(
                 format, .badRequest,
-                message: AccountBody.errorText(for: error, isSignup: form == .signup),
-                on: &shard)
+                message: AccountBody.errorText(for: error, isSignup: form == .signup), on: &shard)
         }
         let peer = PeerAddress.read(ofSocket: shard.transport.fd(of: connection))
         AccountRoutes.warnOfUntrustedProxy(request, peer: peer, on: &shard)
@@ -102,8 +101,7 @@ enum SignupRoutes {
         }
         let isSent = shard.sendLogin(
             name: name.bytes, secret: password.bytes, from: address, ticket: ticket,
-            onlyKnown: form == .session,
-            isLocal: isLocal, email: parsed.email, form: form)
+            onlyKnown: form == .session, isLocal: isLocal, email: parsed.email, form: form)
         if !isSent { AccountRoutes.replyTooManyLogins(ticket: ticket, on: &shard) }
     }
 

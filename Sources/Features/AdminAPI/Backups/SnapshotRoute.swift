@@ -31,8 +31,7 @@ enum SnapshotRoute {
                 if !hasEnded || metrics.lastFailed {
                     return connection.replyError(
                         format, .serviceUnavailable,
-                        message: "The snapshot failed: the node's log says why",
-                        on: &shard)
+                        message: "The snapshot failed: the node's log says why", on: &shard)
                 }
                 let body = JSONText([
                     "status": "done", "records": metrics.records, "bytes": metrics.bytes,

@@ -27,8 +27,7 @@ enum OperatorRoutes {
     static func replyStats(_ connection: Connection, _ format: ReplyFormat, on shard: inout Shard) {
         replyText(
             connection, format: format, contentType: "application/json",
-            text: OperationsJSON(shard.metricsSnapshot()).stats,
-            on: &shard)
+            text: OperationsJSON(shard.metricsSnapshot()).stats, on: &shard)
     }
 
     static func replyMembership(

@@ -69,8 +69,7 @@ enum FileTree {
             }
             fillPage(
                 FolderPage(), of: path.folderKey, after: start, limit: limit, memory: memory,
-                as: credential, call: call,
-                on: &shard)
+                as: credential, call: call, on: &shard)
         }
     }
 
@@ -142,8 +141,7 @@ enum FileTree {
     /// Also drops the caller's broken-off upload of the path.
     static func deleteFile(
         _ path: FilePath, ifMatch: [UInt8]? = nil, ifNoneMatch: [UInt8]? = nil,
-        as credential: Credential,
-        on shard: inout Shard, then: @escaping FileCompletion<Void>
+        as credential: Credential, on shard: inout Shard, then: @escaping FileCompletion<Void>
     ) {
         guard let call = FileCall.begin(as: credential, then: then, on: &shard),
             call.requireAccess(.write, to: path.bytes, on: &shard)
@@ -233,8 +231,7 @@ enum FileTree {
 
     private static func moveFolder(
         _ from: FilePath, to: FilePath, after: [UInt8], as credential: Credential,
-        call: FileCall<Void>,
-        on shard: inout Shard
+        call: FileCall<Void>, on shard: inout Shard
     ) {
         guard shard.turn.wallMs < credential.endsAtMs else { return call.fail(.signedOut) }
         let scan = FolderScan(

@@ -57,8 +57,7 @@ final class TransferMemory {
     /// the failure.
     static func reserve<Value>(
         forSize size: Int?, extra: Int = 4096, for tenant: Tenant,
-        then: @escaping FileCompletion<Value>,
-        on shard: inout Shard
+        then: @escaping FileCompletion<Value>, on shard: inout Shard
     ) -> TransferMemory? {
         let memory = TransferMemory(size: size, for: tenant, in: shard.clientMemory)
         shard.replyMemory.dropUnusedTexts(for: 2 * memory.pieceBytes + extra)

@@ -173,8 +173,7 @@ final class Upload {
             currentTag = info.file?.tag
             shard.fileStore.beginUpload(
                 to: target(for: path, as: credential, on: &shard), options: options,
-                present: info.file?.entry,
-                hasQuota: !call.caller.isPrivileged, then: call.reply)
+                present: info.file?.entry, hasQuota: !call.caller.isPrivileged, then: call.reply)
         }
     }
 

@@ -204,8 +204,7 @@ final class FileExchange: UploadReceiver {
             }
         let writer = unsafe beginHead(
             connection, status: status,
-            fields: status == .serviceUnavailable ? [("Retry-After", "1")] : [],
-            on: &shard)
+            fields: status == .serviceUnavailable ? [("Retry-After", "1")] : [], on: &shard)
         let message = failure == .signedOut ? tokenRefusal : nil
         if status.isReportable, let request {
             shard.describePendingRefusal(as: request, on: connection)

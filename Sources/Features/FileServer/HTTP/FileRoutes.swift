@@ -61,8 +61,8 @@ enum FileRoutes {
         case (.delete, false):
             FileTree.deleteFile(
                 path, ifMatch: target.ifMatch, ifNoneMatch: target.ifNoneMatch, as: credential,
-                on: &shard,
-                then: replyOnSuccess(to: exchange, status: .ok, json: "{\"deleted\":1}"))
+                on: &shard, then: replyOnSuccess(to: exchange, status: .ok, json: "{\"deleted\":1}")
+            )
         case (.delete, true):
             FileTree.removeFolder(
                 path, as: credential, on: &shard,

@@ -86,8 +86,7 @@ final class BatchAppend {
     @inline(never)
     static func serve(
         _ request: borrowing Request, table: RawSpan, to connection: Connection,
-        format: ReplyFormat,
-        on shard: inout Shard
+        format: ReplyFormat, on shard: inout Shard
     ) {
         if shard.seemsNotReady, shard.notReadyReason == .cutOff {
             return ReadinessGate.replyNotReady(.cutOff, to: connection, format: format, on: &shard)

@@ -197,8 +197,7 @@ public enum Listings {
             } else {
                 refuseListing(
                     connection, listing: listing, status: .serviceUnavailable,
-                    message: ErrorText(Shard.noMajority),
-                    on: &shard)
+                    message: ErrorText(Shard.noMajority), on: &shard)
             }
             if connection.state == .open { shard.makeRunnable(connection) }
         }
@@ -281,8 +280,7 @@ public enum Listings {
                 guard shard.turn.wallMs < listing.credential.endsAtMs else {
                     fail(
                         connection, listing: listing, status: .unauthorized,
-                        message: "The token expired during the request",
-                        on: &shard)
+                        message: "The token expired during the request", on: &shard)
                     return false
                 }
                 let before = listing.pages[index].lastKey
@@ -399,8 +397,7 @@ public enum Listings {
     /// Sends the text that was collected for a compressed list.
     private static func sendCompressed(
         _ connection: Connection, listing: Listing, compressor reply: CompressedReply,
-        endsReply: Bool,
-        on shard: inout Shard
+        endsReply: Bool, on shard: inout Shard
     ) -> Bool {
         let text = listing.gathered
         listing.gathered = LongText()
@@ -708,8 +705,7 @@ public enum Listings {
     ) {
         beginListing(
             connection, format: [], table: table, path: [], withRecords: false,
-            credential: credential, query: query, for: then,
-            name: name, on: &shard)
+            credential: credential, query: query, for: then, name: name, on: &shard)
     }
 
     /// Whether a page of `listKeys` is being collected. A connection may have only one.

@@ -322,8 +322,7 @@ enum ManyKeysRoutes {
     /// Another shard has answered the request for one key.
     @unsafe static func receivePartReply(
         for id: SlotID<ManyKeysRequest>, slot: Int, result: WorkReply,
-        sharedBody long: SharedBytes?,
-        on shard: inout Shard
+        sharedBody long: SharedBytes?, on shard: inout Shard
     ) {
         let request = shard[.http].awaitedKeys.remove(id)
         invariant(request.inFlight > 0, "an answer for a key that was not asked for")

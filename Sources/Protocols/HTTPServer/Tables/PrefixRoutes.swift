@@ -81,8 +81,7 @@ enum PrefixRoutes {
         let ticket = shard.enqueuePendingReply(
             connection,
             format: shard.store.isInCluster && deletes ? format.union(.withToken) : format,
-            in: slot,
-            pauses: true
+            in: slot, pauses: true
         )
         let finish = { (shard: inout Shard, result: Result<PrefixResult, GatherFailure>) in
             shard.mail.prefixRequests.release(1, from: tenant)

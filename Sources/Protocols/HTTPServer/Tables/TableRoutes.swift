@@ -53,15 +53,14 @@ public enum TableRoutes {
                         on: &shard)
                     : connection.replyError(
                         format, .unauthorized,
-                        message: Authorization.tokenRefusal(request, on: &shard),
-                        on: &shard)
+                        message: Authorization.tokenRefusal(request, on: &shard), on: &shard)
             }
             if isPrivate { shard.countUsage(by: caller, isServed: true) }
             Listings.beginListing(
                 connection, format: format, table: table, path: Array(request.path),
-                withRecords: withRecords,
-                credential: credential, query: query, exists: isPrivate, consistency: consistency,
-                hasToken: request.value(of: .xNeedletailToken) != nil, name: name, on: &shard)
+                withRecords: withRecords, credential: credential, query: query, exists: isPrivate,
+                consistency: consistency, hasToken: request.value(of: .xNeedletailToken) != nil,
+                name: name, on: &shard)
         }
     }
 
@@ -187,8 +186,7 @@ public enum TableRoutes {
             consistency: shard.store.consistency(of: table),
             spread: shard.store.isSpreadByRule(of: table),
             logs: shard.store.logConsistency(of: table),
-            retention: shard.store.retention(of: table),
-            into: &writer)
+            retention: shard.store.retention(of: table), into: &writer)
         connection.replyJSON(format, writer.bytes(), on: &shard)
     }
 

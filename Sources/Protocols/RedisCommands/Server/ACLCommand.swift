@@ -107,8 +107,7 @@ public enum ACLCommand {
     /// Whether a user may send a command. Access to records is checked only when the command runs.
     private static func dryRun(
         _ arguments: RESPArguments, users known: [String], mayAdminister: Bool,
-        lookup: CommandLookup,
-        into out: inout RESPWriter
+        lookup: CommandLookup, into out: inout RESPWriter
     ) {
         let name = String(decoding: arguments[2])
         guard known.contains(name) else {

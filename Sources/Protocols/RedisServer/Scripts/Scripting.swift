@@ -339,8 +339,7 @@ enum Scripting {
 
     static func beginScript(
         _ command: RESPCommand, _ arguments: RESPArguments, context: RESPContext,
-        mayAdminister: Bool,
-        on shard: inout Shard
+        mayAdminister: Bool, on shard: inout Shard
     ) -> Result<ScriptRun, ScriptHeader.Failure> {
         // A script in a MULTI has not been checked yet.
         if let error = keyCountError(command, arguments) {
@@ -381,8 +380,8 @@ enum Scripting {
         }
         let run = ScriptRun(
             machine, text: text, context: context,
-            mayWrite: command.mayWriteByScript && found.mayWrite,
-            mayAdminister: mayAdminister, atMs: shard.turn.nowMs, shared: shard[.redis].sharedState)
+            mayWrite: command.mayWriteByScript && found.mayWrite, mayAdminister: mayAdminister,
+            atMs: shard.turn.nowMs, shared: shard[.redis].sharedState)
         if shard.store.isInCluster, keys > 0, shard.store.isSpread(context.table) {
             run.slot = SpreadKeys.tableSlot(of: arguments[3], in: context.table, on: &shard)
         }
@@ -518,8 +517,7 @@ enum Scripting {
     /// Sends the script's command, or the next part of it. False: sending must continue later.
     private static func sendCommand(
         _ metadata: CommandMetadata, of run: ScriptRun, in transaction: RESPTransaction,
-        at commandIndex: Int,
-        on shard: inout Shard
+        at commandIndex: Int, on shard: inout Shard
     ) -> Bool {
         let arguments = unsafe run.machine.arguments
         var context = run.context

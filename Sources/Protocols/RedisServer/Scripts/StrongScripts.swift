@@ -51,8 +51,7 @@ enum StrongScripts {
                     case .command(let metadata):
                         Self.runScriptCallInDraft(
                             metadata, of: run, declaredKeys: keys, in: entry.context.table,
-                            messages: &messages, steps: &steps,
-                            on: &shard)
+                            messages: &messages, steps: &steps, on: &shard)
                     }
                 run.machine.beginSlice()
                 event = run.machine.resume(reply: reply)
@@ -78,8 +77,8 @@ enum StrongScripts {
 
     private static func runScriptCallInDraft(
         _ metadata: CommandMetadata, of run: ScriptRun, declaredKeys keys: Set<[UInt8]>,
-        in table: TableNumber,
-        messages: inout [DraftedMessage], steps: inout Int, on shard: inout Shard
+        in table: TableNumber, messages: inout [DraftedMessage], steps: inout Int,
+        on shard: inout Shard
     ) -> [UInt8] {
         let arguments = unsafe run.machine.arguments
         var context = run.context

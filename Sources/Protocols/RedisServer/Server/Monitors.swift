@@ -235,8 +235,7 @@ enum Monitors {
 
     static func showToMonitors(
         _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
-        from sender: String,
-        on shard: inout Shard
+        from sender: String, on shard: inout Shard
     ) {
         let micros = "\(shard.turn.wallMs % 1000)000"
         let zeros = String(repeating: "0", count: 6 - micros.count)

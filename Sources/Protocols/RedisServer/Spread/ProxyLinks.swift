@@ -125,8 +125,7 @@ enum ProxyLinks {
     /// for.
     static func findOrOpenLink(
         at node: Origin, settings: ProxiedSessionSettings, forwarding: ForwardedCommands,
-        shard target: Int,
-        on shard: inout Shard
+        shard target: Int, on shard: inout Shard
     ) -> ProxyLink {
         if let known = forwarding.links.first(where: { $0.node == node && $0.settings == settings })
         {

@@ -320,8 +320,7 @@ enum SpreadCommands {
                 request,
                 to: ProxyLinks.findOrOpenLink(
                     at: part.node, settings: settings, forwarding: forwarding, shard: part.group,
-                    on: &shard), forwarding: forwarding,
-                on: &shard)
+                    on: &shard), forwarding: forwarding, on: &shard)
         }
         return .handled
     }

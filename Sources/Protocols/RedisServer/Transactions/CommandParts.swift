@@ -313,8 +313,7 @@ enum CommandParts {
 
     private static func continueClientCommand(
         _ transaction: RESPTransaction, at commandIndex: Int, context: RESPContext,
-        arguments: RESPArguments,
-        on shard: inout Shard
+        arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
         if transaction.step > 0 {
             return completeCommand(transaction, at: commandIndex, reply: transaction.parts[0].reply)
@@ -465,8 +464,7 @@ enum CommandParts {
                 transaction, part: 0, metadata: metadata, context: stepContext,
                 arguments: [
                     Array("copy".utf8), target, block, Array((copying.replaces ? "1" : "0").utf8),
-                ],
-                on: &shard)
+                ], on: &shard)
             return false
         case 2:
             let reply = transaction.parts[0].reply

@@ -456,8 +456,7 @@ enum Coordinator {
             PackedCommand([Array("watch".utf8), watched[index].key]).withArguments { arguments in
                 CommandMail.postCommand(
                     metadata, arguments, context: context, to: transaction.parts[index].shard,
-                    ticket: ticket,
-                    on: &shard)
+                    ticket: ticket, on: &shard)
             }
         }
         transaction.isSending = false

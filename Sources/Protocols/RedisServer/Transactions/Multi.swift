@@ -244,8 +244,7 @@ enum Multi {
                     shard[.redis].out.version = shard[.sessions][session].context.version
                     unsafe Execution.execute(
                         metadata, arguments, context: shard[.sessions][session].context,
-                        into: &state.pointee.out,
-                        on: &shard)
+                        into: &state.pointee.out, on: &shard)
                 }
             }
             if !shard[.redis].out.isPlain {

@@ -146,8 +146,7 @@ enum RemoteKeys {
 
     static func continueSetMove(
         _ transaction: RESPTransaction, at commandIndex: Int, context: RESPContext,
-        arguments: RESPArguments,
-        on shard: inout Shard
+        arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
         let source = Array(arguments[1])
         let target = Array(arguments[2])

@@ -109,15 +109,13 @@ extension Shard {
         if accounts.service != nil {
             processLogin(
                 name: name, secret: secret, from: address,
-                caller: LoginCaller(shard: shardIndex, ticket: ticket),
-                onlyKnown: onlyKnown, isLocal: isLocal, newSecret: newSecret, email: email,
-                form: form)
+                caller: LoginCaller(shard: shardIndex, ticket: ticket), onlyKnown: onlyKnown,
+                isLocal: isLocal, newSecret: newSecret, email: email, form: form)
             return true
         }
         return postLoginMessage(
             name: name, secret: secret, from: address, ticket: ticket, onlyKnown: onlyKnown,
-            isLocal: isLocal,
-            newSecret: newSecret, email: email, form: form)
+            isLocal: isLocal, newSecret: newSecret, email: email, form: form)
     }
 
     /// Checks the secret of a known user for a connection's handler, which gets the reply. False:

@@ -123,7 +123,7 @@ extension Shard {
         let address = SocketAddress.peer(of: transport.fd(of: connection))?.text ?? "-"
         log.debug(
             "refused", ("method", request.method), ("path", request.path),
-            ("principal", request.principal),
-            ("status", status), ("reason", reason), ("addr", address), ("skipped", skipped))
+            ("principal", request.principal), ("status", status), ("reason", reason),
+            ("addr", address), ("skipped", skipped))
     }
 }

@@ -34,12 +34,12 @@ package struct ShardStart: @unchecked Sendable {
 
     package init(
         shardIndex: Int = 0, settings: ShardSettings, limits: StoreLimits,
-        state: Immortal<NodeState>,
-        choice: IOProbe.Choice, slotCount: Int, listenerFDs: [Int32?] = [], log: Logger,
-        keyspace: Keyspace.Settings, registry: TableRegistry, owners: OwnerNumbers,
-        contentTypes: ContentTypes, usage: UsageCounters, accounts: AccountSettings,
-        rates: ServedRates, certificates: Certificates?, database: DatabaseExchange?,
-        durability: Durability, exchange: ClusterExchange
+        state: Immortal<NodeState>, choice: IOProbe.Choice, slotCount: Int,
+        listenerFDs: [Int32?] = [], log: Logger, keyspace: Keyspace.Settings,
+        registry: TableRegistry, owners: OwnerNumbers, contentTypes: ContentTypes,
+        usage: UsageCounters, accounts: AccountSettings, rates: ServedRates,
+        certificates: Certificates?, database: DatabaseExchange?, durability: Durability,
+        exchange: ClusterExchange
     ) {
         self.shardIndex = shardIndex
         self.settings = settings

@@ -39,8 +39,7 @@ extension Shard {
         let pacer: Pacer = transport.pacer
         let count = pacer.admittedBytes(
             requested: Int(connection.sendCount), of: connection.number,
-            for: tenant(of: connection),
-            atNs: turn.startNs)
+            for: tenant(of: connection), atNs: turn.startNs)
         guard let count else {
             if connection.flags.insert(.awaitsBandwidth).inserted {
                 setDeadline(connection, .send, after: ShardSettings.sendStallMs)

@@ -110,9 +110,8 @@ package import Wire
         let awaitingFrames = try IndexQueue(capacity: slotCount)
         return Transport(
             driver: driver, slotCount: slotCount, pool: pool, timers: timers,
-            connections: connections, freeSlots: freeSlots, runnable: runnable,
-            dirty: dirty, corked: corked, awaitingFrames: awaitingFrames,
-            certificates: certificates,
+            connections: connections, freeSlots: freeSlots, runnable: runnable, dirty: dirty,
+            corked: corked, awaitingFrames: awaitingFrames, certificates: certificates,
             longPartsMax: capacities.longParts)
     }
 

@@ -147,8 +147,7 @@ struct StreamImport: ~Copyable {
             ).withUnsafeBytes {
                 unsafe putPart(
                     unsafe Command(.put, write.key, value: Value(.bytes, $0)), as: .anchor,
-                    named: [],
-                    of: parts)
+                    named: [], of: parts)
             }
         }
         var pageOffset = 0

@@ -112,8 +112,7 @@ extension Store {
 
     public mutating func publish(
         _ message: BorrowedMessage, in table: TableNumber, by owner: Principal,
-        isLost: Bool = false,
-        alsoTo shards: ShardSet = ShardSet()
+        isLost: Bool = false, alsoTo shards: ShardSet = ShardSet()
     ) {
         guard events.hasSubscribers else { return }
         let key = message.key

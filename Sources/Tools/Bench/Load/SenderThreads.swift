@@ -88,8 +88,7 @@ extension SenderThreads {
     /// Starts a thread for each plan. They connect, report ready, and wait for the control's start.
     static func start(
         plans: [LoadPlan], texts: RequestTexts, peer: Peer, factory: DriverFactory,
-        events: EventLog?,
-        cpus: [Int], control: RunControl
+        events: EventLog?, cpus: [Int], control: RunControl
     ) throws(SystemError) -> SenderThreads {
         var senders = SenderThreads(count: plans.count)
         for (index, plan) in plans.enumerated() {

@@ -75,8 +75,7 @@ extension Stamp {
         else { return nil }
         self.init(
             run: run, event: event, key: key, sequence: sequence,
-            acknowledgedUpTo: acknowledgedUpTo,
-            sentNs: UInt64(high) << 32 | UInt64(low))
+            acknowledgedUpTo: acknowledgedUpTo, sentNs: UInt64(high) << 32 | UInt64(low))
     }
 
     /// Reads eight hexadecimal digits at once.

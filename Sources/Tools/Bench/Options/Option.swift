@@ -43,8 +43,7 @@ struct Option: Sendable {
     ) -> Option {
         Option(
             name, section, placeholder: "N",
-            expects: "a whole number from \(range.lowerBound) to \(range.upperBound)",
-            doc: doc
+            expects: "a whole number from \(range.lowerBound) to \(range.upperBound)", doc: doc
         ) { text, settings in
             guard let value = ValueText.parseWholeNumber(text), range.contains(value) else {
                 return false

@@ -71,8 +71,7 @@ struct Promise: Sendable {
             aim: 100, unit: .percent, subscribers: 1_000),
         Promise(
             name: "storm", template: "{listeners} listeners live again after /ready",
-            promised: 5000,
-            aim: 2000, unit: .ms, subscribers: stormSubscribers),
+            promised: 5000, aim: 2000, unit: .ms, subscribers: stormSubscribers),
         Promise(
             name: "browsers", template: "push p99, {listeners} with TLS and HTTP/2", promised: 5,
             aim: 1, unit: .ms, subscribers: 5_000),

@@ -394,8 +394,7 @@ struct VerifyRun {
         return Verdicts.Line(
             promise: promise, measured: workload.followsLog ? arrived : (1 - behind) * 100,
             remark: fault ?? "\(Int(report.metric("outages") ?? 0)) outages",
-            isComplete: fault == nil,
-            latencies: report.latencies.filter { $0.name == "delivery" })
+            isComplete: fault == nil, latencies: report.latencies.filter { $0.name == "delivery" })
     }
 
     private func measureStorm(

@@ -266,10 +266,8 @@ extension CommandTable {
             slices: .members),
         CommandRow(
             .zrangestore, -5, [.write, .denyoom, .scansValue, .storesResult], .two, .sortedSet,
-            "6.2.0",
-            "dst src min max [BYSCORE|BYLEX] [REV] [LIMIT offset count]",
-            "Stores the members in a range.",
-            "O(log(N)+M) for M members stored",
+            "6.2.0", "dst src min max [BYSCORE|BYLEX] [REV] [LIMIT offset count]",
+            "Stores the members in a range.", "O(log(N)+M) for M members stored",
             acrossShards: .lend, slices: .members),
         CommandRow(
             .zrangebyscore, -4, [.readonly, .scansValue], .one, .sortedSet, "1.0.5",

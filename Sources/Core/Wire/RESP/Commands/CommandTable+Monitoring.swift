@@ -109,7 +109,6 @@ extension CommandTable {
         CommandRow(
             .debug, -2, [.admin, .noscript, .loading, .stale, .adminOnly], .none, .server, "1.0.0",
             "SLEEP seconds|DIGEST|DIGEST-VALUE key [key ...]|OBJECT key|POPULATE count [prefix [size]]|PROTOCOL type",
-            "For test suites; available only in local mode.",
-            acrossShards: .everyShard),
+            "For test suites; available only in local mode.", acrossShards: .everyShard),
     ]
 }

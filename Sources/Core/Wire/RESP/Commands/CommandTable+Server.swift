@@ -303,8 +303,8 @@ extension CommandTable {
                     sub: "keyslot", 3, [.stale], .cluster, "3.0.0", "key",
                     "The slot of a key."),
                 CommandRow(
-                    sub: "meet", -4, clusterFlags, .cluster, "3.0.0",
-                    "ip port [cluster-bus-port]", "Refused: a node joins a cluster when it starts."),
+                    sub: "meet", -4, clusterFlags, .cluster, "3.0.0", "ip port [cluster-bus-port]",
+                    "Refused: a node joins a cluster when it starts."),
                 CommandRow(
                     sub: "myid", 2, [.stale], .cluster, "3.0.0", "", "This node's id."),
                 CommandRow(

@@ -89,20 +89,16 @@ extension CommandTable {
             acrossShards: .lend),
         CommandRow(
             .georadius, -6, [.write, .denyoom, .movablekeys, .scansValue], .oneAndStored, .geo,
-            "3.2.0",
-            "key longitude latitude" + radiusSyntax + storeSyntax,
-            "Locations in a circle; an old form of GEOSEARCH.", searchCost,
-            acrossShards: .lend),
+            "3.2.0", "key longitude latitude" + radiusSyntax + storeSyntax,
+            "Locations in a circle; an old form of GEOSEARCH.", searchCost, acrossShards: .lend),
         CommandRow(
             .georadiusRO, -6, [.readonly, .scansValue], .one, .geo, "3.2.10",
             "key longitude latitude" + radiusSyntax,
             "Locations in a circle; an old form of GEOSEARCH.", searchCost),
         CommandRow(
             .georadiusbymember, -5, [.write, .denyoom, .movablekeys, .scansValue], .oneAndStored,
-            .geo,
-            "3.2.0", "key member" + radiusSyntax + storeSyntax,
-            "Locations near a member; an old form of GEOSEARCH.", searchCost,
-            acrossShards: .lend),
+            .geo, "3.2.0", "key member" + radiusSyntax + storeSyntax,
+            "Locations near a member; an old form of GEOSEARCH.", searchCost, acrossShards: .lend),
         CommandRow(
             .georadiusbymemberRO, -5, [.readonly, .scansValue], .one, .geo, "3.2.10",
             "key member" + radiusSyntax, "Locations near a member; an old form of GEOSEARCH.",
