@@ -18,7 +18,7 @@ import Testing
 
     /// A table is one flat `switch`, and may be as long as it has rows.
     @Test func `no function is longer than 100 lines`() {
-        let tables = ["RouteTable.swift: public var row", "Dispatch.swift: public func run"]
+        let tables = ["RouteTable.swift: public var row", "Dispatch.swift: public func execute"]
         var long: [String] = []
         for path in Tree.files(below: "Sources", endingIn: [".swift"]) {
             let name = path.split(separator: "/").last ?? ""

@@ -124,33 +124,14 @@ struct BlockDecoder {
             let flags = block[columns.flags + row]
             guard flags & ~SnapshotBlock.Flag.all == 0 else { return false }
             record.kind = flags & SnapshotBlock.Flag.tombstone != 0 ? .deleted : .updated
-            let table =
-                columns.table == 0
-                ? 0
-                : Int(
-                    readFromBytePlanes(block, in: columns.table, count: count, row: row, width: 2))
-            let owner =
-                columns.owner == 0
-                ? 0
-                : Int(
-                    readFromBytePlanes(block, in: columns.owner, count: count, row: row, width: 2))
-            guard table < names.count, owner < owners.count else { return false }
-            record.space = names[table].space
-            unsafe record.table = block.extracting(names[table].text).unsafeBuffer
-            record.owner = owners[owner]
-            record.stamp = Stamp(
-                rawValue: readFromBytePlanes(
-                    block, in: columns.stamp, count: count, row: row, width: 8))
-            record.version = readFromBytePlanes(
-                block, in: columns.version, count: count, row: row, width: 6)
-            record.created = record.stamp
-            record.expiresAt = 0
-            record.term = 0
-            record.index = 0
+            guard
+                let table = readMetadata(
+                    ofRow: row, count: count, in: block, columns: columns, into: &record)
+            else { return false }
             let keyCount = Int(
-                readFromBytePlanes(block, in: columns.keyCount, count: count, row: row, width: 2))
+                readCell(block, in: columns.keyCount, count: count, row: row, width: 2))
             let valueCount = Int(
-                readFromBytePlanes(block, in: columns.valueCount, count: count, row: row, width: 4))
+                readCell(block, in: columns.valueCount, count: count, row: row, width: 4))
             guard keyAt + keyCount <= keysEnd, valueAt + valueCount <= valuesEnd,
                 keyCount <= Key.bytesMax
             else { return false }
@@ -165,8 +146,7 @@ struct BlockDecoder {
             if flags & SnapshotBlock.Flag.contentType != 0 {
                 guard typeAt < typed else { return false }
                 let type = Int(
-                    readFromBytePlanes(block, in: columns.type, count: typed, row: typeAt, width: 2)
-                )
+                    readCell(block, in: columns.type, count: typed, row: typeAt, width: 2))
                 guard type < types.count else { return false }
                 unsafe record.contentType = block.extracting(types[type].text).unsafeBuffer
                 typeAt += 1
@@ -175,7 +155,7 @@ struct BlockDecoder {
             }
             if flags & SnapshotBlock.Flag.created != 0 {
                 guard createdAt < created else { return false }
-                let age = readFromBytePlanes(
+                let age = readCell(
                     block, in: columns.created, count: created, row: createdAt, width: 8)
                 record.created = Stamp(rawValue: record.stamp.rawValue &- age)
                 createdAt += 1
@@ -183,15 +163,15 @@ struct BlockDecoder {
             if flags & SnapshotBlock.Flag.expires != 0 {
                 guard expiresAt < expires else { return false }
                 record.expiresAt = Int64(
-                    bitPattern: readFromBytePlanes(
+                    bitPattern: readCell(
                         block, in: columns.expires, count: expires, row: expiresAt, width: 8))
                 expiresAt += 1
             }
             if flags & SnapshotBlock.Flag.replicated != 0 {
                 guard replicatedAt < replicated else { return false }
-                record.term = readFromBytePlanes(
+                record.term = readCell(
                     block, in: columns.term, count: replicated, row: replicatedAt, width: 8)
-                record.index = readFromBytePlanes(
+                record.index = readCell(
                     block, in: columns.index, count: replicated, row: replicatedAt, width: 8)
                 replicatedAt += 1
             }
@@ -203,6 +183,35 @@ struct BlockDecoder {
         return valueAt == valuesEnd && keyAt == keysEnd
     }
 
+    /// Reads the columns that every row has, but for its key and value. Returns the index of its
+    /// table in `names`, or nil if the row names an unknown table or owner.
+    @inline(__always)
+    private func readMetadata(
+        ofRow row: Int, count: Int, in block: RawSpan, columns: ColumnLayout,
+        into record: inout JournalRecord
+    ) -> Int? {
+        let table =
+            columns.table == 0
+            ? 0
+            : Int(readCell(block, in: columns.table, count: count, row: row, width: 2))
+        let owner =
+            columns.owner == 0
+            ? 0
+            : Int(readCell(block, in: columns.owner, count: count, row: row, width: 2))
+        guard table < names.count, owner < owners.count else { return nil }
+        record.space = names[table].space
+        unsafe record.table = block.extracting(names[table].text).unsafeBuffer
+        record.owner = owners[owner]
+        record.stamp = Stamp(
+            rawValue: readCell(block, in: columns.stamp, count: count, row: row, width: 8))
+        record.version = readCell(block, in: columns.version, count: count, row: row, width: 6)
+        record.created = record.stamp
+        record.expiresAt = 0
+        record.term = 0
+        record.index = 0
+        return table
+    }
+
     /// Decodes values that are coded as words into `values`. Returns their bytes, or nil if they are
     /// corrupt.
     private static func decodeWords(
@@ -211,7 +220,7 @@ struct BlockDecoder {
         var bytes = 0
         for row in 0..<columns.count {
             bytes += Int(
-                readFromBytePlanes(
+                readCell(
                     block, in: columns.valueCount, count: columns.count, row: row, width: 4))
         }
         guard bytes <= WordCoding.bytesMax else { return nil }
@@ -266,7 +275,7 @@ struct BlockDecoder {
 
 /// Reads a number of `width` bytes out of a column's planes.
 @inline(__always)
-private func readFromBytePlanes(
+private func readCell(
     _ block: RawSpan, in column: Int, count: Int, row: Int, width: Int
 ) -> UInt64 {
     var value: UInt64 = 0

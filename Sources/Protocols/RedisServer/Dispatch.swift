@@ -66,34 +66,8 @@ enum Dispatch {
         {
             return true
         }
-        if arguments.count > 1024, shard[.sessions][session].context.caller.isOrdinaryUser,
-            let refusal = Call.argumentCountRefusal(metadata, arguments)
-        {
+        if !acceptsArguments(arguments, of: metadata, in: session, on: &shard) {
             failOpenTransaction(session, on: &shard)
-            shard[.redis].out.writeError(refusal)
-            return true
-        }
-        if !metadata.hasOneKey,
-            !mayRun(session, metadata: metadata, arguments: arguments, on: &shard)
-        {
-            failOpenTransaction(session, on: &shard)
-            return true
-        }
-        if !metadata.hasOneKey, !hasStorableKeys(metadata, arguments) {
-            failOpenTransaction(session, on: &shard)
-            shard[.redis].out.writeError(
-                RedisError.message(for: .tooLarge, isInCluster: shard.store.isInCluster))
-            return true
-        }
-        if metadata.flags.contains(.blocking),
-            !mayBlock(session, metadata: metadata, arguments: arguments, on: &shard)
-        {
-            failOpenTransaction(session, on: &shard)
-            return true
-        }
-        if !metadata.hasOneKey, !hasShortChannelsAndPatterns(metadata, arguments) {
-            failOpenTransaction(session, on: &shard)
-            shard[.redis].out.writeError(RedisError.longPattern)
             return true
         }
         let hooks = shard[.redis].shared.hooks
@@ -128,6 +102,41 @@ enum Dispatch {
         }
         shard[.sessions][session].isNextMonitored = hooks.contains(.monitors)
         return false
+    }
+
+    /// Checks the number and sizes of the arguments, and the session's right to use them. False: the
+    /// error reply is written.
+    @inline(__always)
+    private static func acceptsArguments(
+        _ arguments: RESPArguments, of metadata: CommandMetadata, in session: RESPSessionID,
+        on shard: inout Shard
+    ) -> Bool {
+        if arguments.count > 1024, shard[.sessions][session].context.caller.isOrdinaryUser,
+            let refusal = Call.argumentCountRefusal(metadata, arguments)
+        {
+            shard[.redis].out.writeError(refusal)
+            return false
+        }
+        if !metadata.hasOneKey,
+            !mayRun(session, metadata: metadata, arguments: arguments, on: &shard)
+        {
+            return false
+        }
+        if !metadata.hasOneKey, !hasStorableKeys(metadata, arguments) {
+            shard[.redis].out.writeError(
+                RedisError.message(for: .tooLarge, isInCluster: shard.store.isInCluster))
+            return false
+        }
+        if metadata.flags.contains(.blocking),
+            !mayBlock(session, metadata: metadata, arguments: arguments, on: &shard)
+        {
+            return false
+        }
+        if !metadata.hasOneKey, !hasShortChannelsAndPatterns(metadata, arguments) {
+            shard[.redis].out.writeError(RedisError.longPattern)
+            return false
+        }
+        return true
     }
 
     @inline(never)
@@ -523,40 +532,52 @@ enum Dispatch {
             return Coordinator.beginCoordinatedCommand(
                 connection, session, metadata: metadata, arguments: arguments, on: &shard)
         default:
-            let context = shard[.sessions][session].context
-            if KeyBatches.needsBatches(metadata, arguments) {
-                return Coordinator.beginCoordinatedCommand(
-                    connection, session, metadata: metadata, arguments: arguments, on: &shard)
+            return routeByKeys(
+                connection, session, metadata: metadata, arguments: arguments, on: &shard)
+        }
+        return true
+    }
+
+    /// Runs a command here, or sends it to the shards that have its keys.
+    @inline(__always)
+    private static func routeByKeys(
+        _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
+        arguments: RESPArguments, on shard: inout Shard
+    ) -> Bool {
+        let state = unsafe shard.stateAddress(of: .redis)
+        let context = shard[.sessions][session].context
+        if KeyBatches.needsBatches(metadata, arguments) {
+            return Coordinator.beginCoordinatedCommand(
+                connection, session, metadata: metadata, arguments: arguments, on: &shard)
+        }
+        let mayWait = metadata.flags.contains(.blocking)
+        switch route(of: metadata, arguments: arguments, context: context, on: &shard) {
+        case .here
+        where !shard.hasLocks && !mayWait
+            && !LongCommands.isLong(metadata, arguments, context: context, on: &shard):
+            unsafe Execution.execute(
+                metadata, arguments, context: context, into: &state.pointee.out, on: &shard)
+            Blocking.serveBlockedClients(on: &shard)
+            if arguments.count > 2 || !metadata.flags.contains(.fast) {
+                shard.turn.isClockDue = true
             }
-            let mayWait = metadata.flags.contains(.blocking)
-            switch route(of: metadata, arguments: arguments, context: context, on: &shard) {
-            case .here
-            where !shard.hasLocks && !mayWait
-                && !LongCommands.isLong(metadata, arguments, context: context, on: &shard):
-                unsafe Execution.execute(
-                    metadata, arguments, context: context, into: &state.pointee.out, on: &shard)
-                Blocking.serveBlockedClients(on: &shard)
-                if arguments.count > 2 || !metadata.flags.contains(.fast) {
-                    shard.turn.isClockDue = true
-                }
-            case .here:
-                return CommandMail.sendCommand(
-                    for: connection, metadata: metadata, arguments: arguments, context: context,
-                    to: shard.shardIndex, on: &shard)
-            case .shard(let target):
-                return CommandMail.sendCommand(
-                    for: connection, metadata: metadata, arguments: arguments, context: context,
-                    to: target, on: &shard)
-            case .many:
-                guard
-                    Coordinator.beginCoordinatedCommand(
-                        connection, session, metadata: metadata, arguments: arguments, on: &shard)
-                else {
-                    return false
-                }
-                if mayWait, connection.flags.contains(.awaitsReply) {
-                    connection.flags.insert(.waiting)
-                }
+        case .here:
+            return CommandMail.sendCommand(
+                for: connection, metadata: metadata, arguments: arguments, context: context,
+                to: shard.shardIndex, on: &shard)
+        case .shard(let target):
+            return CommandMail.sendCommand(
+                for: connection, metadata: metadata, arguments: arguments, context: context,
+                to: target, on: &shard)
+        case .many:
+            guard
+                Coordinator.beginCoordinatedCommand(
+                    connection, session, metadata: metadata, arguments: arguments, on: &shard)
+            else {
+                return false
+            }
+            if mayWait, connection.flags.contains(.awaitsReply) {
+                connection.flags.insert(.waiting)
             }
         }
         return true

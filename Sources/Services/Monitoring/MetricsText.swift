@@ -43,33 +43,7 @@ public struct MetricsText {
             "needletail_memory_limit_bytes", "Memory limit for records and their index.",
             value: snapshot.memoryBytesMax)
         addGauge("needletail_tables", "Named tables.", value: snapshot.tables)
-        addGauge(
-            "needletail_block_pool_used_bytes", "Memory used for replies and partial requests.",
-            value: snapshot.blockPoolUsedBytes)
-        addGauge(
-            "needletail_block_pool_limit_bytes", "Memory limit for replies and partial requests.",
-            value: snapshot.blockPoolBytes * snapshot.shards.count)
-        addGauge(
-            "needletail_body_budget_used_bytes", "Memory used for incoming request bodies.",
-            value: snapshot.bodyBytes)
-        addGauge(
-            "needletail_body_budget_limit_bytes", "Memory limit for incoming request bodies.",
-            value: snapshot.bodyBytesMax)
-        addGauge(
-            "needletail_client_memory_used_bytes",
-            "Memory used for clients, except for short replies.", value: snapshot.clientBytes)
-        addGauge(
-            "needletail_client_memory_limit_bytes",
-            "Memory limit for clients, except for short replies.",
-            value: snapshot.clientBytesMax)
-        addGauge(
-            "needletail_memory_unexplained_bytes",
-            "Memory in use that the node cannot account for.",
-            value: snapshot.memory.unexplainedBytes)
-        addGauge(
-            "needletail_memory_unexplained_limit_bytes",
-            "Limit of unexplained memory. After 2 s above it, users' requests are refused.",
-            value: snapshot.memory.marginBytes)
+        addBufferMemory(snapshot)
         addGauge(
             "needletail_connections_limit", "Maximum number of open connections.",
             value: snapshot.connectionsMax)
@@ -106,6 +80,50 @@ public struct MetricsText {
                 "needletail_certificate_expiry_time_seconds",
                 "Unix time at which the TLS certificate expires.", value: endsS)
         }
+        addDurations(snapshot)
+        addHooksAndFiles(snapshot)
+        addLimits(snapshot)
+        if let lagMs = snapshot.outboxLagMs {
+            beginFamily(
+                "needletail_outbox_lag_seconds", type: "gauge",
+                help: "Age of the oldest pending call in the PostgreSQL outbox.", unit: "seconds")
+            text += "needletail_outbox_lag_seconds \(Decimals.text(lagMs, places: 3))\n"
+        }
+        if let cluster = snapshot.cluster { add(cluster) }
+        if isOpenMetrics { text += "# EOF\n" }
+    }
+
+    private mutating func addBufferMemory(_ snapshot: NodeSnapshot) {
+        addGauge(
+            "needletail_block_pool_used_bytes", "Memory used for replies and partial requests.",
+            value: snapshot.blockPoolUsedBytes)
+        addGauge(
+            "needletail_block_pool_limit_bytes", "Memory limit for replies and partial requests.",
+            value: snapshot.blockPoolBytes * snapshot.shards.count)
+        addGauge(
+            "needletail_body_budget_used_bytes", "Memory used for incoming request bodies.",
+            value: snapshot.bodyBytes)
+        addGauge(
+            "needletail_body_budget_limit_bytes", "Memory limit for incoming request bodies.",
+            value: snapshot.bodyBytesMax)
+        addGauge(
+            "needletail_client_memory_used_bytes",
+            "Memory used for clients, except for short replies.", value: snapshot.clientBytes)
+        addGauge(
+            "needletail_client_memory_limit_bytes",
+            "Memory limit for clients, except for short replies.",
+            value: snapshot.clientBytesMax)
+        addGauge(
+            "needletail_memory_unexplained_bytes",
+            "Memory in use that the node cannot account for.",
+            value: snapshot.memory.unexplainedBytes)
+        addGauge(
+            "needletail_memory_unexplained_limit_bytes",
+            "Limit of unexplained memory. After 2 s above it, users' requests are refused.",
+            value: snapshot.memory.marginBytes)
+    }
+
+    private mutating func addDurations(_ snapshot: NodeSnapshot) {
         addHistogram(
             "needletail_snapshot_slice_seconds", "Time spent on a snapshot in one event loop turn.",
             counts: snapshot.slices,
@@ -123,16 +141,6 @@ public struct MetricsText {
             "needletail_push_duration_seconds",
             "Time from a change until a shard's last subscriber is sent it.",
             counts: snapshot.pushes, sumNs: snapshot.sum(\.pushNs))
-        addHooksAndFiles(snapshot)
-        addLimits(snapshot)
-        if let lagMs = snapshot.outboxLagMs {
-            beginFamily(
-                "needletail_outbox_lag_seconds", type: "gauge",
-                help: "Age of the oldest pending call in the PostgreSQL outbox.", unit: "seconds")
-            text += "needletail_outbox_lag_seconds \(Decimals.text(lagMs, places: 3))\n"
-        }
-        if let cluster = snapshot.cluster { add(cluster) }
-        if isOpenMetrics { text += "# EOF\n" }
     }
 
     private mutating func addLimits(_ snapshot: NodeSnapshot) {
