@@ -357,31 +357,32 @@ enum Blocking {
     /// are still locked, so that no element is missed. Then the transaction ends, and the client
     /// keeps waiting.
     static func blockAcrossShards(
-        _ transaction: RESPTransaction, at commandIndex: Int, metadata: CommandMetadata,
-        context: RESPContext, arguments: RESPArguments, keys: [Int], emptyReply: [UInt8],
+        _ queued: QueuedCommand, in transaction: RESPTransaction, keys: [Int], emptyReply: [UInt8],
         on shard: inout Shard
     ) -> Bool {
-        guard transaction.kind == .single, metadata.flags.contains(.blocking) else {
-            return CommandParts.completeCommand(transaction, at: commandIndex, reply: emptyReply)
+        guard transaction.kind == .single, queued.metadata.flags.contains(.blocking) else {
+            return CommandParts.completeCommand(transaction, at: queued.index, reply: emptyReply)
         }
         if transaction.waitsUntilMs == nil {
-            let ms = timeoutMs(metadata, arguments)
+            let ms = timeoutMs(queued.metadata, queued.arguments)
             transaction.waitsUntilMs = ms == 0 ? 0 : shard.turn.nowMs + ms
         }
         let untilMs = transaction.waitsUntilMs ?? 0
         if untilMs != 0, untilMs <= shard.turn.nowMs {
-            let emptyReply = context.version == 3 ? "_\r\n" : "*-1\r\n"
+            let emptyReply = queued.context.version == 3 ? "_\r\n" : "*-1\r\n"
             return CommandParts.completeCommand(
-                transaction, at: commandIndex, reply: Array(emptyReply.utf8))
+                transaction, at: queued.index, reply: Array(emptyReply.utf8))
         }
-        guard let held = reserveMemoryForWait(arguments, of: context.caller, on: &shard) else {
+        guard
+            let held = reserveMemoryForWait(queued.arguments, of: queued.context.caller, on: &shard)
+        else {
             return CommandParts.completeCommand(
-                transaction, at: commandIndex, reply: RESPTransaction.outOfClientMemory)
+                transaction, at: queued.index, reply: RESPTransaction.outOfClientMemory)
         }
         transaction.heldForWaiting = held
         var parts: [RESPTransaction.Part] = []
         for index in keys {
-            let target = shard.store.shard(of: arguments[index], in: context.table)
+            let target = shard.store.shard(of: queued.arguments[index], in: queued.context.table)
             if let part = parts.firstIndex(where: { $0.shard == target }) {
                 parts[part].argumentIndices.append(index)
             } else {
@@ -391,15 +392,15 @@ enum Blocking {
         transaction.parts = parts
         transaction.isParked = true
         transaction.waitsOn = parts.map(\.shard)
-        var stepContext = context
+        var stepContext = queued.context
         stepContext.step = .wait
         let ticket = transaction.ticket
-        let name = waitedConsumerGroup(metadata, arguments) ?? Array("wait".utf8)
+        let name = waitedConsumerGroup(queued.metadata, queued.arguments) ?? Array("wait".utf8)
         let head = [name, Array("\(shard.shardIndex)".utf8), Array("\(ticket)".utf8)]
         for part in parts.indices {
-            let names = parts[part].argumentIndices.map { Array(arguments[$0]) }
+            let names = parts[part].argumentIndices.map { Array(queued.arguments[$0]) }
             CommandParts.sendPart(
-                transaction, part: part, metadata: metadata, context: stepContext,
+                transaction, part: part, metadata: queued.metadata, context: stepContext,
                 arguments: head + names, on: &shard)
         }
         return false

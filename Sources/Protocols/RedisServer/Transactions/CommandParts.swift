@@ -11,106 +11,87 @@ enum CommandParts {
     /// Sends the parts of a command's next step, or builds the command's reply after the last step.
     /// False: replies are pending.
     static func continueCommand(
-        _ transaction: RESPTransaction, at commandIndex: Int, metadata: CommandMetadata,
-        context: RESPContext, arguments: RESPArguments, on shard: inout Shard
+        _ queued: QueuedCommand, in transaction: RESPTransaction, on shard: inout Shard
     ) -> Bool {
         let step = transaction.step
-        if metadata.command == .mset || metadata.command == .msetnx, arguments.count % 2 == 0 {
-            let error = "ERR wrong number of arguments for '\(metadata.command.rawValue)' command"
-            return completeCommand(transaction, at: commandIndex, reply: RESPText.error(error))
+        if queued.metadata.command == .mset || queued.metadata.command == .msetnx,
+            queued.arguments.count % 2 == 0
+        {
+            let error =
+                "ERR wrong number of arguments for '\(queued.metadata.command.rawValue)' command"
+            return completeCommand(transaction, at: queued.index, reply: RESPText.error(error))
         }
-        switch metadata.acrossShards {
+        switch queued.metadata.acrossShards {
         case .split:
             if step == 0 {
                 // Nothing is written or deleted unless all writes are permitted and have space in
                 // the journals.
-                let checks = context.step != .allow && metadata.flags.contains(.write)
+                let checks = queued.context.step != .allow && queued.metadata.flags.contains(.write)
                 splitByShard(
-                    transaction, metadata: metadata, context: context, arguments: arguments,
+                    queued, in: transaction,
                     on: &shard)
-                var stepContext = context
+                var stepContext = queued.context
                 if checks { stepContext.step = .check }
                 transaction.step = checks ? 1 : 2
                 return sendAllParts(
-                    transaction, metadata: metadata, context: stepContext, arguments: arguments,
-                    on: &shard)
+                    transaction, metadata: queued.metadata, context: stepContext,
+                    arguments: queued.arguments, on: &shard)
             }
             if step == 1 {
                 if let refusal = firstNonStatusReply(in: transaction) {
-                    return completeCommand(transaction, at: commandIndex, reply: refusal)
+                    return completeCommand(transaction, at: queued.index, reply: refusal)
                 }
                 transaction.step = 2
                 return sendAllParts(
-                    transaction, metadata: metadata, context: context, arguments: arguments,
-                    on: &shard)
+                    transaction, metadata: queued.metadata, context: queued.context,
+                    arguments: queued.arguments, on: &shard)
             }
-            if context.step == .allow {
+            if queued.context.step == .allow {
                 let result = firstNonStatusReply(in: transaction) ?? RESPText.ok
-                return completeCommand(transaction, at: commandIndex, reply: result)
+                return completeCommand(transaction, at: queued.index, reply: result)
             }
             return completeCommand(
-                transaction, at: commandIndex,
-                reply: mergeReplies(
-                    transaction, metadata: metadata, context: context, arguments: arguments))
+                transaction, at: queued.index,
+                reply: mergeReplies(queued, in: transaction))
         case .everyShard:
             if step == 0 {
                 preparePartsForAllShards(
-                    transaction, argumentIndices: Array(0..<arguments.count), on: shard)
+                    transaction, argumentIndices: Array(0..<queued.arguments.count), on: shard)
                 return sendAllParts(
-                    transaction, metadata: metadata, context: context, arguments: arguments,
-                    on: &shard)
+                    transaction, metadata: queued.metadata, context: queued.context,
+                    arguments: queued.arguments, on: &shard)
             }
             return completeCommand(
-                transaction, at: commandIndex,
-                reply: mergeReplies(
-                    transaction, metadata: metadata, context: context, arguments: arguments))
+                transaction, at: queued.index,
+                reply: mergeReplies(queued, in: transaction))
         case .lend:
-            return RemoteKeys.continueWithLentRecords(
-                transaction, at: commandIndex, metadata: metadata, context: context,
-                arguments: arguments, on: &shard)
+            return RemoteKeys.continueWithLentRecords(queued, in: transaction, on: &shard)
         case .move:
-            return continueCopyOrRename(
-                transaction, at: commandIndex, metadata: metadata, context: context,
-                arguments: arguments, on: &shard)
+            return continueCopyOrRename(queued, in: transaction, on: &shard)
         case .moveElement:
-            return continueListMove(
-                transaction, at: commandIndex, metadata: metadata, context: context,
-                arguments: arguments, on: &shard)
+            return continueListMove(queued, in: transaction, on: &shard)
         case .tryEachKey:
-            return RemoteKeys.continueMultiKeyPop(
-                transaction, at: commandIndex, metadata: metadata, context: context,
-                arguments: arguments, on: &shard)
+            return RemoteKeys.continueMultiKeyPop(queued, in: transaction, on: &shard)
         case .custom, .none: break
         }
-        switch metadata.command {
+        switch queued.metadata.command {
         case .scan:
-            return continueFirstScan(
-                transaction, at: commandIndex, metadata: metadata, context: context,
-                arguments: arguments, on: &shard)
+            return continueFirstScan(queued, in: transaction, on: &shard)
         case .info:
-            return continueInfo(
-                transaction, at: commandIndex, metadata: metadata, context: context,
-                arguments: arguments, on: &shard)
+            return continueInfo(queued, in: transaction, on: &shard)
         case .client:
-            return continueClientCommand(
-                transaction, at: commandIndex, context: context, arguments: arguments, on: &shard)
+            return continueClientCommand(queued, in: transaction, on: &shard)
         case .randomkey:
-            return continueRandomKey(
-                transaction, at: commandIndex, metadata: metadata, context: context, on: &shard)
+            return continueRandomKey(queued, in: transaction, on: &shard)
         case .xread, .xreadgroup:
-            return CrossShardStreamRead.continueStreamReads(
-                transaction, at: commandIndex, metadata: metadata, context: context,
-                arguments: arguments, on: &shard)
+            return CrossShardStreamRead.continueStreamReads(queued, in: transaction, on: &shard)
         case .smove:
-            return RemoteKeys.continueSetMove(
-                transaction, at: commandIndex, context: context, arguments: arguments, on: &shard)
+            return RemoteKeys.continueSetMove(queued, in: transaction, on: &shard)
         case .sort, .sortRO:
-            return CrossShardSort.continueSort(
-                transaction, at: commandIndex, metadata: metadata, context: context,
-                arguments: arguments, on: &shard)
+            return CrossShardSort.continueSort(queued, in: transaction, on: &shard)
         default:
             return completeCommand(
-                transaction, at: commandIndex,
+                transaction, at: queued.index,
                 reply: RESPText.error("ERR the keys are on different shards"))
         }
     }
@@ -128,13 +109,12 @@ enum CommandParts {
     // MARK: One part for each shard
 
     private static func splitByShard(
-        _ transaction: RESPTransaction, metadata: CommandMetadata, context: RESPContext,
-        arguments: RESPArguments, on shard: inout Shard
+        _ queued: QueuedCommand, in transaction: RESPTransaction, on shard: inout Shard
     ) {
         var parts: [RESPTransaction.Part] = []
-        for index in metadata.keyIndices(in: arguments) {
-            let target = shard.store.shard(of: arguments[index], in: context.table)
-            let indices = Array(index..<(index + Int(metadata.keyStep)))
+        for index in queued.metadata.keyIndices(in: queued.arguments) {
+            let target = shard.store.shard(of: queued.arguments[index], in: queued.context.table)
+            let indices = Array(index..<(index + Int(queued.metadata.keyStep)))
             if let part = parts.firstIndex(where: { $0.shard == target }) {
                 parts[part].argumentIndices += indices
             } else {
@@ -190,22 +170,21 @@ enum CommandParts {
     // MARK: Joining
 
     private static func mergeReplies(
-        _ transaction: RESPTransaction, metadata: CommandMetadata, context: RESPContext,
-        arguments: RESPArguments
+        _ queued: QueuedCommand, in transaction: RESPTransaction
     ) -> [UInt8] {
         let parts = transaction.parts
         if let error = firstError(in: transaction) { return error }
-        switch metadata.command {
+        switch queued.metadata.command {
         case .mget:
-            var values = Array(repeating: [UInt8](), count: arguments.count)
+            var values = Array(repeating: [UInt8](), count: queued.arguments.count)
             for part in parts {
                 let elements = RESPText.splitElements(part.reply)
                 for (index, element) in zip(part.argumentIndices.dropFirst(), elements) {
                     values[index] = element
                 }
             }
-            return RESPText.arrayHead(count: arguments.count - 1) + values.joined()
-        case .debug where arguments[1].equalsOption("digest"):
+            return RESPText.arrayHead(count: queued.arguments.count - 1) + values.joined()
+        case .debug where queued.arguments[1].equalsOption("digest"):
             let digests = parts.map {
                 String(decoding: RESPText.parseLine($0.reply), as: UTF8.self)
             }
@@ -218,7 +197,7 @@ enum CommandParts {
             }
             let count = lists.reduce(0) { $0 + $1.count }
             return RESPText.arrayHead(count: count) + lists.joined().joined()
-        case .pubsub: return PubSub.mergePubSubReplies(parts, arguments)
+        case .pubsub: return PubSub.mergePubSubReplies(parts, queued.arguments)
         default:
             let sum = parts.reduce(Int64(0)) { sum, part in
                 sum + (RESPText.parseInteger(part.reply) ?? 0)
@@ -234,17 +213,17 @@ enum CommandParts {
 
     /// `SCAN 0` asks all shards, because programs expect all keys of a small database at once.
     private static func continueFirstScan(
-        _ transaction: RESPTransaction, at commandIndex: Int, metadata: CommandMetadata,
-        context: RESPContext, arguments: RESPArguments, on shard: inout Shard
+        _ queued: QueuedCommand, in transaction: RESPTransaction, on shard: inout Shard
     ) -> Bool {
         if transaction.step == 0 {
             preparePartsForAllShards(
-                transaction, argumentIndices: Array(0..<arguments.count), on: shard)
+                transaction, argumentIndices: Array(0..<queued.arguments.count), on: shard)
             return sendAllParts(
-                transaction, metadata: metadata, context: context, arguments: arguments, on: &shard)
+                transaction, metadata: queued.metadata, context: queued.context,
+                arguments: queued.arguments, on: &shard)
         }
         if let error = firstError(in: transaction) {
-            return completeCommand(transaction, at: commandIndex, reply: error)
+            return completeCommand(transaction, at: queued.index, reply: error)
         }
         var cursor: [UInt8] = []
         var keys: [[UInt8]] = []
@@ -258,31 +237,30 @@ enum CommandParts {
             else { break }
         }
         let head = RESPText.arrayHead(count: 2) + cursor + RESPText.arrayHead(count: keys.count)
-        return completeCommand(transaction, at: commandIndex, reply: head + keys.joined())
+        return completeCommand(transaction, at: queued.index, reply: head + keys.joined())
     }
 
     // MARK: INFO
 
     private static func continueInfo(
-        _ transaction: RESPTransaction, at commandIndex: Int, metadata: CommandMetadata,
-        context: RESPContext, arguments: RESPArguments, on shard: inout Shard
+        _ queued: QueuedCommand, in transaction: RESPTransaction, on shard: inout Shard
     ) -> Bool {
         if transaction.step == 0 {
             preparePartsForAllShards(transaction, argumentIndices: [0], on: shard)
-            var stepContext = context
+            var stepContext = queued.context
             stepContext.step = .databases
             return sendAllParts(
-                transaction, metadata: metadata, context: stepContext, arguments: arguments,
-                on: &shard)
+                transaction, metadata: queued.metadata, context: stepContext,
+                arguments: queued.arguments, on: &shard)
         }
         let texts = transaction.parts.map { part in
             RESPText.parseBulk(part.reply) ?? []
         }
-        let reply = captureReply(version: context.version, on: &shard) { shard, out in
+        let reply = captureReply(version: queued.context.version, on: &shard) { shard, out in
             InfoCommand.writeInfo(
-                arguments, databases: DatabaseMetrics.sum(texts), into: &out, on: &shard)
+                queued.arguments, databases: DatabaseMetrics.sum(texts), into: &out, on: &shard)
         }
-        return completeCommand(transaction, at: commandIndex, reply: reply)
+        return completeCommand(transaction, at: queued.index, reply: reply)
     }
 
     /// Prepares one request for each shard, made of the command's arguments at these positions.
@@ -312,27 +290,27 @@ enum CommandParts {
     // MARK: CLIENT LIST and KILL
 
     private static func continueClientCommand(
-        _ transaction: RESPTransaction, at commandIndex: Int, context: RESPContext,
-        arguments: RESPArguments, on shard: inout Shard
+        _ queued: QueuedCommand, in transaction: RESPTransaction, on shard: inout Shard
     ) -> Bool {
         if transaction.step > 0 {
-            return completeCommand(transaction, at: commandIndex, reply: transaction.parts[0].reply)
+            return completeCommand(transaction, at: queued.index, reply: transaction.parts[0].reply)
         }
         var filter: ClientFilter?
-        let refusal = captureReply(version: context.version, on: &shard) { _, out in
-            filter = ClientFilter.parse(arguments, into: &out)
+        let refusal = captureReply(version: queued.context.version, on: &shard) { _, out in
+            filter = ClientFilter.parse(queued.arguments, into: &out)
         }
         guard let filter else {
-            return completeCommand(transaction, at: commandIndex, reply: refusal)
+            return completeCommand(transaction, at: queued.index, reply: refusal)
         }
         transaction.parts = [RESPTransaction.Part(shard: shard.shardIndex, argumentIndices: [])]
         transaction.step = 1
         transaction.pending += 1
         let caller = clientID(of: transaction, on: &shard)
+        let version = queued.context.version
         shard.collectFromAllShards {
             ClientList.listOrKillOnThisShard(filter, caller: caller, on: &$0)
         } then: { shard, replies in
-            let reply = captureReply(version: context.version, on: &shard) {
+            let reply = captureReply(version: version, on: &shard) {
                 filter.writeReply(merging: replies, into: &$1)
             }
             let kept = Coordinator.retainReply(
@@ -354,30 +332,29 @@ enum CommandParts {
     // MARK: RANDOMKEY
 
     private static func continueRandomKey(
-        _ transaction: RESPTransaction, at commandIndex: Int, metadata: CommandMetadata,
-        context: RESPContext, on shard: inout Shard
+        _ queued: QueuedCommand, in transaction: RESPTransaction, on shard: inout Shard
     ) -> Bool {
         guard let sizes = shard[.redis].metadata(of: .dbsize) else { return true }
-        let null = RESPText.null(version: context.version)
+        let null = RESPText.null(version: queued.context.version)
         switch transaction.step {
         case 0:
             Self.preparePartsForAllShards(transaction, argumentIndices: [], on: shard)
             for part in transaction.parts.indices {
                 sendPart(
-                    transaction, part: part, metadata: sizes, context: context,
+                    transaction, part: part, metadata: sizes, context: queued.context,
                     arguments: [Array("dbsize".utf8)], on: &shard)
             }
             return false
         case 1:
             if let refusal = firstError(in: transaction) {
-                return completeCommand(transaction, at: commandIndex, reply: refusal)
+                return completeCommand(transaction, at: queued.index, reply: refusal)
             }
             let counts = transaction.parts.map { part in
                 RESPText.parseInteger(part.reply) ?? 0
             }
             let total = counts.reduce(0, +)
             guard total > 0 else {
-                return completeCommand(transaction, at: commandIndex, reply: null)
+                return completeCommand(transaction, at: queued.index, reply: null)
             }
             var chosen = Int64.random(in: 0..<total)
             var target = 0
@@ -388,7 +365,7 @@ enum CommandParts {
             transaction.parts = [RESPTransaction.Part(shard: target, argumentIndices: [])]
             transaction.step = 2
             sendPart(
-                transaction, part: 0, metadata: metadata, context: context,
+                transaction, part: 0, metadata: queued.metadata, context: queued.context,
                 arguments: [Array("randomkey".utf8)], on: &shard)
             return false
         default:
@@ -398,13 +375,13 @@ enum CommandParts {
             let shards = shard.shardCount
             let tried = transaction.step - 1
             guard reply == null, tried < shards else {
-                return completeCommand(transaction, at: commandIndex, reply: reply)
+                return completeCommand(transaction, at: queued.index, reply: reply)
             }
             let next = (transaction.parts[0].shard + 1) % shards
             transaction.parts = [RESPTransaction.Part(shard: next, argumentIndices: [])]
             transaction.step += 1
             sendPart(
-                transaction, part: 0, metadata: metadata, context: context,
+                transaction, part: 0, metadata: queued.metadata, context: queued.context,
                 arguments: [Array("randomkey".utf8)], on: &shard)
             return false
         }
@@ -413,55 +390,54 @@ enum CommandParts {
     // MARK: RENAME and COPY
 
     private static func continueCopyOrRename(
-        _ transaction: RESPTransaction, at commandIndex: Int, metadata: CommandMetadata,
-        context: RESPContext, arguments: RESPArguments, on shard: inout Shard
+        _ queued: QueuedCommand, in transaction: RESPTransaction, on shard: inout Shard
     ) -> Bool {
-        let source = Array(arguments[1])
-        let isMove = metadata.command == .move
-        let target = isMove ? source : Array(arguments[2])
+        let source = Array(queued.arguments[1])
+        let isMove = queued.metadata.command == .move
+        let target = isMove ? source : Array(queued.arguments[2])
         // RENAME and MOVE delete the source key.
-        let isRename = metadata.command != .copy
+        let isRename = queued.metadata.command != .copy
         var options: CopyOptions?
-        let refusal = captureReply(version: context.version, on: &shard) { shard, out in
+        let refusal = captureReply(version: queued.context.version, on: &shard) { shard, out in
             options = Execution.withCall(
-                metadata, arguments, context: context, into: &out, on: &shard
+                queued.metadata, queued.arguments, context: queued.context, into: &out, on: &shard
             ) {
                 $0.parseCopyOptions()
             }
         }
         guard let copying = options else {
-            return completeCommand(transaction, at: commandIndex, reply: refusal)
+            return completeCommand(transaction, at: queued.index, reply: refusal)
         }
         switch transaction.step {
         case 0:
-            let shardIndex = shard.store.shard(of: arguments[1], in: context.table)
+            let shardIndex = shard.store.shard(of: queued.arguments[1], in: queued.context.table)
             transaction.parts = [RESPTransaction.Part(shard: shardIndex, argumentIndices: [])]
             transaction.step = 1
-            var stepContext = context
+            var stepContext = queued.context
             stepContext.step = .dump
             let name = isRename ? "rename" : "copy"
             sendPart(
-                transaction, part: 0, metadata: metadata, context: stepContext,
+                transaction, part: 0, metadata: queued.metadata, context: stepContext,
                 arguments: [Array(name.utf8), source], on: &shard)
             return false
         case 1:
             let reply = transaction.parts[0].reply
             if RESPText.kind(of: reply) == .error {
-                return completeCommand(transaction, at: commandIndex, reply: reply)
+                return completeCommand(transaction, at: queued.index, reply: reply)
             }
             guard let block = RESPText.parseBulk(reply) else {
                 let missing =
                     isRename && !isMove ? RESPText.error("ERR no such key") : RESPText.integer(0)
-                return completeCommand(transaction, at: commandIndex, reply: missing)
+                return completeCommand(transaction, at: queued.index, reply: missing)
             }
             let shardIndex = shard.store.shard(of: target.bytes, in: copying.table)
             transaction.parts = [RESPTransaction.Part(shard: shardIndex, argumentIndices: [])]
             transaction.step = 2
-            var stepContext = context
+            var stepContext = queued.context
             stepContext.step = .restore
             stepContext.table = copying.table
             sendPart(
-                transaction, part: 0, metadata: metadata, context: stepContext,
+                transaction, part: 0, metadata: queued.metadata, context: stepContext,
                 arguments: [
                     Array("copy".utf8), target, block, Array((copying.replaces ? "1" : "0").utf8),
                 ], on: &shard)
@@ -469,46 +445,46 @@ enum CommandParts {
         case 2:
             let reply = transaction.parts[0].reply
             guard isRename, RESPText.parseInteger(reply) == 1 else {
-                return completeCommand(transaction, at: commandIndex, reply: reply)
+                return completeCommand(transaction, at: queued.index, reply: reply)
             }
             guard let del = shard[.redis].metadata(of: .del) else { return true }
-            let shardIndex = shard.store.shard(of: arguments[1], in: context.table)
+            let shardIndex = shard.store.shard(of: queued.arguments[1], in: queued.context.table)
             transaction.parts = [RESPTransaction.Part(shard: shardIndex, argumentIndices: [])]
             transaction.step = 3
             sendPart(
-                transaction, part: 0, metadata: del, context: context,
+                transaction, part: 0, metadata: del, context: queued.context,
                 arguments: [Array("del".utf8), source], on: &shard)
             return false
         default:
             if let refusal = firstError(in: transaction) {
-                return completeCommand(transaction, at: commandIndex, reply: refusal)
+                return completeCommand(transaction, at: queued.index, reply: refusal)
             }
-            let done = metadata.command == .rename ? RESPText.ok : RESPText.integer(1)
-            return completeCommand(transaction, at: commandIndex, reply: done)
+            let done = queued.metadata.command == .rename ? RESPText.ok : RESPText.integer(1)
+            return completeCommand(transaction, at: queued.index, reply: done)
         }
     }
 
     // MARK: LMOVE
 
     private static func continueListMove(
-        _ transaction: RESPTransaction, at commandIndex: Int, metadata: CommandMetadata,
-        context: RESPContext, arguments: RESPArguments, on shard: inout Shard
+        _ queued: QueuedCommand, in transaction: RESPTransaction, on shard: inout Shard
     ) -> Bool {
         var move: (fromFront: Bool, toFront: Bool, waitsMs: UInt64?)?
-        let refusal = captureReply(version: context.version, on: &shard) { shard, out in
-            move = Execution.withCall(metadata, arguments, context: context, into: &out, on: &shard)
-            {
+        let refusal = captureReply(version: queued.context.version, on: &shard) { shard, out in
+            move = Execution.withCall(
+                queued.metadata, queued.arguments, context: queued.context, into: &out, on: &shard
+            ) {
                 $0.parseListMove()
             }
         }
         guard let (fromFront, toFront, _) = move else {
-            return completeCommand(transaction, at: commandIndex, reply: refusal)
+            return completeCommand(transaction, at: queued.index, reply: refusal)
         }
-        let source = Array(arguments[1])
-        let target = Array(arguments[2])
+        let source = Array(queued.arguments[1])
+        let target = Array(queued.arguments[2])
         let shards = [
-            shard.store.shard(of: arguments[1], in: context.table),
-            shard.store.shard(of: arguments[2], in: context.table),
+            shard.store.shard(of: queued.arguments[1], in: queued.context.table),
+            shard.store.shard(of: queued.arguments[2], in: queued.context.table),
         ]
         guard let lindex = shard[.redis].metadata(of: .lindex),
             let length = shard[.redis].metadata(of: .llen),
@@ -525,13 +501,13 @@ enum CommandParts {
             }
             transaction.step = 1
             let position = Array((fromFront ? "0" : "-1").utf8)
-            var checked = context
+            var checked = queued.context
             checked.step = .check
             sendPart(
-                transaction, part: 0, metadata: lindex, context: context,
+                transaction, part: 0, metadata: lindex, context: queued.context,
                 arguments: [Array("lindex".utf8), source, position], on: &shard)
             sendPart(
-                transaction, part: 1, metadata: length, context: context,
+                transaction, part: 1, metadata: length, context: queued.context,
                 arguments: [Array("llen".utf8), target], on: &shard)
             sendPart(
                 transaction, part: 2, metadata: pop, context: checked,
@@ -540,55 +516,49 @@ enum CommandParts {
         case 1:
             let reply = transaction.parts[0].reply
             guard let element = RESPText.parseBulk(reply) else {
-                guard RESPText.kind(of: reply) == .null, metadata.flags.contains(.blocking) else {
-                    return completeCommand(transaction, at: commandIndex, reply: reply)
+                guard RESPText.kind(of: reply) == .null, queued.metadata.flags.contains(.blocking)
+                else {
+                    return completeCommand(transaction, at: queued.index, reply: reply)
                 }
                 return Blocking.blockAcrossShards(
-                    transaction, at: commandIndex, metadata: metadata, context: context,
-                    arguments: arguments, keys: [1], emptyReply: reply, on: &shard)
+                    queued, in: transaction, keys: [1], emptyReply: reply, on: &shard)
             }
             if let refusal = firstError(in: transaction) {
-                return completeCommand(transaction, at: commandIndex, reply: refusal)
+                return completeCommand(transaction, at: queued.index, reply: refusal)
             }
             transaction.savedReply = reply
-            transaction.parts = [
-                RESPTransaction.Part(shard: shards[1], argumentIndices: [])
-            ]
+            transaction.parts = [RESPTransaction.Part(shard: shards[1], argumentIndices: [])]
             transaction.step = 2
             sendPart(
-                transaction, part: 0, metadata: push, context: context,
+                transaction, part: 0, metadata: push, context: queued.context,
                 arguments: [Array("push".utf8), target, element], on: &shard)
             return false
         case 2:
             let reply = transaction.parts[0].reply
             if RESPText.kind(of: reply) == .error {
-                return completeCommand(transaction, at: commandIndex, reply: reply)
+                return completeCommand(transaction, at: queued.index, reply: reply)
             }
-            transaction.parts = [
-                RESPTransaction.Part(shard: shards[0], argumentIndices: [])
-            ]
+            transaction.parts = [RESPTransaction.Part(shard: shards[0], argumentIndices: [])]
             transaction.step = 3
             sendPart(
-                transaction, part: 0, metadata: pop, context: context,
+                transaction, part: 0, metadata: pop, context: queued.context,
                 arguments: [Array("pop".utf8), source], on: &shard)
             return false
         case 3:
             guard let refusal = firstError(in: transaction) else {
-                return completeCommand(transaction, at: commandIndex, reply: transaction.savedReply)
+                return completeCommand(transaction, at: queued.index, reply: transaction.savedReply)
             }
             // The element could not be removed from the source, for lack of memory: remove it from
             // the target again.
             transaction.savedReply = refusal
-            transaction.parts = [
-                RESPTransaction.Part(shard: shards[1], argumentIndices: [])
-            ]
+            transaction.parts = [RESPTransaction.Part(shard: shards[1], argumentIndices: [])]
             transaction.step = 4
             sendPart(
-                transaction, part: 0, metadata: undo, context: context,
+                transaction, part: 0, metadata: undo, context: queued.context,
                 arguments: [Array("pop".utf8), target], on: &shard)
             return false
         default:
-            return completeCommand(transaction, at: commandIndex, reply: transaction.savedReply)
+            return completeCommand(transaction, at: queued.index, reply: transaction.savedReply)
         }
     }
 

@@ -608,9 +608,10 @@ enum Coordinator {
                 stallUntilReplyOrNextTurn(transaction, on: &shard)
                 return false
             }
-            return CommandParts.continueCommand(
-                transaction, at: commandIndex, metadata: entry.metadata, context: context,
-                arguments: arguments, on: &shard)
+            let queued = QueuedCommand(
+                index: commandIndex, metadata: entry.metadata, context: context,
+                arguments: arguments)
+            return CommandParts.continueCommand(queued, in: transaction, on: &shard)
         }
     }
 

@@ -20,36 +20,36 @@ enum CrossShardSort {
     /// or that of the source key if there is no STORE. The named keys are not locked: they are not
     /// known when locks are taken.
     static func continueSort(
-        _ transaction: RESPTransaction, at commandIndex: Int, metadata: CommandMetadata,
-        context: RESPContext, arguments: RESPArguments, on shard: inout Shard
+        _ queued: QueuedCommand, in transaction: RESPTransaction, on shard: inout Shard
     ) -> Bool {
-        let keys = metadata.keyIndices(in: arguments)
+        let keys = queued.metadata.keyIndices(in: queued.arguments)
         guard let first = keys.first else { return true }
-        var stepContext = context
+        var stepContext = queued.context
         stepContext.step = .lend
         let name = Array("lend".utf8)
-        let source = Array(arguments[1])
+        let source = Array(queued.arguments[1])
         switch transaction.step {
         case 0:
-            let target = shard.store.shard(of: arguments[1], in: context.table)
+            let target = shard.store.shard(of: queued.arguments[1], in: queued.context.table)
             transaction.parts = [RESPTransaction.Part(shard: target, argumentIndices: [])]
             transaction.step = 1
             CommandParts.sendPart(
-                transaction, part: 0, metadata: metadata, context: stepContext,
+                transaction, part: 0, metadata: queued.metadata, context: stepContext,
                 arguments: [name, source], on: &shard)
             return false
         case 1:
             if let refusal = CommandParts.firstError(in: transaction) {
-                return CommandParts.completeCommand(transaction, at: commandIndex, reply: refusal)
+                return CommandParts.completeCommand(transaction, at: queued.index, reply: refusal)
             }
             transaction.savedReply = transaction.parts[0].reply
             guard
                 let named = patternKeys(
-                    lent: transaction.savedReply, context: context, arguments: arguments, on: &shard
+                    lent: transaction.savedReply, context: queued.context,
+                    arguments: queued.arguments, on: &shard
                 )
             else {
                 return CommandParts.completeCommand(
-                    transaction, at: commandIndex, reply: RESPText.error(SortBudget.refusal))
+                    transaction, at: queued.index, reply: RESPText.error(SortBudget.refusal))
             }
             transaction.parts = named.map {
                 RESPTransaction.Part(shard: $0.shard, argumentIndices: [])
@@ -57,23 +57,23 @@ enum CrossShardSort {
             transaction.step = 2
             for part in named.indices {
                 CommandParts.sendPart(
-                    transaction, part: part, metadata: metadata, context: stepContext,
+                    transaction, part: part, metadata: queued.metadata, context: stepContext,
                     arguments: [name] + named[part].keys, on: &shard)
             }
             // If the patterns name no keys, no reply is pending, so run the next step now.
             return named.isEmpty
-                ? continueSort(
-                    transaction, at: commandIndex, metadata: metadata, context: context,
-                    arguments: arguments, on: &shard) : false
+                ? continueSort(queued, in: transaction, on: &shard) : false
         case 2:
             if let refusal = CommandParts.firstError(in: transaction) {
-                return CommandParts.completeCommand(transaction, at: commandIndex, reply: refusal)
+                return CommandParts.completeCommand(transaction, at: queued.index, reply: refusal)
             }
-            var all = [Array("borrow".utf8), Array("\(arguments.count)".utf8)]
-            for index in 0..<arguments.count { all.append(Array(arguments[index])) }
+            var all = [Array("borrow".utf8), Array("\(queued.arguments.count)".utf8)]
+            for index in 0..<queued.arguments.count { all.append(Array(queued.arguments[index])) }
             let kept = transaction.savedReply
             let named =
-                patternKeys(lent: kept, context: context, arguments: arguments, on: &shard) ?? []
+                patternKeys(
+                    lent: kept, context: queued.context, arguments: queued.arguments, on: &shard)
+                ?? []
             let replies = [kept] + transaction.parts.map(\.reply)
             for (keys, reply) in zip([[source]] + named.map(\.keys), replies) {
                 let blocks = RESPText.splitElements(reply)
@@ -82,17 +82,17 @@ enum CrossShardSort {
                     all.append(RESPText.parseBulk(block) ?? [])
                 }
             }
-            let home = shard.store.shard(of: arguments[first], in: context.table)
+            let home = shard.store.shard(of: queued.arguments[first], in: queued.context.table)
             transaction.parts = [RESPTransaction.Part(shard: home, argumentIndices: [])]
             transaction.step = 3
             stepContext.step = .borrow
             CommandParts.sendPart(
-                transaction, part: 0, metadata: metadata, context: stepContext, arguments: all,
-                on: &shard)
+                transaction, part: 0, metadata: queued.metadata, context: stepContext,
+                arguments: all, on: &shard)
             return false
         default:
             return CommandParts.completeCommand(
-                transaction, at: commandIndex, reply: transaction.parts[0].reply)
+                transaction, at: queued.index, reply: transaction.parts[0].reply)
         }
     }
 

@@ -17,21 +17,20 @@ struct CrossShardStreamRead {
 /// that a command which fails has delivered nothing.
 extension CrossShardStreamRead {
     static func continueStreamReads(
-        _ transaction: RESPTransaction, at commandIndex: Int, metadata: CommandMetadata,
-        context: RESPContext, arguments: RESPArguments, on shard: inout Shard
+        _ queued: QueuedCommand, in transaction: RESPTransaction, on shard: inout Shard
     ) -> Bool {
-        let keys = StreamReadIndices(arguments).keys
+        let keys = StreamReadIndices(queued.arguments).keys
         let step = transaction.step
-        let emptyReply = RESPText.nullArray(version: context.version)
+        let emptyReply = RESPText.nullArray(version: queued.context.version)
         if transaction.isParked {
-            return CommandParts.completeCommand(transaction, at: commandIndex, reply: emptyReply)
+            return CommandParts.completeCommand(transaction, at: queued.index, reply: emptyReply)
         }
         if step == 0 {
             transaction.streams = CrossShardStreamRead()
         } else if let refusal = CommandParts.firstError(in: transaction) {
             // A group has delivered the earlier streams' entries, so the client must get them.
-            if transaction.streams.count == 0 || metadata.command == .xread {
-                return CommandParts.completeCommand(transaction, at: commandIndex, reply: refusal)
+            if transaction.streams.count == 0 || queued.metadata.command == .xread {
+                return CommandParts.completeCommand(transaction, at: queued.index, reply: refusal)
             }
         } else {
             let reply = transaction.parts[0].reply
@@ -43,54 +42,52 @@ extension CrossShardStreamRead {
             }
         }
         guard step < 2 * keys.count else {
-            return finishStreamReads(
-                transaction, at: commandIndex, metadata: metadata, context: context,
-                arguments: arguments, keys: keys, on: &shard)
+            return finishStreamReads(queued, in: transaction, keys: keys, on: &shard)
         }
         let index = keys.lowerBound + step % keys.count
         let one = (Array(0..<keys.lowerBound) + [index, index + keys.count]).map {
-            Array(arguments[$0])
+            Array(queued.arguments[$0])
         }
-        var stepContext = context
+        var stepContext = queued.context
         if step < keys.count { stepContext.step = .check }
-        let target = shard.store.shard(of: arguments[index], in: context.table)
+        let target = shard.store.shard(of: queued.arguments[index], in: queued.context.table)
         transaction.parts = [RESPTransaction.Part(shard: target, argumentIndices: [])]
         transaction.step = step + 1
         CommandParts.sendPart(
-            transaction, part: 0, metadata: metadata, context: stepContext, arguments: one,
+            transaction, part: 0, metadata: queued.metadata, context: stepContext, arguments: one,
             on: &shard)
         return false
     }
 
     private static func finishStreamReads(
-        _ transaction: RESPTransaction, at commandIndex: Int, metadata: CommandMetadata,
-        context: RESPContext, arguments: RESPArguments, keys: Range<Int>, on shard: inout Shard
+        _ queued: QueuedCommand, in transaction: RESPTransaction, keys: Range<Int>,
+        on shard: inout Shard
     ) -> Bool {
         let read = transaction.streams
         transaction.streams = CrossShardStreamRead()
         guard read.count == 0 else {
-            let head = CommandParts.captureReply(version: context.version, on: &shard) { _, out in
+            let head = CommandParts.captureReply(version: queued.context.version, on: &shard) {
+                _, out in
                 out.beginStreamsReply(read.count)
             }
             return CommandParts.completeCommand(
-                transaction, at: commandIndex, reply: head + read.text)
+                transaction, at: queued.index, reply: head + read.text)
         }
-        let emptyReply = RESPText.nullArray(version: context.version)
-        guard metadata.mayBlock(arguments), transaction.kind == .single,
+        let emptyReply = RESPText.nullArray(version: queued.context.version)
+        guard queued.metadata.mayBlock(queued.arguments), transaction.kind == .single,
             !transaction.queue.runsScripts
         else {
-            return CommandParts.completeCommand(transaction, at: commandIndex, reply: emptyReply)
+            return CommandParts.completeCommand(transaction, at: queued.index, reply: emptyReply)
         }
         // The retry must look for entries after the ids of now.
         var queue = CommandQueue()
         let sent = transaction.queue.entries[0].context
-        let resolved = (0..<keys.upperBound).map { Array(arguments[$0]) } + read.ids
+        let resolved = (0..<keys.upperBound).map { Array(queued.arguments[$0]) } + read.ids
         PackedCommand(resolved).withArguments {
-            _ = queue.append(metadata, context: sent, arguments: $0)
+            _ = queue.append(queued.metadata, context: sent, arguments: $0)
         }
         transaction.queue = queue
         return Blocking.blockAcrossShards(
-            transaction, at: commandIndex, metadata: metadata, context: context,
-            arguments: arguments, keys: Array(keys), emptyReply: emptyReply, on: &shard)
+            queued, in: transaction, keys: Array(keys), emptyReply: emptyReply, on: &shard)
     }
 }

@@ -10,20 +10,22 @@ enum RemoteKeys {
     /// Unions, intersections and the like: the sources are sent as blocks to the shard of the first
     /// key, which runs the whole command.
     static func continueWithLentRecords(
-        _ transaction: RESPTransaction, at commandIndex: Int, metadata: CommandMetadata,
-        context: RESPContext, arguments: RESPArguments, on shard: inout Shard
+        _ queued: QueuedCommand, in transaction: RESPTransaction, on shard: inout Shard
     ) -> Bool {
-        let keys = metadata.keyIndices(in: arguments)
+        let keys = queued.metadata.keyIndices(in: queued.arguments)
         guard let first = keys.first else { return true }
-        let home = shard.store.shard(of: arguments[first], in: context.table)
+        let home = shard.store.shard(of: queued.arguments[first], in: queued.context.table)
         switch transaction.step {
         case 0:
             var parts: [RESPTransaction.Part] = []
             var seen = Set<[UInt8]>()
             for index in keys {
-                let target = shard.store.shard(of: arguments[index], in: context.table)
+                let target = shard.store.shard(
+                    of: queued.arguments[index], in: queued.context.table)
                 // A key that is named again is lent once.
-                if target == home || !seen.insert(Array(arguments[index])).inserted { continue }
+                if target == home || !seen.insert(Array(queued.arguments[index])).inserted {
+                    continue
+                }
                 if let part = parts.firstIndex(where: { $0.shard == target }) {
                     parts[part].argumentIndices.append(index)
                 } else {
@@ -32,40 +34,40 @@ enum RemoteKeys {
             }
             transaction.parts = parts
             transaction.step = 1
-            var stepContext = context
+            var stepContext = queued.context
             stepContext.step = .lend
             for part in parts.indices {
-                let names = parts[part].argumentIndices.map { Array(arguments[$0]) }
+                let names = parts[part].argumentIndices.map { Array(queued.arguments[$0]) }
                 CommandParts.sendPart(
-                    transaction, part: part, metadata: metadata, context: stepContext,
+                    transaction, part: part, metadata: queued.metadata, context: stepContext,
                     arguments: [Array("lend".utf8)] + names, on: &shard)
             }
             return false
         case 1:
             if let refusal = CommandParts.firstError(in: transaction) {
-                return CommandParts.completeCommand(transaction, at: commandIndex, reply: refusal)
+                return CommandParts.completeCommand(transaction, at: queued.index, reply: refusal)
             }
             // `LentRecords` reads this layout.
-            var all = [Array("borrow".utf8), Array("\(arguments.count)".utf8)]
-            for index in 0..<arguments.count { all.append(Array(arguments[index])) }
+            var all = [Array("borrow".utf8), Array("\(queued.arguments.count)".utf8)]
+            for index in 0..<queued.arguments.count { all.append(Array(queued.arguments[index])) }
             for part in transaction.parts {
                 let blocks = RESPText.splitElements(part.reply)
                 for (index, block) in zip(part.argumentIndices, blocks) {
-                    all.append(Array(arguments[index]))
+                    all.append(Array(queued.arguments[index]))
                     all.append(RESPText.parseBulk(block) ?? [])
                 }
             }
             transaction.parts = [RESPTransaction.Part(shard: home, argumentIndices: [])]
             transaction.step = 2
-            var stepContext = context
+            var stepContext = queued.context
             stepContext.step = .borrow
             CommandParts.sendPart(
-                transaction, part: 0, metadata: metadata, context: stepContext, arguments: all,
-                on: &shard)
+                transaction, part: 0, metadata: queued.metadata, context: stepContext,
+                arguments: all, on: &shard)
             return false
         default:
             let reply = transaction.parts[0].reply
-            return CommandParts.completeCommand(transaction, at: commandIndex, reply: reply)
+            return CommandParts.completeCommand(transaction, at: queued.index, reply: reply)
         }
     }
 
@@ -101,10 +103,9 @@ enum RemoteKeys {
     /// LMPOP and ZMPOP: asks the shard of each key in turn until one returns elements. The blocking
     /// forms do the same as long as a key has elements.
     static func continueMultiKeyPop(
-        _ transaction: RESPTransaction, at commandIndex: Int, metadata: CommandMetadata,
-        context: RESPContext, arguments: RESPArguments, on shard: inout Shard
+        _ queued: QueuedCommand, in transaction: RESPTransaction, on shard: inout Shard
     ) -> Bool {
-        let keys = metadata.keyIndices(in: arguments)
+        let keys = queued.metadata.keyIndices(in: queued.arguments)
         guard let first = keys.first else { return true }
         let step = transaction.step
         let next = keys.dropping(before: first + step).first
@@ -112,48 +113,51 @@ enum RemoteKeys {
             let reply = transaction.parts[0].reply
             let isNothing = RESPText.kind(of: reply) == .null
             if !isNothing {
-                return CommandParts.completeCommand(transaction, at: commandIndex, reply: reply)
+                return CommandParts.completeCommand(transaction, at: queued.index, reply: reply)
             }
             if next == nil {
                 return Blocking.blockAcrossShards(
-                    transaction, at: commandIndex, metadata: metadata, context: context,
-                    arguments: arguments, keys: Array(keys), emptyReply: reply, on: &shard)
+                    queued, in: transaction, keys: Array(keys), emptyReply: reply, on: &shard)
             }
         }
         let index = next ?? first
-        var one = [Array(arguments[0])]
-        if metadata.countAt > 0 {
+        var one = [Array(queued.arguments[0])]
+        if queued.metadata.countAt > 0 {
             // Build the command for one key, with the same arguments before and after the keys.
-            for position in 1..<Int(metadata.countAt) { one.append(Array(arguments[position])) }
+            for position in 1..<Int(queued.metadata.countAt) {
+                one.append(Array(queued.arguments[position]))
+            }
             one.append(Array("1".utf8))
-            one.append(Array(arguments[index]))
+            one.append(Array(queued.arguments[index]))
             let end = keys.last + 1
-            for position in end..<max(end, arguments.count) {
-                one.append(Array(arguments[position]))
+            for position in end..<max(end, queued.arguments.count) {
+                one.append(Array(queued.arguments[position]))
             }
         } else {
-            one += [Array(arguments[index]), Array(arguments[arguments.count - 1])]
+            one += [
+                Array(queued.arguments[index]), Array(queued.arguments[queued.arguments.count - 1]),
+            ]
         }
-        let target = shard.store.shard(of: arguments[index], in: context.table)
+        let target = shard.store.shard(of: queued.arguments[index], in: queued.context.table)
         transaction.parts = [RESPTransaction.Part(shard: target, argumentIndices: [])]
         transaction.step = step + 1
         CommandParts.sendPart(
-            transaction, part: 0, metadata: metadata, context: context, arguments: one, on: &shard)
+            transaction, part: 0, metadata: queued.metadata, context: queued.context,
+            arguments: one, on: &shard)
         return false
     }
 
     // MARK: SMOVE
 
     static func continueSetMove(
-        _ transaction: RESPTransaction, at commandIndex: Int, context: RESPContext,
-        arguments: RESPArguments, on shard: inout Shard
+        _ queued: QueuedCommand, in transaction: RESPTransaction, on shard: inout Shard
     ) -> Bool {
-        let source = Array(arguments[1])
-        let target = Array(arguments[2])
-        let member = Array(arguments[3])
+        let source = Array(queued.arguments[1])
+        let target = Array(queued.arguments[2])
+        let member = Array(queued.arguments[3])
         let shards = [
-            shard.store.shard(of: arguments[1], in: context.table),
-            shard.store.shard(of: arguments[2], in: context.table),
+            shard.store.shard(of: queued.arguments[1], in: queued.context.table),
+            shard.store.shard(of: queued.arguments[2], in: queued.context.table),
         ]
         guard let count = shard[.redis].metadata(of: .scard),
             let isMember = shard[.redis].metadata(of: .sismember),
@@ -167,18 +171,18 @@ enum RemoteKeys {
                 RESPTransaction.Part(shard: shards[$0], argumentIndices: [])
             }
             transaction.step = 1
-            var checked = context
+            var checked = queued.context
             checked.step = .check
             let name = Array("smove".utf8)
             CommandParts.sendPart(
-                transaction, part: 0, metadata: count, context: context, arguments: [name, source],
-                on: &shard)
+                transaction, part: 0, metadata: count, context: queued.context,
+                arguments: [name, source], on: &shard)
             CommandParts.sendPart(
-                transaction, part: 1, metadata: isMember, context: context,
+                transaction, part: 1, metadata: isMember, context: queued.context,
                 arguments: [name, source, member], on: &shard)
             CommandParts.sendPart(
-                transaction, part: 2, metadata: count, context: context, arguments: [name, target],
-                on: &shard)
+                transaction, part: 2, metadata: count, context: queued.context,
+                arguments: [name, target], on: &shard)
             CommandParts.sendPart(
                 transaction, part: 3, metadata: remove, context: checked,
                 arguments: [name, source], on: &shard)
@@ -190,33 +194,33 @@ enum RemoteKeys {
             let counts = transaction.parts.map { RESPText.parseInteger($0.reply) }
             // If the source does not exist, Redis does not check the target.
             if counts[0] == 0 {
-                return CommandParts.completeCommand(transaction, at: commandIndex, reply: none)
+                return CommandParts.completeCommand(transaction, at: queued.index, reply: none)
             }
             if let refusal = CommandParts.firstError(in: transaction) {
-                return CommandParts.completeCommand(transaction, at: commandIndex, reply: refusal)
+                return CommandParts.completeCommand(transaction, at: queued.index, reply: refusal)
             }
             if counts[1] == 0 {
-                return CommandParts.completeCommand(transaction, at: commandIndex, reply: none)
+                return CommandParts.completeCommand(transaction, at: queued.index, reply: none)
             }
             transaction.parts = [RESPTransaction.Part(shard: shards[1], argumentIndices: [])]
             transaction.step = 2
             CommandParts.sendPart(
-                transaction, part: 0, metadata: add, context: context,
+                transaction, part: 0, metadata: add, context: queued.context,
                 arguments: [Array("sadd".utf8), target, member], on: &shard)
             return false
         case 2:
             if let refusal = CommandParts.firstError(in: transaction) {
-                return CommandParts.completeCommand(transaction, at: commandIndex, reply: refusal)
+                return CommandParts.completeCommand(transaction, at: queued.index, reply: refusal)
             }
             transaction.parts = [RESPTransaction.Part(shard: shards[0], argumentIndices: [])]
             transaction.step = 3
             CommandParts.sendPart(
-                transaction, part: 0, metadata: remove, context: context,
+                transaction, part: 0, metadata: remove, context: queued.context,
                 arguments: [Array("srem".utf8), source, member], on: &shard)
             return false
         default:
             let reply = transaction.parts[0].reply
-            return CommandParts.completeCommand(transaction, at: commandIndex, reply: reply)
+            return CommandParts.completeCommand(transaction, at: queued.index, reply: reply)
         }
     }
 }
