@@ -34,10 +34,10 @@ struct Front: ~Copyable {
     ) -> LoginResult? {
         let name = Array(name.utf8)
         let secret = Array(secret.utf8)
+        let request = LoginRequest(
+            name: name.bytes, secret: secret.bytes, from: address, onlyKnown: false)
         return service.login(
-            name: name.bytes, secret: secret.bytes, from: address, caller: caller,
-            nowMs: noonMs,
-            monotonicNs: elapsedS * 1_000_000_000)
+            request, caller: caller, nowMs: noonMs, monotonicNs: elapsedS * 1_000_000_000)
     }
 
     /// The answers to `count` callers, waited for as a shard does: by its eventfd.

@@ -162,9 +162,8 @@ enum SessionCommands {
         shard[.sessions][session].pendingUser = Array(name)
         let address = PeerAddress.read(ofSocket: shard.transport.fd(of: connection))
         let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
-        if !shard.sendLogin(
-            name: name, secret: secret, from: address, ticket: ticket, onlyKnown: true)
-        {
+        let login = LoginRequest(name: name, secret: secret, from: address, onlyKnown: true)
+        if !shard.sendLogin(login, ticket: ticket) {
             shard.deliverReplyInOrder(ticket) { shard, connection, _ in
                 finishLogin(connection, verdict: .busy, on: &shard)
             }

@@ -172,36 +172,31 @@ public enum LoginRoute: UInt8 {
     /// Handles one login. If the result is nil, `nextReply` returns the reply later, unless
     /// `cancelRequest` is called first.
     ///
-    /// `caller` is the caller's number for the client, who has one login at a time. With `onlyKnown`
-    /// an unknown name is refused; otherwise the login creates the account. With `isLocal` the
-    /// client is on this machine and may create any number of accounts. If the name is empty, the
-    /// e-mail address identifies the account.
+    /// `caller` is the caller's number for the client, who has one login at a time.
     public mutating func login(
-        name: RawSpan, secret: RawSpan, from address: IPAddress,
-        caller: UInt64, onlyKnown: Bool = false, isLocal: Bool = false,
-        newSecret: RawSpan? = nil, email: EMailAddress? = nil,
-        route: LoginRoute = .token, nowMs: UInt64, monotonicNs: UInt64
+        _ request: LoginRequest, caller: UInt64, nowMs: UInt64, monotonicNs: UInt64
     ) -> LoginResult? {
-        var known = UserName(name)
-        if name.isEmpty, let email { known = logins.name(of: email) }
+        var known = UserName(request.name)
+        if request.name.isEmpty, let email = request.email { known = logins.name(of: email) }
         guard let name = known else { return .badName }
-        guard let secret = Identity.Secret(secret) else { return .badSecret }
+        guard let secret = Identity.Secret(request.secret) else { return .badSecret }
         var changed: SharedSecret?
-        if let newSecret = newSecret {
+        if let newSecret = request.newSecret {
             guard let given = Identity.Secret(newSecret) else { return .badSecret }
             changed = SharedSecret(given)
         }
+        let route = request.route
         let verdict = logins.beginLogin(
-            name, secret, from: address, caller: caller, onlyKnown: onlyKnown, isLocal: isLocal,
-            newSecret: changed,
-            signup: route == .signup ? email.map { Logins.Signup(email: $0) } : nil,
+            name, secret, from: request.address, caller: caller, onlyKnown: request.onlyKnown,
+            isLocal: request.isLocal, newSecret: changed,
+            signup: route == .signup ? request.email.map { Logins.Signup(email: $0) } : nil,
             nowNs: monotonicNs)
         startNextHash(nowMs: nowMs, nowNs: monotonicNs)
         guard let verdict else {
             if route != .token { routes[caller] = route }
             return nil
         }
-        logIfFailed(verdict, of: name, from: address, nowMs: monotonicNs / 1_000_000)
+        logIfFailed(verdict, of: name, from: request.address, nowMs: monotonicNs / 1_000_000)
         return makeReply(for: verdict, route: route, nowMs: nowMs)
     }
 

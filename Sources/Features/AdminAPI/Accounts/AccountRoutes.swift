@@ -45,10 +45,10 @@ enum AccountRoutes {
         guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
             return
         }
-        if unsafe !shard.sendLogin(
-            name: name.bytes, secret: secret.bytes, from: address, ticket: ticket,
-            onlyKnown: !mayCreate, isLocal: isLocal)
-        {
+        let login = unsafe LoginRequest(
+            name: name.bytes, secret: secret.bytes, from: address, onlyKnown: !mayCreate,
+            isLocal: isLocal)
+        if !shard.sendLogin(login, ticket: ticket) {
             replyTooManyLogins(ticket: ticket, on: &shard)
         }
     }
@@ -206,9 +206,10 @@ enum AccountRoutes {
         guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
             return
         }
-        let isSent = unsafe shard.sendLogin(
-            name: shard.store.owners.name(of: principal.owner), secret: secret.bytes, from: address,
-            ticket: ticket, onlyKnown: true, newSecret: newSecret.bytes)
+        let login = unsafe LoginRequest(
+            name: shard.store.owners.name(of: principal.owner), secret: secret.bytes,
+            newSecret: newSecret.bytes, from: address, onlyKnown: true)
+        let isSent = shard.sendLogin(login, ticket: ticket)
         if !isSent { replyTooManyLogins(ticket: ticket, on: &shard) }
     }
 

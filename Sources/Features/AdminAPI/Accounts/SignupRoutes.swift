@@ -46,7 +46,7 @@ enum SignupRoutes {
                     "New accounts are made by the admin, unless the node runs with --signup open",
                 on: &shard)
         }
-        logIn(connection, request: request, format: format, form: .signup, on: &shard) {
+        logIn(connection, request: request, format: format, route: .signup, on: &shard) {
             body throws(SignupRequest.Fault) in
             try SignupRequest(signingUp: body)
         }
@@ -56,7 +56,7 @@ enum SignupRoutes {
         _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
-        logIn(connection, request: request, format: format, form: .session, on: &shard) {
+        logIn(connection, request: request, format: format, route: .session, on: &shard) {
             body throws(SignupRequest.Fault) in
             try SignupRequest(loggingIn: body)
         }
@@ -64,7 +64,7 @@ enum SignupRoutes {
 
     private static func logIn(
         _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        form: LoginRoute, on shard: inout Shard,
+        route: LoginRoute, on shard: inout Shard,
         parse: ([UInt8]) throws(SignupRequest.Fault) -> SignupRequest
     ) {
         guard
@@ -82,7 +82,7 @@ enum SignupRoutes {
         } catch {
             return connection.replyError(
                 format, .badRequest,
-                message: AccountBody.errorText(for: error, isSignup: form == .signup), on: &shard)
+                message: AccountBody.errorText(for: error, isSignup: route == .signup), on: &shard)
         }
         let peer = PeerAddress.read(ofSocket: shard.transport.fd(of: connection))
         AccountRoutes.warnOfUntrustedProxy(request, peer: peer, on: &shard)
@@ -99,9 +99,10 @@ enum SignupRoutes {
         guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
             return
         }
-        let isSent = shard.sendLogin(
-            name: name.bytes, secret: password.bytes, from: address, ticket: ticket,
-            onlyKnown: form == .session, isLocal: isLocal, email: parsed.email, form: form)
+        let login = LoginRequest(
+            name: name.bytes, secret: password.bytes, from: address, onlyKnown: route == .session,
+            isLocal: isLocal, email: parsed.email, route: route)
+        let isSent = shard.sendLogin(login, ticket: ticket)
         if !isSent { AccountRoutes.replyTooManyLogins(ticket: ticket, on: &shard) }
     }
 

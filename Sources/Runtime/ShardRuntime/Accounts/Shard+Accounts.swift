@@ -20,7 +20,7 @@ extension Message {
         var newSecretCount: UInt32
         /// The length of the e-mail address, which follows the secrets.
         var emailCount: UInt32
-        var form: LoginRoute
+        var route: LoginRoute
         /// Whether an unknown name is refused. Otherwise the login creates the account.
         var onlyKnown: Bool
         var isLocal: Bool
@@ -98,24 +98,15 @@ extension Shard {
     }
 
     /// Sends a login to `AccountService` on shard 0. False: the mailbox to that shard is full.
-    public mutating func sendLogin(
-        name: RawSpan, secret: RawSpan, from address: IPAddress,
-        ticket: UInt64, onlyKnown: Bool, isLocal: Bool = false,
-        newSecret: RawSpan? = nil, email: EMailAddress? = nil, form: LoginRoute = .token
-    ) -> Bool {
+    public mutating func sendLogin(_ request: LoginRequest, ticket: UInt64) -> Bool {
         if let index = mail.pending.index(ofTicket: ticket) {
             mail.pending[index].recipient = .login
         }
         if accounts.service != nil {
-            processLogin(
-                name: name, secret: secret, from: address,
-                caller: LoginCaller(shard: shardIndex, ticket: ticket), onlyKnown: onlyKnown,
-                isLocal: isLocal, newSecret: newSecret, email: email, form: form)
+            processLogin(request, for: LoginCaller(shard: shardIndex, ticket: ticket))
             return true
         }
-        return postLoginMessage(
-            name: name, secret: secret, from: address, ticket: ticket, onlyKnown: onlyKnown,
-            isLocal: isLocal, newSecret: newSecret, email: email, form: form)
+        return postLoginMessage(request, ticket: ticket)
     }
 
     /// Checks the secret of a known user for a connection's handler, which gets the reply. False:
@@ -125,7 +116,8 @@ extension Shard {
     ) -> Bool {
         guard let slot = replySlots.reserve(for: .request) else { return false }
         let ticket = enqueuePendingReply(connection, format: [], in: slot)
-        if !sendLogin(name: name, secret: secret, from: address, ticket: ticket, onlyKnown: true) {
+        let request = LoginRequest(name: name, secret: secret, from: address, onlyKnown: true)
+        if !sendLogin(request, ticket: ticket) {
             let busy = LoginReply(.busy)
             deliverReplyInOrder(ticket) { shard, connection, format in
                 shard.deliverLoginReply(to: connection, format: format, reply: busy)
@@ -176,16 +168,10 @@ extension Shard {
 
     // MARK: The service's side
 
-    private mutating func processLogin(
-        name: RawSpan, secret: RawSpan, from address: IPAddress,
-        caller: LoginCaller, onlyKnown: Bool, isLocal: Bool, newSecret: RawSpan?,
-        email: EMailAddress?, form: LoginRoute
-    ) {
+    private mutating func processLogin(_ request: LoginRequest, for caller: LoginCaller) {
         guard let service = accounts.service else { return }
         let result = unsafe service.unsafeValue.login(
-            name: name, secret: secret, from: address, caller: caller.number,
-            onlyKnown: onlyKnown, isLocal: isLocal, newSecret: newSecret, email: email, route: form,
-            nowMs: UInt64(turn.wallMs),
+            request, caller: caller.number, nowMs: UInt64(turn.wallMs),
             monotonicNs: Clock.monotonicNs())
         if let result { completeLogin(with: result, for: caller) }
         storePendingAccounts()
@@ -279,33 +265,30 @@ extension Shard {
         let secrets = body.read(count: head.secretCount + head.newSecretCount)
         let newSecret = secrets.extracting(last: Int(head.newSecretCount))
         let email = Array(body.read(count: head.emailCount))
-        processLogin(
+        let request = LoginRequest(
             name: name, secret: secrets.extracting(first: Int(head.secretCount)),
-            from: head.address, caller: LoginCaller(shard: shard, ticket: head.ticket),
-            onlyKnown: head.onlyKnown, isLocal: head.isLocal,
-            newSecret: newSecret.isEmpty ? nil : newSecret, email: EMailAddress(email),
-            form: head.form)
+            newSecret: newSecret.isEmpty ? nil : newSecret, from: head.address,
+            onlyKnown: head.onlyKnown, isLocal: head.isLocal, email: EMailAddress(email),
+            route: head.route)
+        processLogin(request, for: LoginCaller(shard: shard, ticket: head.ticket))
         // Erases the secret now: the mailbox is a ring, which overwrites this memory only much
         // later.
         unsafe explicit_bzero(.init(mutating: secrets.unsafeBuffer.baseAddress!), secrets.count)
     }
 
-    private mutating func postLoginMessage(
-        name: RawSpan, secret: RawSpan, from address: IPAddress,
-        ticket: UInt64, onlyKnown: Bool, isLocal: Bool, newSecret: RawSpan?,
-        email: EMailAddress?, form: LoginRoute
-    ) -> Bool {
-        let newCount = newSecret?.count ?? 0
-        let emailText = email?.text ?? []
+    private mutating func postLoginMessage(_ request: LoginRequest, ticket: UInt64) -> Bool {
+        let newCount = request.newSecret?.count ?? 0
+        let emailText = request.email?.text ?? []
         let head = Message.Login(
-            ticket: ticket, address: address, nameCount: UInt32(name.count),
-            secretCount: UInt32(secret.count), newSecretCount: UInt32(newCount),
-            emailCount: UInt32(emailText.count), form: form, onlyKnown: onlyKnown, isLocal: isLocal)
-        let count = name.count + secret.count + newCount + emailText.count
+            ticket: ticket, address: request.address, nameCount: UInt32(request.name.count),
+            secretCount: UInt32(request.secret.count), newSecretCount: UInt32(newCount),
+            emailCount: UInt32(emailText.count), route: request.route, onlyKnown: request.onlyKnown,
+            isLocal: request.isLocal)
+        let count = request.name.count + request.secret.count + newCount + emailText.count
         return mailbox(to: 0).post(head, bodyCount: count) { body in
-            body.write(name)
-            body.write(secret)
-            if let newSecret { body.write(newSecret) }
+            body.write(request.name)
+            body.write(request.secret)
+            if let newSecret = request.newSecret { body.write(newSecret) }
             body.write(emailText.bytes)
         }
     }
