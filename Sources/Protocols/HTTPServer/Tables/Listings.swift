@@ -14,15 +14,27 @@ import Wire
 /// keys. It takes one page of each shard at a time, as fast as the client reads. For a spread table
 /// it takes one page of each replica instead.
 public enum Listings {
-    /// `name` is that of a shared table which this node does not know.
+    /// What a client wants listed, apart from the range in its query.
+    struct Parameters {
+        var table: TableNumber?
+        /// The name of a shared table which this node does not know.
+        var unknownName: [UInt8]?
+        var credential: Credential
+        var withRecords = false
+        /// The request's path, for the link to the next page.
+        var path: [UInt8] = []
+        /// Whether the table counts as existing even if it has no records.
+        var exists = false
+        var consistency = TableConsistency.inherited
+        /// Whether the client sent the token of a write that it must see.
+        var hasToken = false
+    }
+
     static func beginListing(
-        _ connection: Connection, format: ReplyFormat, table: TableNumber?, path: [UInt8],
-        withRecords: Bool, credential: Credential, query: ListQuery,
-        for receiver: KeyPage.Receiver? = nil, exists: Bool = false,
-        consistency: TableConsistency = .inherited, hasToken: Bool = false, name: [UInt8]? = nil,
-        on shard: inout Shard
+        _ parameters: Parameters, query: ListQuery, for connection: Connection, format: ReplyFormat,
+        receiver: KeyPage.Receiver? = nil, on shard: inout Shard
     ) {
-        guard table != nil || name != nil else {
+        guard parameters.table != nil || parameters.unknownName != nil else {
             return connection.replyError(format, .notFound, message: .noSuchTable, on: &shard)
         }
         guard !connection.flags.contains(.defersReplies) else {
@@ -34,12 +46,12 @@ public enum Listings {
         }
         shard[.http].listingSerial &+= 1
         let listing = Listing(
-            serial: shard[.http].listingSerial, path: path, query: query, withRecords: withRecords,
-            credential: credential,
-            format: format)
-        listing.isConfigured = exists
+            serial: shard[.http].listingSerial, path: parameters.path, query: query,
+            withRecords: parameters.withRecords, credential: parameters.credential, format: format)
+        listing.isConfigured = parameters.exists
         listing.freshness = requiredFreshness(
-            of: table, consistency: consistency, hasToken: hasToken, on: &shard)
+            of: parameters.table, consistency: parameters.consistency,
+            hasToken: parameters.hasToken, on: &shard)
         listing.receiver = receiver
         listing.expectPages(count: shard.shardCount)
         let id = shard[.http].listings.insertAssumingCapacity(listing)
@@ -49,9 +61,9 @@ public enum Listings {
             connection.phase = .streaming
             connection.stream = .listing(id.rawValue)
         }
-        guard let table else {
+        guard let table = parameters.table else {
             return resolveUnknownTable(
-                named: name ?? [], for: connection, listing: listing, on: &shard)
+                named: parameters.unknownName ?? [], for: connection, listing: listing, on: &shard)
         }
         startListingTable(connection, listing, of: table, on: &shard)
     }
@@ -703,9 +715,9 @@ public enum Listings {
         of table: TableNumber?, named name: [UInt8]?, _ query: ListQuery, as credential: Credential,
         for connection: Connection, on shard: inout Shard, then: @escaping KeyPage.Receiver
     ) {
+        let parameters = Parameters(table: table, unknownName: name, credential: credential)
         beginListing(
-            connection, format: [], table: table, path: [], withRecords: false,
-            credential: credential, query: query, for: then, name: name, on: &shard)
+            parameters, query: query, for: connection, format: [], receiver: then, on: &shard)
     }
 
     /// Whether a page of `listKeys` is being collected. A connection may have only one.

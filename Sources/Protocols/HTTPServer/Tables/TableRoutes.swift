@@ -56,11 +56,12 @@ public enum TableRoutes {
                         message: Authorization.tokenRefusal(request, on: &shard), on: &shard)
             }
             if isPrivate { shard.countUsage(by: caller, isServed: true) }
+            let parameters = Listings.Parameters(
+                table: table, unknownName: name, credential: credential, withRecords: withRecords,
+                path: Array(request.path), exists: isPrivate, consistency: consistency,
+                hasToken: request.value(of: .xNeedletailToken) != nil)
             Listings.beginListing(
-                connection, format: format, table: table, path: Array(request.path),
-                withRecords: withRecords, credential: credential, query: query, exists: isPrivate,
-                consistency: consistency, hasToken: request.value(of: .xNeedletailToken) != nil,
-                name: name, on: &shard)
+                parameters, query: query, for: connection, format: format, on: &shard)
         }
     }
 
