@@ -34,7 +34,7 @@ static inline const char *nt_liburing_version(void)
 }
 
 // Copies at most `max` completions out of the ring and releases their slots.
-static inline unsigned nt_ring_take(struct io_uring *ring, struct io_uring_cqe *out, unsigned max)
+static inline unsigned nt_ring_pop_completions(struct io_uring *ring, struct io_uring_cqe *out, unsigned max)
 {
     unsigned head = *ring->cq.khead;
     unsigned ready = io_uring_smp_load_acquire(ring->cq.ktail) - head;

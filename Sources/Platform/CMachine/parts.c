@@ -66,7 +66,7 @@ enum {
     background_nice = 10,
 };
 
-int machine_take_turns(int how) {
+int machine_set_scheduling(int how) {
     scheduling now = {0};
     if (syscall(SYS_sched_getattr, 0, &now, sizeof now, 0) != 0) return errno;
     int is_realtime = now.policy == SCHED_FIFO || now.policy == SCHED_RR;

@@ -264,7 +264,7 @@ void script_count_steps(script *s, size_t steps) {
 
 void script_check_time(script *s) {
     s->steps = 0;
-    if (now_ns(CLOCK_MONOTONIC) >= s->until_ns) script_leave(s, SCRIPT_RESTS);
+    if (now_ns(CLOCK_MONOTONIC) >= s->until_ns) script_leave(s, SCRIPT_YIELDED);
 }
 
 static int panic(lua_State *L) {
@@ -482,7 +482,7 @@ int script_compiles(const void *text, size_t count, char why[256]) {
     script_source(s, text, count);
     uint64_t end_ns = now_ns(CLOCK_THREAD_CPUTIME_ID) + COMPILE_MS_MAX * 1000000ull;
     // This interpreter has no hook, so it rests only when the timer fires.
-    while (script_run(s, 0) == SCRIPT_RESTS && now_ns(CLOCK_THREAD_CPUTIME_ID) < end_ns) {}
+    while (script_run(s, 0) == SCRIPT_YIELDED && now_ns(CLOCK_THREAD_CPUTIME_ID) < end_ns) {}
     int compiles = s->state == SCRIPT_ENDED && lua_isfunction(s->L, -1);
     if (s->state != SCRIPT_ENDED) {
         snprintf(why, 256, "the text takes more than %d ms to compile", COMPILE_MS_MAX);
@@ -627,9 +627,9 @@ int script_run(script *s, uint64_t until_ns) {
     return s->state;
 }
 
-const void *script_words(const script *s) { return s->out.at; }
+const void *script_arguments(const script *s) { return s->out.at; }
 
-int script_asks(const script *s) { return s->is_acl_check; }
+int script_is_acl_check(const script *s) { return s->is_acl_check; }
 
 int script_version(const script *s) { return s->reply_version; }
 
@@ -645,7 +645,7 @@ const void *script_text(const script *s, size_t *count) {
 
 const char *script_log(script *s, int *level) {
     // The timer may have interrupted `redis.log`.
-    if (s->log.count == 0 || s->state == SCRIPT_RESTS) return NULL;
+    if (s->log.count == 0 || s->state == SCRIPT_YIELDED) return NULL;
     s->log.count = 0;
     *level = s->log_level;
     return s->log.at;

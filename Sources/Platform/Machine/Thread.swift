@@ -69,8 +69,8 @@ public struct Thread: ~Copyable {
     public static func setSchedulingPolicy(_ policy: SchedulingPolicy) {
         switch policy {
         case .fair: break
-        case .urgent: _ = machine_take_turns(Int32(MACHINE_PROMPTLY))
-        case .background: _ = machine_take_turns(Int32(MACHINE_IN_BACKGROUND))
+        case .urgent: _ = machine_set_scheduling(Int32(MACHINE_PROMPTLY))
+        case .background: _ = machine_set_scheduling(Int32(MACHINE_IN_BACKGROUND))
         }
     }
 

@@ -353,7 +353,7 @@ import Safety
         }
         localCompletions.removeAll()
 
-        let count = unsafe Int(nt_ring_take(ring, cqes, UInt32(limits.batchMax)))
+        let count = unsafe Int(nt_ring_pop_completions(ring, cqes, UInt32(limits.batchMax)))
         isBehind = count == limits.batchMax
         for index in 0..<count {
             let cqe = unsafe cqes + index

@@ -54,7 +54,7 @@ enum {
     MACHINE_IN_BACKGROUND = 2,
 };
 // The kernel may refuse, which changes nothing but times.
-int machine_take_turns(int how);
+int machine_set_scheduling(int how);
 
 // From here to `machine_pace_end` the calling thread rests after every few milliseconds of work, so that
 // it uses at most `share` thousandths of a processor. Where the kernel refuses, nothing has begun and

@@ -15,10 +15,10 @@ const char *script_lua_release(void);
 typedef struct script script;
 
 enum script_state {
-    // `script_words` is a command. `script_reply` answers it.
+    // `script_arguments` is a command. `script_reply` answers it.
     SCRIPT_CALLS = 1,
     // The time is over. `script_run` goes on.
-    SCRIPT_RESTS = 2,
+    SCRIPT_YIELDED = 2,
     // `script_text` is the reply for the client.
     SCRIPT_ENDED = 3,
 };
@@ -48,10 +48,10 @@ void script_add(script *s, int is_key, const void *bytes, size_t count);
 // Runs until `until_ns` of the monotonic clock, or until there is something to do.
 int script_run(script *s, uint64_t until_ns);
 
-// The command, packed as RESPWords are.
-const void *script_words(const script *s);
+// The command, packed as RESPArguments are.
+const void *script_arguments(const script *s);
 // Whether the command is not to be executed: the script asks whether it may be (1 or 0).
-int script_asks(const script *s);
+int script_is_acl_check(const script *s);
 // The RESP version that the command's reply has to have.
 int script_version(const script *s);
 // The reply to the command. The bytes have to be there until `script_run` returns.

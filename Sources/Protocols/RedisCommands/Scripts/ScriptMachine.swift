@@ -102,7 +102,7 @@ public import Wire
         guard updateMemoryCharge() else { return .outOfClientMemory }
         switch UInt32(state) {
         case SCRIPT_CALLS.rawValue: return .callsCommand
-        case SCRIPT_RESTS.rawValue: return .yielded
+        case SCRIPT_YIELDED.rawValue: return .yielded
         default: return .ended
         }
     }
@@ -119,10 +119,10 @@ public import Wire
 
     /// The command that the script waits for. Valid until the script resumes.
     @unsafe public var arguments: RESPArguments {
-        @_lifetime(immortal) get { unsafe RESPArguments(packed: script_words(script)) }
+        @_lifetime(immortal) get { unsafe RESPArguments(packed: script_arguments(script)) }
     }
     /// Whether the script only asks if the command is permitted. The command is then not executed.
-    public var isPermissionCheck: Bool { unsafe script_asks(script) != 0 }
+    public var isPermissionCheck: Bool { unsafe script_is_acl_check(script) != 0 }
     /// The RESP version of the command's reply.
     public var version: UInt8 { unsafe UInt8(script_version(script)) }
 
