@@ -38,7 +38,7 @@ import Testing
         #expect(try !holds("storm", 5001))
     }
 
-    @Test func `a storm with fewer listeners than promised neither passes nor fails`() throws {
+    @Test func `a storm with fewer subscribers than promised neither passes nor fails`() throws {
         #expect(VerifyRun.subscribersMax(files: 20_000) >= Promise.stormSubscribers)
         #expect(VerifyRun.subscribersMax(files: 1024) < 700)
         #expect(VerifyRun.subscribersMax(files: 64) == 1)

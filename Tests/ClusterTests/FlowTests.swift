@@ -50,7 +50,7 @@ import Testing
         #expect(Self.batches(&one).flatMap(\.packets).map(\.value) == Array(16..<24))
     }
 
-    @Test func `a passed write runs at most once in any storm`() throws {
+    @Test func `a forwarded write runs at most once in any storm`() throws {
         var counts = ForwardTrial.Counts()
         for seed in 0..<UInt64(30) { counts.add(try ForwardTrial.run(seed: seed)) }
         #expect(counts.answered > 0 && counts.failed > 0 && counts.breaks > 0)

@@ -40,7 +40,7 @@ private struct Obedient {
 }
 
 @Suite("The planner of the map") struct PlannerTests {
-    @Test func `gives an unfit member no primaries, and gives them back later`() {
+    @Test func `gives a member that is not ready no primaries, and gives them back later`() {
         var cluster = Obedient(members: 4, replicas: 2)
         for isReady in [false, true] {
             cluster.planner.members[2]?.isReady = isReady

@@ -48,7 +48,7 @@ private struct Mesh {
 }
 
 @Suite("Fit to serve") struct ServingTests {
-    @Test func `a node that is cut off is unfit after five seconds, until it is back`() {
+    @Test func `a node that is cut off is not ready after five seconds, until it is back`() {
         var mesh = Mesh(3)
         mesh.cut = [[1, 2], [1, 3]]
         mesh.run(seconds: 6)
@@ -60,7 +60,7 @@ private struct Mesh {
         #expect(mesh.notReady == [:] && mesh.changeCount == 2)
     }
 
-    @Test func `exactly half stays fit, and so does a minority that takes writes`() {
+    @Test func `exactly half stays ready, and so does a minority that takes writes`() {
         var mesh = Mesh(4)
         mesh.dead = [3, 4]
         mesh.run(seconds: 20)
@@ -70,7 +70,7 @@ private struct Mesh {
         #expect(mesh.changeCount == 0)
     }
 
-    @Test func `a death makes nobody unfit, however late a witness notices it`() {
+    @Test func `a death leaves all others ready, however late a witness notices it`() {
         var mesh = Mesh(3) { $0 == 2 ? 20_000 : 1500 }
         mesh.dead = [1]
         mesh.run(seconds: 30)

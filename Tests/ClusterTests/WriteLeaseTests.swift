@@ -137,14 +137,14 @@ import Testing
         }
     }
 
-    @Test func `a node that was passed over lets that member go first`() {
+    @Test func `a node that was skipped lets that member go first`() {
         var lease = Self.requesting([2, 3])
         _ = lease.receive(.requestLease(Self.request(9, without: [1])), from: 2, at: 1)
         let outputs = lease.tick(at: 1, conditions: Self.majority([2, 3]))
         #expect(outputs.first == .send(.grant(LeaseGrant(ticket: 9, marks: Self.start)), to: 2))
     }
 
-    @Test func `a member is not passed over just after the request has changed`() {
+    @Test func `a member is not skipped just after the request has changed`() {
         var lease = Self.requesting([2, 3])
         _ = lease.tick(at: 14_000, conditions: Self.conditions([2]))
         #expect(!lease.tick(at: 15_000, conditions: Self.conditions([2])).contains(.skipped(2)))

@@ -371,7 +371,7 @@ extension Logins.Verdict {
         #expect(verdicts[1000]?.isCreated == true, "\(verdicts.keys)")
     }
 
-    @Test func `alice logs in while strangers from everywhere take all places`() {
+    @Test func `alice logs in while strangers from everywhere take all slots`() {
         // From where she was before, and from elsewhere, as after a restart.
         for home in ["192.0.2.7", "192.0.2.8"] {
             var office = Office { $0.attemptsMax = 8 }
@@ -395,7 +395,7 @@ extension Logins.Verdict {
         }
     }
 
-    @Test func `two addresses that take all places give them up to a third`() {
+    @Test func `two addresses that take all slots give them up to a third`() {
         var office = Office { $0.attemptsMax = 8 }
         for caller in 0..<UInt64(8) {
             let from = "10.0.0.\(caller % 2)"

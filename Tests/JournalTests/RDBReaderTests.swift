@@ -86,7 +86,7 @@ import Testing
         #expect(reading.totals.hashes == 2 && reading.totals.skippedCount == 0)
     }
 
-    @Test func `what follows the end is not passed over in silence`() {
+    @Test func `what follows the end is not skipped in silence`() {
         let file = RDBExample.good("", []).file() + Array("*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n".utf8)
         #expect(RDBReading(file).damage?.what.contains("extra data after the end") == true)
     }
@@ -99,7 +99,7 @@ import Testing
         }
     }
 
-    @Test func `values and keys beyond the limits are passed over and counted`() {
+    @Test func `values and keys beyond the limits are skipped and counted`() {
         var dice = Dice(8)
         let elements = (0..<40).map { _ in dice.bytes(10) }
         var entries = [

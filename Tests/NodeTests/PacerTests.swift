@@ -49,7 +49,7 @@ import Testing
         #expect((94...98).contains(percentages([Client()], turnUs: [turnUs])[0]))
     }
 
-    @Test func `a payer gains nothing from more connections`() {
+    @Test func `a tenant gains nothing from more connections`() {
         let parts = percentages([Client(tenant: .user(2))] + Array(repeating: Client(), count: 20))
         #expect((40...56).contains(parts[0]))
     }

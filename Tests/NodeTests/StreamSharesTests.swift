@@ -30,7 +30,7 @@ import Testing
         #expect(StreamShares.isLate(waitedMs: 50, slowsPublisher: true))
     }
 
-    @Test func `beside another payer, only a few of many streams get each round`() {
+    @Test func `beside another tenant, only a few of many streams get each round`() {
         var topic = LateTopic()
         topic.shares.recordOtherTenant(atMs: 300)
         for _ in 0..<2 {
@@ -51,14 +51,14 @@ import Testing
         #expect(topic.searches(atMs: 300) == false)
     }
 
-    @Test func `a payer that is alone loses nothing, and causes no problem`() {
+    @Test func `a tenant that is alone loses nothing, and causes no problem`() {
         var topic = LateTopic()
         #expect(Set(topic.visit(5000, atMs: 9000)) == [.deliver])
         topic.shares.endRound()
         #expect(Set(topic.visit(StreamShares.streamsMax, atMs: 9000)) == [.deliver])
     }
 
-    @Test func `a payer stops losing when the others have left`() {
+    @Test func `a tenant stops losing when the others have left`() {
         var topic = LateTopic()
         topic.shares.recordOtherTenant(atMs: 300)
         #expect(Set(topic.visit(100, atMs: 2300)) == [.deliver])

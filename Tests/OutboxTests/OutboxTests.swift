@@ -34,7 +34,7 @@ private func numbers(_ runs: [CallRun]) -> [[UInt64]] { runs.map { $0.calls.map(
         #expect(batch.outcome.delayed == [Array("t/b".utf8)])
     }
 
-    @Test func `a topic whose run was cut short is passed over`() {
+    @Test func `a topic whose run was cut short is skipped`() {
         var batch = batch("publish t/a", "publish t/a", "publish t/a")
         var result = applied(1)
         result.delayReason = "busy"

@@ -17,13 +17,13 @@ import Testing
         return all
     }
 
-    @Test mutating func `payers take turns, and each keeps its order`() {
+    @Test mutating func `tenants take turns, and each keeps its order`() {
         add(10, 11, 12, 20, 30, 31)
         #expect(takeAll() == [10, 20, 30, 11, 31, 12])
         #expect(queue.isEmpty)
     }
 
-    @Test mutating func `a payer who fills the queue leaves room, and the second turn`() {
+    @Test mutating func `a tenant who fills the queue leaves room, and the second turn`() {
         while queue.tryEnqueue(10, amount: 1, for: .user(1)) {}
         add(20)
         #expect(takeAll().prefix(3) == [10, 20, 10])
@@ -37,14 +37,14 @@ import Testing
         #expect(queue.pool.amountHeld(by: .user(1)) == 1)
     }
 
-    @Test mutating func `elements that are no longer wanted cost their payer no turn`() {
+    @Test mutating func `elements that are no longer wanted cost their tenant no turn`() {
         add(10, 20, 21, 22, 30)
         #expect(queue.popNext { $0 > 20 } == 21)
         #expect(!queue.contains(.user(1)))
         #expect(takeAll() == [30, 22])
     }
 
-    @Test mutating func `a payer whose elements are removed loses its turn`() {
+    @Test mutating func `a tenant whose elements are removed loses its turn`() {
         add(10, 20, 21, 22)
         queue.removeAll(of: .user(1)) { _ in true }
         queue.removeAll(of: .user(2)) { $0 == 21 }

@@ -7,7 +7,7 @@ import Testing
         while pool.tryAcquire(1, for: tenant) {}
     }
 
-    @Test func `one payer gets less than half, and the next still gets something`() {
+    @Test func `one tenant gets less than half, and the next still gets something`() {
         var pool = Pool(.subscriptions, capacity: 3200)
         fill(&pool, for: .user(7))
         fill(&pool, for: .address(7))
@@ -23,7 +23,7 @@ import Testing
         #expect(pool.amountHeld(by: .backend) == 100)
     }
 
-    @Test func `a payer who holds nothing may take one large thing`() {
+    @Test func `a tenant who holds nothing may take one large thing`() {
         var pool = Pool(.subscriptions, capacity: 3200)
         #expect(!pool.hasCapacity(3000, for: .user(1)))
         #expect(pool.hasCapacity(3000, for: .user(1), isIndivisible: true))

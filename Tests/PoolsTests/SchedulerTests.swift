@@ -45,7 +45,7 @@ import Testing
         Double(servedNs[tenant, default: 0]) / Double(servedNs[other, default: 0])
     }
 
-    @Test func `a payer who has used its budget waits, and nobody else`() {
+    @Test func `a tenant who has used its budget waits, and nobody else`() {
         work(ns: Scheduler.budgetNs, for: ann)
         work(ns: Scheduler.budgetNs, for: .backend)
         #expect([ann, bob, .backend].map(scheduler.hasBudget) == [false, true, true])
@@ -64,7 +64,7 @@ import Testing
         #expect(user == 5 && scheduler.hasBudget(.backend))
     }
 
-    @Test func `payers get equal time, whatever the number and the length of their steps`() {
+    @Test func `tenants get equal time, whatever the number and the length of their steps`() {
         add(1000, ofNs: 3 * Self.ms, for: ann)
         add(50_000, ofNs: 10_000, for: bob)
         for _ in 0..<200 { turn() }
@@ -96,7 +96,7 @@ import Testing
         #expect(turn(isIdle: false) == [ann])
     }
 
-    @Test func `a payer who is alone goes on after a long step, in the first idle turn`() {
+    @Test func `a tenant who is alone goes on after a long step, in the first idle turn`() {
         add(3, ofNs: 40 * Self.ms, for: ann)
         #expect(turn() == [ann])
         #expect(turn(isIdle: false) == [])
@@ -104,7 +104,7 @@ import Testing
         #expect(turn() == [ann])
     }
 
-    @Test func `after a long step a payer rests for twice as long if another has come`() {
+    @Test func `after a long step a tenant waits for twice as long if another has come`() {
         add(3, ofNs: 40 * Self.ms, for: ann)
         turn()
         let endNs = nowNs + 80 * Self.ms
@@ -126,7 +126,7 @@ import Testing
         #expect(!scheduler.hasBudget(ann))
     }
 
-    @Test func `a blocked payer's mail goes on`() {
+    @Test func `a blocked tenant's mail goes on`() {
         scheduler.block(ann)
         scheduler.block(ann)
         add(1, ofNs: 1, for: ann)
@@ -146,7 +146,7 @@ import Testing
         #expect(scheduler.count == 1 && turn() == [bob] && scheduler.count == 0)
     }
 
-    @Test func `a long wait is a problem only if it is not behind the payer's own work`() {
+    @Test func `a long wait is a problem only if it is not behind the tenant's own work`() {
         let counters = PoolName.processorTime.counters
         let before = counters.unfairRefusals
         add(500, ofNs: 4 * Self.ms, for: ann)

@@ -25,7 +25,7 @@ import Wire
         #expect(memory.heldBytes == 150)
     }
 
-    @Test func `keeps its last eighth for payers who hold little`() {
+    @Test func `keeps its last eighth for tenants who hold little`() {
         let memory = ClientMemory(bytesMax: 800)
         while memory.tryAcquire(10, for: .user(1)) {}
         #expect(memory.heldBytes == 700)

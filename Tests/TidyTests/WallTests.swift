@@ -35,7 +35,7 @@ import Testing
     /// A write that bypasses `Store.execute` would reach neither the journal nor the subscribers.
     @Test func `only the store runs a command on its keyspace`() {
         let running = Tree.files(below: "Sources", endingIn: [".swift"]).filter {
-            Tree.has(Tree.text($0), "keyspace.run(")
+            Tree.has(Tree.text($0), "keyspace.execute(")
         }
         // An import builds streams in a keyspace of its own, before there is a store.
         let importing = "Sources/Services/Storage/Dump/StreamImport.swift"

@@ -4,13 +4,13 @@ import Testing
 /// to it. **This list may only shrink.** New code names a tenant, with `HeldBytes` or
 /// `SharedBytes.make`.
 private let filesWithBuffers = """
-    CodedPart EventPage Flow KeyLocks ListingPage LiveStreams Shard+Commit FeedSources GuestLinks
-    Shard+Input Shard+LongOutput LongReplies Shard+Mail Shard+Payers Shard+PendingReplies
-    Publishing StreamForms Shard+StrongWork TransferMemory
+    CompressedPart EventPage FeedSources Flow KeyLocks ListingPage LiveStreams LongReplies
+    ProxyLinks Publishing Shard+Commit Shard+Input Shard+LongOutput Shard+Mail
+    Shard+PendingReplies Shard+StrongWork Shard+Tenants StreamForms TransferMemory
     """
 
-@Suite("Who pays") struct TenantTests {
-    @Test func `only the listed files count client memory without naming a payer`() {
+@Suite("Who pays") struct ChargeTests {
+    @Test func `only the listed files count client memory without naming a tenant`() {
         let sources = Tree.files(below: "Sources", endingIn: [".swift"])
         let paths = sources.filter { path in
             !path.hasPrefix("Sources/Services/Buffers/")
