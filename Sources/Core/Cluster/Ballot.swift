@@ -2,7 +2,7 @@
 ///
 /// Each member votes for the best one that it can reach: a ready one, then the one that reaches the
 /// most members, then the one with the lowest origin. A majority of votes elects, so there is one
-/// planner at most. The best member has them if it reaches a majority, whichever links are cut.
+/// planner at most. The best member wins if it reaches a majority, whichever links are cut.
 public struct Ballot: Equatable, Sendable {
     /// The member has caught up, is healthy, and reaches a majority.
     public var isReady: Bool

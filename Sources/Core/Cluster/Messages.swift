@@ -221,9 +221,9 @@ public enum Output: Sendable {
     case append(Batch, expecting: UInt64)
     /// Asks `E` for the chain of an origin.
     case read(Origin, after: UInt64)
-    /// Asks a member for a full copy of its records. See `Replica.beginCopy`.
+    /// Asks a member for a full copy of its records. See `Replica.beginReceivingCopy`.
     case requestCopy(of: Origin)
     /// The host writes all newer records and tombstones into this node's chain, in any order and in
-    /// their current state. Then it calls `relayed`.
+    /// their current state. Then it calls `didWriteRelay`.
     case relay(after: Stamp)
 }

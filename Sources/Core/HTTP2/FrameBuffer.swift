@@ -6,7 +6,7 @@ import Safety
 ///
 /// nghttp2 keeps 16 KiB for this in each session, which is more than all the rest of an idle one.
 /// It builds a frame and returns it within one call, and `HTTP2Session.writeFrames` copies all of
-/// the frame before it returns. So nothing in the buffer outlives a `write`.
+/// the frame before it returns. So nothing in the buffer outlives that call.
 ///
 /// It is safe because it owns its memory, and each session that uses it holds a reference.
 @safe public final class HTTP2FrameBuffer {

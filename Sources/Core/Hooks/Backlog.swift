@@ -30,7 +30,7 @@ public struct Backlog: Sendable {
     public var bytes: Int { queue.pool.count }
 
     /// Whether all triggers from before `beginPeriod` are dispatched. A trigger counts as
-    /// dispatched once `consumeNextRequest` is called again.
+    /// dispatched once `takeNext` is called again.
     public var hasDispatchedEarlier: Bool { earlierCount == 0 && !isTakenEarlier }
 
     public mutating func beginPeriod() {

@@ -30,7 +30,7 @@ public struct Scopes: OptionSet, Sendable, BitwiseCopyable {
 
 /// `ntl_` and 256 random bits in base64url: 47 characters.
 ///
-/// The store keeps `digest` and `displayPrefix`, never the key. One round of SHA-256 is enough,
+/// The store keeps a digest and a short prefix, never the key. One round of SHA-256 is enough,
 /// because the key is random. Digests are compared in constant time.
 public enum APIKey {
     public static let randomBytes = 32

@@ -229,9 +229,9 @@ public struct Logins: ~Copyable {
     }
 
     /// Begins a state change by the admin, and returns the account to store. The change applies
-    /// once it is stored and `adopt` is called. Call `endChange` after that, or if the store
-    /// refuses. nil: another change is in progress, so the admin must retry. A deleted account
-    /// stays deleted, and its secret is erased.
+    /// once it is stored and `addStoredAccount` is called. Call `endChange` after that, or if the
+    /// store refuses. nil: another change is in progress, so the admin must retry. A deleted
+    /// account stays deleted, and its secret is erased.
     public mutating func beginChange(of account: Account, to state: Account.State) -> Account? {
         guard !changing.contains(account.name) else { return nil }
         for attempt in attempts where attempt.name == account.name {

@@ -16,7 +16,8 @@ public struct JournalEnds: Equatable, Sendable {
 }
 
 extension Recovery {
-    /// Fails if the directory lacks changes that it has had. Call it before `settle`.
+    /// Fails if the directory lacks changes that it has had. Call it before
+    /// `syncAndRemoveLeftovers`.
     public func verifyJournalsReach(
         _ ends: JournalEnds, verdicts: [[JournalSource.Verdict]]
     ) throws(JournalFailure) {

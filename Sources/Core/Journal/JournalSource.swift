@@ -2,9 +2,9 @@ public import Keyspace
 
 /// One journal as an earlier run left it: the segments of one shard of one epoch.
 ///
-/// The journal is read twice. `examine` checks every byte and finds the valid end, without changing
-/// anything. `readRecords` then delivers the records. Any thread may call either, and several
-/// journals can be read at once.
+/// The journal is read twice. `scanAndValidate` checks every byte and finds the valid end, without
+/// changing anything. `readRecords` then delivers the records. Any thread may call either, and
+/// several journals can be read at once.
 public struct JournalSource: Hashable, Sendable {
     public let epoch: Epoch
     public let shard: Int

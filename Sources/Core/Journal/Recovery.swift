@@ -5,7 +5,7 @@ import Safety
 ///
 /// ```swift
 /// let recovery = try Recovery.open(disk)
-/// let verdicts = try recovery.examine(disk)        // or each journal on a thread of its own
+/// let verdicts = try recovery.scanAndValidateJournals(disk) // or each on a thread of its own
 /// try recovery.syncAndRemoveLeftovers(disk, verdicts: verdicts)
 /// let incomplete = recovery.incompleteTransactions(verdicts)
 /// try recovery.readRecords(disk, for: shard, of: count, …) { … } // each shard's thread

@@ -5,11 +5,11 @@ public import Keyspace
 ///
 /// ```swift
 /// let file = try SnapshotFile(disk, header)      // storage.db.new; starts: journal positions
-/// try file.add(rows)                             // until every shard has walked to its end
+/// try file.writeBlock(rows)                      // until every shard has walked to its end
 /// try file.finish(ends: …)                       // each journal's position now, after all walks
 /// …                                              // every journal is synced up to its end
 /// try file.publish()                             // storage.db
-/// try manifest.covered(by: file, …).write(to: disk)  // then older segments may go
+/// try manifest.afterSnapshot(header, …).write(to: disk)  // then older segments may go
 /// ```
 ///
 /// `starts` and `ends` are taken while no transaction over shards is under way, so that the

@@ -15,7 +15,7 @@ public struct Names: ~Copyable {
         @usableFromInline var count: UInt32
     }
 
-    /// The maximum number of names. At this limit, `number(adding:)` returns nil for a new name.
+    /// The maximum number of names. At this limit, `intern` returns nil for a new name.
     public let namesMax: Int
     public let firstNumber: UInt32
     private let hasher: KeyHash

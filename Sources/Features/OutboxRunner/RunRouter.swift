@@ -46,7 +46,7 @@ enum RunRouter {
         else {
             return nil
         }
-        // `submit` routes a message itself.
+        // `submitWork` routes a message itself.
         if run.kind == .messages { return RunRoute(group: nil, isStrong: false, isStored: false) }
         return RunRoute(
             group: shard.leaseGroup(of: RecordName(table: table, key: run.key)),

@@ -6,10 +6,10 @@ public struct Completion {
     public enum Kind: UInt8, Sendable {
         /// `result` is a connected socket's descriptor, `index` the listener's number.
         case accepted
-        /// The listener takes no more connections until `accept` is called again; `result` is
-        /// -errno. After `stopAccepting` it is -ECANCELED.
+        /// The listener takes no more connections until `startAccepting` is called again; `result`
+        /// is -errno. After `stopAccepting` it is -ECANCELED.
         case acceptStopped
-        /// Receive buffer `buffer` holds `result` bytes. Return the buffer with `recycle`.
+        /// Receive buffer `buffer` holds `result` bytes. Return the buffer with `recycleBuffer`.
         case received
         /// Nothing more will be received: `result` is 0 at EOF, otherwise -errno.
         case ended
@@ -38,7 +38,7 @@ public struct Completion {
 
 /// The resource limits of a driver.
 public struct DriverLimits: Sendable {
-    /// The most open sockets. An index passed to `open` must be below this number.
+    /// The most open sockets. An index passed to `adoptSocket` must be below this number.
     public var socketsMax: Int
     /// Receive buffers of one driver: a power of two, at most 32768 (the kernel's bound).
     public var receiveBufferCount: Int

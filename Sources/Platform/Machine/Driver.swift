@@ -5,8 +5,8 @@ import Safety
 /// The socket I/O of one thread: accept, receive, send, close, wait.
 ///
 /// A concrete enum over two drivers with the same rules (a generic parameter would not specialise
-/// across modules, an existential would allocate). Requests are queued and submitted by `wait`,
-/// which returns what completed since, as a batch:
+/// across modules, an existential would allocate). Requests are queued and submitted by
+/// `waitForCompletions`, which returns what completed since, as a batch:
 ///
 /// - `startReceiving` continues until `pauseReceiving`, EOF or `close`. The owner returns every buffer with
 ///   `recycleBuffer`. Running out of buffers parks a socket and is never an error.
@@ -119,7 +119,7 @@ import Safety
         if case .uring(let driver) = self { unsafe driver.pointee.sendsInSlices = isEnabled }
     }
 
-    /// Submits the queued sends now, instead of with the next `wait`.
+    /// Submits the queued sends now, instead of with the next `waitForCompletions`.
     public func submitQueuedSends() {
         if case .uring(let driver) = self { unsafe driver.pointee.submit() }
     }
@@ -211,8 +211,8 @@ import Safety
     }
 }
 
-/// An eventfd that ends a driver's `wait` from another thread. The code that starts the threads
-/// creates it before the driver, so every shard knows all wakers before any shard runs.
+/// An eventfd that ends a driver's `waitForCompletions` from another thread. The code that starts
+/// the threads creates it before the driver, so every shard knows all wakers before any shard runs.
 public struct Waker: Sendable {
     let fd: Int32
 

@@ -90,7 +90,7 @@ public enum Admission {
     }
 
     /// Whether the request whose head was just parsed has to wait for its sender's turn. Where the
-    /// sender was known before the head, `serve` has asked that.
+    /// sender was known before the head, `Shard.serveInput` has asked that.
     @inline(never)
     static func mustWaitForTurn(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard)
         -> Bool

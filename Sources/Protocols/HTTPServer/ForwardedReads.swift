@@ -141,7 +141,8 @@ enum ForwardedReads {
             return unsafe shard.reserveDeferredReply(
                 connection, count: size.count, capacity: size.total)
         }
-        // Only the first reply may add a block, so that `serve` limits the connection's output.
+        // Only the first reply may add a block, so that `serveInput` limits the connection's
+        // output.
         guard !isFirst || shard.ensureOutputBlock(connection) else { return nil }
         var output = unsafe shard.lastBlockWriter(for: connection)
         guard output.hasCapacity(size.total) else { return nil }
@@ -157,7 +158,7 @@ enum ForwardedReads {
         on shard: inout Shard
     ) {
         let reads = shard[.http].pipelinedReads
-        // Less than `Message.requestBytesMax`, for which `serve` has found space in every mailbox.
+        // Less than `Message.requestBytesMax`, for which `serveInput` found space in every mailbox.
         let partBytes = PlainRead.batchMax &* (MessageParts.headBytes &+ Key.bytesMax)
         var unsent = mask
         while unsent != 0 {

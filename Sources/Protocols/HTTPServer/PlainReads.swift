@@ -117,7 +117,7 @@ enum PlainReads {
     }
 
     /// The same for an open table on a node with several shards. It serves `PlainRead.batchMax`
-    /// reads at most, so that `serve` checks the space in the mailboxes again.
+    /// reads at most, so that `serveInput` checks the space in the mailboxes again.
     @inline(never)
     private static func serveAcrossShards(
         _ connection: Connection, input bytes: UnsafePointer<UInt8>, count: Int, keyOffset: Int,

@@ -11,7 +11,7 @@ import Wire
 /// Brings a subscription up to date: requests the missing data from the shards of its topic, and
 /// handles the pages that come back.
 ///
-/// A subscription is *live* when it receives changes as they happen. Before that it waits for an
+/// A subscription is *live* when it receives changes as they happen. Before that it waits for a
 /// catch-up page. The page is ordered among those changes, so nothing is missed or delivered twice.
 /// The subscriptions of a slow client stop being live, and become live again in the same way: when
 /// its socket has drained, the newest state of its stale keys is requested.

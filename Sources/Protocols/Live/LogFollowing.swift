@@ -260,7 +260,7 @@ public enum LogFollowing {
             logName: hasIDs ? logNameHash(table: topic.table, key: topic.key, on: &shard) : nil)
     }
 
-    /// Sends a page that answers a request with a `makeLogRequest`. False: the key holds no log, so
+    /// Sends a page that answers a request with a `LogRequest`. False: the key holds no log, so
     /// the page is an ordinary one.
     static func sendLogPage(_ page: EventPage, to stream: SubscriberID, on shard: inout Shard)
         -> Bool

@@ -38,9 +38,9 @@ public struct Subscriber {
         /// Its client asked for no initial records.
         static let skipsInitial = Flags(rawValue: 1 << 5)
         package static let crossOrigin = Flags(rawValue: 1 << 6)
-        /// It has an entry in `Live.forms`, or as a WebSocket a `StreamTranslator`.
+        /// It has an entry in `LiveState.forms`, or as a WebSocket a `StreamTranslator`.
         static let hasForm = Flags(rawValue: 1 << 14)
-        /// It has had an entry in `Live.presences`.
+        /// It has had an entry in `LiveState.presences`.
         static let hasPresence = Flags(rawValue: 1 << 15)
         /// The last message has no end yet, because its id may still follow.
         static let isUnterminated = Flags(rawValue: 1 << 9)

@@ -45,7 +45,7 @@ final class LongCommand {
     /// How often the command has begun, including the first time.
     var startCount = 0
     /// The members that the command has collected so far. During a step they are in
-    /// `RESPState.members`.
+    /// `CommandScratch.members`.
     var gathered = MemberBuffer()
     /// The client memory that `gathered` takes.
     var held: HeldBytes? = nil

@@ -137,7 +137,8 @@ public struct ClientMemory: @unchecked Sendable {
         }
     }
 
-    /// Counts a buffer of work that was admitted before. `PayerTests` lists the files that may call this.
+    /// Counts a buffer of work that was admitted before. `ChargeTests` lists the files that may
+    /// call this.
     public func holdBuffer(_ bytes: Int) {
         shared.value.held.add(bytes, ordering: .relaxed)
     }

@@ -207,7 +207,7 @@ public final class EngineLink {
         append(subject, [], expecting: 1 << 62, ticket: ticket)
     }
 
-    /// Asks for the messages of a subject after a sequence; `requestMessages` or `readFailed` is
+    /// Asks for the messages of a subject after a sequence; `read` or `readFailed` is
     /// the reply.
     public func requestMessages(_ subject: String, after: UInt64, ticket: UInt64) {
         sendReadAttempt(PendingRead(subject: subject, after: after), ticket: ticket)

@@ -273,7 +273,7 @@ public final class HookService {
         }
     }
 
-    /// The value of a `readSeenRecord` record is an offset, and then its log.
+    /// The value of a `seen` record is an offset, and then its log.
     func readSeenRecord(_ name: HookRecord, in store: inout Store) -> (
         log: Subject, offset: LogOffset
     )? {
@@ -428,7 +428,7 @@ public final class HookService {
         {
             return false
         }
-        // Records that the creator may not read must not show in `pendingCount`, nor displace
+        // Records that the creator may not read must not show in `owed`, nor displace
         // others.
         guard hook.isPush, let caller = creatorIdentity(of: hook, in: &store) else { return true }
         return store.withTableAndKey(trigger.subject) { store, table, key in

@@ -19,7 +19,7 @@ struct RetentionScan {
     private var walks: [PrefixWalk] = []
     private var round = 0
     private var nextRoundMs = Int64.max
-    /// When `advance` has work again.
+    /// When `scanNextSlice` has work again.
     private(set) var dueMs = Int64.max
 
     var isRunning: Bool { !walks.isEmpty }

@@ -2,8 +2,8 @@ import Glibc
 import Machine
 import Synchronization
 
-/// Runs `publishEvents`, `busy`, `drops` and `holdStreams`. All open subscriber streams, and all
-/// but `holdStreams` write.
+/// Runs `push`, `busy`, `drops` and `hold`. All open subscriber streams, and all
+/// but `hold` write.
 struct PushRun {
     let settings: Settings
     let peer: Peer

@@ -8,10 +8,10 @@ import Safety
 /// var writer = RDBWriter(at: nowSeconds)
 /// writer.selectDatabase(0, records: 2, expiring: 1)
 /// writer.writeStringEntry(key, value: bytes, expiresAtMs: nil)
-/// writer.beginList(); writer.appendElement(bytes); …; writer.endList(key, expiresAtMs: nil)
-/// file.write(writer.drain())           // as often as it suits, for instance at 64 KiB
+/// writer.beginList(); writer.appendListElement(bytes); …; writer.endList(key, expiresAtMs: nil)
+/// file.write(writer.takeOutput())      // as often as it suits, for instance at 64 KiB
 /// writer.finish()
-/// file.write(writer.drain())
+/// file.write(writer.takeOutput())
 /// ```
 public struct RDBWriter {
     /// The output that has not been drained yet.

@@ -121,7 +121,7 @@ extension UnsafeMutableRawPointer {
 
 /// The head of a log is changed in place while its block has space.
 extension Keyspace {
-    /// Applies an edit that `plan` has made.
+    /// Applies an edit that `planLogWrite` has made.
     @unsafe @inline(never)
     mutating func editLog(_ command: borrowing Command, at now: Int64) -> Reply {
         unsafe beginWrite(expecting: expectedBytes(forLogEdit: command.splice))

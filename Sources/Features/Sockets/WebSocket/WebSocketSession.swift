@@ -227,8 +227,8 @@ final class WebSocketSession: StreamHandler {
     // MARK: Time
 
     func updateDeadline(of connection: Connection, on shard: inout Shard) {
-        // While there is output, the deadline that `flush` has set applies: how long the client may
-        // take to read.
+        // While there is output, the deadline that `flushOutput` has set applies: how long the
+        // client may take to read.
         guard !connection.hasOutput, !shard.hasUnsentEvents(connection) else { return }
         let nowMs = shard.turn.nowMs
         var dueMs = heartbeatDueMs

@@ -55,7 +55,7 @@ extension Shard {
         Clock.cycleCount() &- start > TimeCheck.longTicksMin
     }
 
-    /// If an operation of a connection has taken long since these `Clock.cycleCount`, charges it to
+    /// If an operation of a connection has taken long since the cycle count `start`, charges it to
     /// its caller and to the connection's share of the turn.
     public mutating func chargeTimeIfLong(
         _ operation: @autoclosure () -> String, of connection: Connection, since start: UInt64,

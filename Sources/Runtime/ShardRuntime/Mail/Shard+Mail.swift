@@ -150,7 +150,7 @@ extension Shard {
         unsafe freeLongValue(of: work)
     }
 
-    /// Sends an outcome to the shard that asked, now or once the write it reveals is safe. An
+    /// Sends an outcome to the shard that asked, now or once the write it reveals is safe. A
     /// reply to this shard takes the same path and arrives at the end of the turn.
     @unsafe package mutating func postOutcome(_ outcome: Outcome, to target: Int, ticket: UInt64) {
         let owners = store.owners
