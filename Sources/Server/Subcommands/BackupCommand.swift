@@ -19,7 +19,7 @@ public enum BackupCommand {
         switch request.source {
         case .directory(let path):
             return Backups.exitStatus(
-                lostFiles: try backUp(directory: path, to: request.destination))
+                lostFiles: try backUpCountingLostFiles(directory: path, to: request.destination))
         case .node(let url):
             let node = NodeClient(url, silenceMsMax: snapshotMsMax)
             let token = try Backups.adminToken(request, node)
@@ -50,7 +50,8 @@ public enum BackupCommand {
     }
 
     /// Returns the number of files without bytes.
-    private static func backUp(directory path: String, to destination: String) throws
+    private static func backUpCountingLostFiles(directory path: String, to destination: String)
+        throws
         -> Int
     {
         guard unsafe access("\(path)/\(FileNames.manifest)", F_OK) == 0 else {

@@ -48,7 +48,7 @@ public final class UsageCounters: Sendable {
 
     // MARK: The end
 
-    public func didSendSave() { inFlight.add(1, ordering: .relaxed) }
+    public func countSaveInFlight() { inFlight.add(1, ordering: .relaxed) }
 
     /// Counts a finished save. Returns true if no more are in flight.
     public func finishSaveAndCheckIfLast() -> Bool {

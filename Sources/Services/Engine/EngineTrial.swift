@@ -48,7 +48,7 @@ public final class EngineTrial {
     public func sendHeartbeat(as origin: UInt8) { link.publish("l.\(origin)", []) }
 
     /// Waits for heartbeats, and returns the members that sent them.
-    public func receiveHeartbeats(timeoutMs: Int) -> [UInt8] {
+    public func pollHeartbeatSenders(timeoutMs: Int) -> [UInt8] {
         link.waitForEvents(timeoutMs: timeoutMs, alsoReadable: -1).compactMap {
             guard case .message(let subject, _, _) = $0 else { return nil }
             return UInt8(subject.dropFirst(2))

@@ -41,7 +41,7 @@ final class FounderTrialEngine: Sendable {
                 listen: settings.engineListen, advertise: settings.engineAddress, routes: [])
             while Clock.monotonicMs() < endMs.load(ordering: .relaxed) {
                 trial.sendHeartbeat(as: 1)
-                _ = trial.receiveHeartbeats(timeoutMs: 50)
+                _ = trial.pollHeartbeatSenders(timeoutMs: 50)
             }
         } catch {
             failure.withLock { $0 = "\(error)" }

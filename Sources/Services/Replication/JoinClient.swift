@@ -91,7 +91,7 @@ struct JoinClient {
         while !silent.isEmpty, Clock.monotonicMs() < endMs {
             trial.sendHeartbeat(as: 0)
             usleep(5000)
-            let reachable = trial.receiveHeartbeats(timeoutMs: 5)
+            let reachable = trial.pollHeartbeatSenders(timeoutMs: 5)
             silent.removeAll { reachable.contains($0.origin) }
         }
         return silent.map(\.engineAddress)

@@ -66,7 +66,7 @@ extension Shard {
         for (owner, counts) in taken {
             var id: [UInt8] = []
             store.owners.identifier(of: owner).append(to: &id)
-            accounts.usage.didSendSave()
+            accounts.usage.countSaveInFlight()
             let isSent = unsafe id.withUnsafeBytes { id in
                 unsafe counts.encoded.withUnsafeBytes { unsafe submitUsage(userID: id, counts: $0) }
             }
