@@ -45,12 +45,7 @@ enum Dispatch {
         }
         shard[.sessions][session].lastCommand = metadata.command
         guard metadata.acceptsArgumentCount(arguments.count) else {
-            if metadata.command == .exec {
-                refuseMalformedExec(session, on: &shard)
-                return true
-            }
-            failOpenTransaction(session, on: &shard)
-            shard[.redis].out.writeWrongArityError(metadata.command)
+            refuseWrongArity(of: metadata, in: session, on: &shard)
             return true
         }
         if !isOrdinary, !shard[.sessions][session].isAuthorized, !metadata.flags.contains(.noAuth) {
@@ -66,23 +61,37 @@ enum Dispatch {
         {
             return true
         }
-        if !acceptsArguments(arguments, of: metadata, in: session, on: &shard) {
+        if arguments.count > 1024, shard[.sessions][session].context.caller.isOrdinaryUser,
+            let refusal = Call.argumentCountRefusal(metadata, arguments)
+        {
+            return refuse(with: refusal, in: session, on: &shard)
+        }
+        if !metadata.hasOneKey,
+            !mayRun(session, metadata: metadata, arguments: arguments, on: &shard)
+        {
             failOpenTransaction(session, on: &shard)
             return true
         }
+        if !metadata.hasOneKey, !hasStorableKeys(metadata, arguments) {
+            let error = RedisError.message(for: .tooLarge, isInCluster: shard.store.isInCluster)
+            return refuse(with: error, in: session, on: &shard)
+        }
+        if metadata.flags.contains(.blocking),
+            !mayBlock(session, metadata: metadata, arguments: arguments, on: &shard)
+        {
+            failOpenTransaction(session, on: &shard)
+            return true
+        }
+        if !metadata.hasOneKey, !hasShortChannelsAndPatterns(metadata, arguments) {
+            return refuse(with: RedisError.longPattern, in: session, on: &shard)
+        }
         let hooks = shard[.redis].shared.hooks
         if !hooks.isEmpty {
-            let dueHooks = wasMonitored ? hooks.subtracting(.monitors) : hooks
-            switch Monitors.runHooks(
-                dueHooks, for: connection, session: session, metadata: metadata,
-                arguments: arguments, on: &shard)
-            {
-            case .proceed: break
-            case .handled: return true
-            case .waits:
-                shard[.sessions][session].isNextMonitored = wasMonitored
-                return false
-            }
+            let verdict = Monitors.runHooks(
+                wasMonitored ? hooks.subtracting(.monitors) : hooks, for: connection,
+                session: session, metadata: metadata, arguments: arguments, on: &shard)
+            if verdict == .waits { shard[.sessions][session].isNextMonitored = wasMonitored }
+            if verdict != .proceed { return verdict == .handled }
         }
         if !isOrdinary,
             interceptIfInMultiOrSubscribed(
@@ -104,39 +113,23 @@ enum Dispatch {
         return false
     }
 
-    /// Checks the number and sizes of the arguments, and the session's right to use them. False: the
-    /// error reply is written.
-    @inline(__always)
-    private static func acceptsArguments(
-        _ arguments: RESPArguments, of metadata: CommandMetadata, in session: RESPSessionID,
-        on shard: inout Shard
+    /// Writes the error, and fails the session's open transaction. Always true: the command is handled.
+    @inline(never)
+    private static func refuse(
+        with error: StaticString, in session: RESPSessionID, on shard: inout Shard
     ) -> Bool {
-        if arguments.count > 1024, shard[.sessions][session].context.caller.isOrdinaryUser,
-            let refusal = Call.argumentCountRefusal(metadata, arguments)
-        {
-            shard[.redis].out.writeError(refusal)
-            return false
-        }
-        if !metadata.hasOneKey,
-            !mayRun(session, metadata: metadata, arguments: arguments, on: &shard)
-        {
-            return false
-        }
-        if !metadata.hasOneKey, !hasStorableKeys(metadata, arguments) {
-            shard[.redis].out.writeError(
-                RedisError.message(for: .tooLarge, isInCluster: shard.store.isInCluster))
-            return false
-        }
-        if metadata.flags.contains(.blocking),
-            !mayBlock(session, metadata: metadata, arguments: arguments, on: &shard)
-        {
-            return false
-        }
-        if !metadata.hasOneKey, !hasShortChannelsAndPatterns(metadata, arguments) {
-            shard[.redis].out.writeError(RedisError.longPattern)
-            return false
-        }
+        failOpenTransaction(session, on: &shard)
+        shard[.redis].out.writeError(error)
         return true
+    }
+
+    @inline(never)
+    private static func refuseWrongArity(
+        of metadata: CommandMetadata, in session: RESPSessionID, on shard: inout Shard
+    ) {
+        if metadata.command == .exec { return refuseMalformedExec(session, on: &shard) }
+        failOpenTransaction(session, on: &shard)
+        shard[.redis].out.writeWrongArityError(metadata.command)
     }
 
     @inline(never)
