@@ -165,7 +165,7 @@ enum Router {
         else {
             return
         }
-        if shard.turn.isRestricted {
+        if shard.turn.mayRefuseRequests {
             if ReadinessGate.refuseIfNotReady(
                 route, for: connection, request: request, format: format, on: &shard)
             {

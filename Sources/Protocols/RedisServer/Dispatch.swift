@@ -56,7 +56,7 @@ enum Dispatch {
             shard[.redis].out.writeError("LOADING Redis is loading the dataset in memory")
             return true
         }
-        if shard.turn.isRestricted,
+        if shard.turn.mayRefuseRequests,
             refuseIfUnavailable(connection, session, metadata: metadata, on: &shard)
         {
             return true

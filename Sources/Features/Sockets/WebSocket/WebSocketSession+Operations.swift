@@ -47,7 +47,7 @@ extension WebSocketSession {
     }
 
     private func execute(_ request: SocketRequest, as caller: Caller, on shard: inout Shard) {
-        if shard.turn.isRestricted, shard.isRefusedForMemory(caller),
+        if shard.turn.mayRefuseRequests, shard.isRefusedForMemory(caller),
             ![.ping, .auth, .unsubscribe, .release].contains(request.operation)
         {
             return sendError(

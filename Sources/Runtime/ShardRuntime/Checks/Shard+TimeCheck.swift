@@ -24,7 +24,7 @@ extension Shard {
         }
         metrics.checks.time.beginTurn(startNs: turn.startNs)
         if turn.nowMs >= metrics.checks.dueMs { runPeriodicChecks() }
-        turn.isRestricted =
+        turn.mayRefuseRequests =
             turn.nowMs < nodeState.checks.restrictedUntilMs.load(ordering: .relaxed)
             || peers.isNotReady
     }

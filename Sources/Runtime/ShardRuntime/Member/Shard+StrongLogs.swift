@@ -43,7 +43,7 @@ extension Shard {
             let record = unsafe store.keyspace.get(key, at: turn.wallMs)
             // A WebSocket does not wait for the append that makes the log.
             let followsAppend =
-                unsafe record == nil && !work.readsFirst
+                unsafe record == nil && !work.isReadModifyWrite
                 && peers.logOrder.isLastRequest(keyHash: work.hash, from: Tenant(work.caller))
             guard unsafe followsAppend || mustDivertToStrongLog(key, writes: true) else {
                 return false
@@ -59,7 +59,8 @@ extension Shard {
             return false
         }
         let key = unsafe Key(work.table, work.key, hash: work.hash)
-        if unsafe work.readsFirst, unsafe !work.writesLog, unsafe !store.holdsStrongLog(key) {
+        if unsafe work.isReadModifyWrite, unsafe !work.writesLog, unsafe !store.holdsStrongLog(key)
+        {
             // Only the write leader may decide that on a plain value.
             let refusal = Outcome.error(
                 .serviceUnavailable, "The key's log is being replaced: try again")

@@ -221,7 +221,7 @@ public import Wire
             if store.runUpkeep() { updateKeyspaceMetrics() }
             pollCluster()
             store.continueClearing()
-            hasSnapshotWork = store.hasWalk
+            hasSnapshotWork = store.hasSnapshotOrDumpWork
             if hasSnapshotWork, !pausesSnapshots { continueSnapshots() }
             announceKeyChangesIfAny()
             // The commit point: no reply that reveals a write leaves before this line.

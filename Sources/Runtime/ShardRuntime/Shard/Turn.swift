@@ -24,7 +24,7 @@ public struct Turn {
     /// In a busy turn: the start of the time that no tenant has been charged for yet.
     var stepStartNs: UInt64 = 0
     /// New work is refused for memory (see `Checks`), or the node is not ready to serve.
-    public internal(set) var isRestricted = false
+    public internal(set) var mayRefuseRequests = false
     /// Milliseconds on the monotonic clock.
     public internal(set) var nowMs: UInt64
     /// Milliseconds since 1970.

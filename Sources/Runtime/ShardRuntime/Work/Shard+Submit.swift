@@ -145,7 +145,7 @@ extension Shard {
                 unsafe proposeWork(work, from: connection, ticket: ticket(&self, slot))
                 return .pending
             }
-            switch unsafe work.readsFirst ? requestLease(for: work) : .granted {
+            switch unsafe work.isReadModifyWrite ? requestLease(for: work) : .granted {
             case .granted: break
             case .refused(let block):
                 Self.reportWriteRefusal(block)

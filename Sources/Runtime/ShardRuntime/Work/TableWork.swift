@@ -129,7 +129,7 @@ public import Storage
     }
 
     /// Whether it is a write whose effect depends on the record that it finds.
-    var readsFirst: Bool {
+    var isReadModifyWrite: Bool {
         unsafe kind == .patch || kind == .append || kind == .logStep || kind == .deleteEntry
             || (kind != .get && (ifMatch != nil || ifNoneMatch != nil))
     }

@@ -118,7 +118,7 @@ extension Store {
     }
 
     /// Whether a snapshot or a dump is running or due. One cheap question for most turns.
-    public var hasWalk: Bool {
+    public var hasSnapshotOrDumpWork: Bool {
         if snapshot.stage != .none || dump.isWalking { return true }
         return (shard == 0 && nowMs >= snapshot.nextMs)
             || snapshot.number != durability.signals.number.load(ordering: .relaxed)
