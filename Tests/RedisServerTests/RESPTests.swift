@@ -342,7 +342,7 @@ import Wire
         #expect(try redis.call("EXEC") == "[4 PONG]")
         others.removeAll()
         #expect(try becomes { try names("CLIENT", "LIST") == ["asker"] })
-        // Whoever ends itself gets the reply first.
+        // A client that kills itself gets the reply first.
         #expect(try redis.call("CLIENT", "KILL", "USER", "default", "SKIPME", "no") == "1")
         #expect(redis.client.waitForEnd().isOver)
         #expect(server.isHealthy)

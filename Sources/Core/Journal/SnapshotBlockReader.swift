@@ -183,7 +183,7 @@ struct BlockDecoder {
         return valueAt == valuesEnd && keyAt == keysEnd
     }
 
-    /// Reads the columns that every row has, but for its key and value. Returns the index of its
+    /// Reads a row's table, owner, stamp and version into the record. Returns the index of its
     /// table in `names`, or nil if the row names an unknown table or owner.
     @inline(__always)
     private func readMetadata(

@@ -18,9 +18,9 @@ enum ForkStep: UInt8 {
 /// Forks, and the deletion of logs that have some.
 ///
 /// A fork is a copy, made in slices, so it needs nothing of its source. But the protocol wants a
-/// deleted source to answer 410 while it has forks. So a log lists the forks that its owner made, and
-/// whoever wants its name checks whether they still exist. No count can go wrong that way, however
-/// a fork has ended.
+/// deleted source to answer 410 while it has forks. So a log lists the forks that its owner made.
+/// A request that wants the log's name checks whether they still exist. So a fork may end in any way:
+/// it has no counter to update.
 extension DurableCall {
     private static var sliceBytesMax: Int { 256 << 10 }
     /// An unfinished fork expires this long after its last slice, in case its client or node is gone.

@@ -428,8 +428,8 @@ public final class HookService {
         {
             return false
         }
-        // Records that the creator may not read must not show in `owed`, nor displace
-        // others.
+        // Skip a record that the hook's creator may not read. Otherwise it would count in `owed`,
+        // and could displace another record.
         guard hook.isPush, let caller = creatorIdentity(of: hook, in: &store) else { return true }
         return store.withTableAndKey(trigger.subject) { store, table, key in
             guard let table else { return false }

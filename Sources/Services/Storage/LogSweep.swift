@@ -45,7 +45,7 @@ public struct LogSweep {
     static var hasteningPages: Int { 256 }
     public static var slicePauseMs: Int64 { 10 }
     public static var roundPauseMs: Int64 { 1000 }
-    /// A task is left to the node that wrote the log last, except in one of so many rounds.
+    /// The node that wrote a log last cleans it up. In every n-th round, other nodes do so too.
     static var takeoverRounds: Int { 8 }
 }
 

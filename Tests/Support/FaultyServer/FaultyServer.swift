@@ -23,7 +23,7 @@ public struct Faults: Sendable {
     public var droppedEvery = 0
     public var doubledEvery = 0
     public var swappedEvery = 0
-    /// Every n-th event goes out to all subscribers so much later.
+    /// Delays every n-th event by `heldMs`, for all subscribers.
     public var heldEvery = 0
     public var heldMs = 0
     /// Frames are written in two parts, cut in the middle.

@@ -54,7 +54,7 @@ final class FTPSession {
         self.loginDueMs = loginDueMs
     }
 
-    /// Whoever acquired a port also releases it, even after the token has expired.
+    /// Ignores the token's expiry, so that the tenant who acquired a port also releases it.
     var tenant: Tenant { Tenant(credential.caller(atMs: .min), network: peer.network) }
     var isDataConnectionPrepared: Bool { passive != nil || activePort != nil || data != nil }
     var isBusy: Bool { isAwaitingResult || transfer != nil }

@@ -197,8 +197,7 @@ struct ForwardedStreamRead {
 /// client's commands and replies, and can't be confused with them: a client's ECHO is never
 /// forwarded by itself, and no reply of RESP begins with `@`.
 enum ProxyControl {
-    /// What a proxied session has sent. Only bytes come from another node, and they are told apart
-    /// here.
+    /// The kind of a reply from a proxied session. The bytes of the reply decide it.
     enum Reply {
         case result, invalidation, farewell
         /// `notRunReply`, or the error of a command whose group has left since it was admitted.

@@ -16,7 +16,7 @@ struct LoadPlan: Sendable {
 
     /// Requests per second of all threads together; nil means a closed loop.
     var rate: Double? = nil
-    /// A closed loop of events also waits for the subscribers, who have so many threads.
+    /// The number of subscriber threads that a closed loop of events waits for; nil: none.
     var pacingThreads: Int? = nil
     var arrivals = Arrivals.Kind.poisson
 
