@@ -10,7 +10,7 @@ import Safety
 @safe
 struct ByteView: ~Escapable {
     private let base: UnsafeMutableRawPointer
-    let count: Int
+    private(set) var count: Int
 
     /// The caller keeps the memory in place while this is used.
     @inline(__always) @_lifetime(immortal)
@@ -25,6 +25,10 @@ struct ByteView: ~Escapable {
     init(reading bytes: RawSpan) {
         unsafe self.init(.init(mutating: bytes.unsafeBuffer.baseAddress), count: bytes.count)
     }
+
+    /// A load makes the same comparison, so the optimiser keeps only one of the two.
+    @inline(__always)
+    func contains(offset: Int) -> Bool { UInt(bitPattern: offset) < UInt(bitPattern: count) }
 
     @inline(__always) func u8(_ offset: Int) -> Int { Int(load(at: offset, as: UInt8.self)) }
     @inline(__always) func u16(_ offset: Int) -> Int { Int(load(at: offset, as: UInt16.self)) }
@@ -65,6 +69,15 @@ struct ByteView: ~Escapable {
     @inline(__always) @_lifetime(copy self)
     func bytes(at: Int, count: Int) -> RawSpan {
         unsafe RawSpan(unsafeBuffer: .init(start: address(at: at, size: count), count: count))
+    }
+
+    /// The first `count` bytes.
+    @inline(__always) @_lifetime(copy self)
+    func prefix(_ count: Int) -> ByteView {
+        checkIndex(count, count: self.count &+ 1)
+        var part = self
+        part.count = count
+        return part
     }
 
     /// Whether the bytes at offset `at` equal `other`.

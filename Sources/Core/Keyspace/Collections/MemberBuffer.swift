@@ -47,7 +47,9 @@ public struct MemberBuffer: ~Copyable {
     }
     private var isPaged: Bool { view.u8(0) & Members.pagedMark != 0 }
     private var paged: PagedMembers {
-        @inline(__always) @_lifetime(borrow self) get { PagedMembers(view, valueBytes: bytes) }
+        @inline(__always) @_lifetime(borrow self) get {
+            PagedMembers(view.prefix(bytes), kind: kind)
+        }
     }
 
     public var count: Int { @inline(__always) get { isPaged ? paged.count : view.u8(1) } }
@@ -97,21 +99,24 @@ public struct MemberBuffer: ~Copyable {
     }
 
     /// Adds or replaces a member encoded by `MemberEncoding`. Returns true if its name is new.
+    ///
+    /// `isNew` promises that no member has this name yet, which saves the search.
     @discardableResult
-    public mutating func put(encoded member: RawSpan) -> Bool {
+    public mutating func put(encoded member: RawSpan, isNew: Bool = false) -> Bool {
         let before = count
         if isPaged {
-            while case .needs(let pages) = paged.put(member) { grow(byPages: pages) }
+            while case .needs(let pages) = paged.put(member, isNew: isNew) { grow(byPages: pages) }
             return count > before
         }
         let new = unsafe MemberEncoding(view: ByteView(reading: member), kind: kind)
-        let old = encoding.find(new.name(at: 0), from: Members.flatHeadBytes, to: bytes)
+        let old =
+            isNew ? nil : encoding.find(new.name(at: 0), from: Members.flatHeadBytes, to: bytes)
         let more = member.count - (old.map { $0.end - $0.at } ?? 0)
         if bytes + more > MemberBuffer.flatBytesMax
             || old == nil && before == MemberBuffer.flatCountMax
         {
             convertToPaged()
-            return put(encoded: member)
+            return put(encoded: member, isNew: isNew)
         }
         reserve(bytes + member.count)
         if new.expiry(ofMember: 0) != 0 { view.put8(0, view.u8(0) | Members.expiriesMark) }
@@ -137,7 +142,8 @@ public struct MemberBuffer: ~Copyable {
     /// Like `put(encoded:)`, but takes the member's parts.
     @discardableResult
     public mutating func put(
-        _ name: RawSpan, value: RawSpan = RawSpan(), score: Double = 0, expiresAtMs: Int64 = 0
+        _ name: RawSpan, value: RawSpan = RawSpan(), score: Double = 0, expiresAtMs: Int64 = 0,
+        isNew: Bool = false
     ) -> Bool {
         let bytesMax = MemberEdits.bytesMax(name: name.count, value: value.count)
         return unsafe withUnsafeTemporaryAllocation(byteCount: bytesMax, alignment: 8) { memory in
@@ -149,7 +155,7 @@ public struct MemberBuffer: ~Copyable {
             } else if kind == .sortedSet {
                 end = MemberEncoding.write(score, into: scratch, at: end)
             }
-            return put(encoded: scratch.bytes(at: 0, count: end))
+            return put(encoded: scratch.bytes(at: 0, count: end), isNew: isNew)
         }
     }
 
@@ -187,12 +193,12 @@ public struct MemberBuffer: ~Copyable {
         capacity = max(4096, MemberPages.valueBytes(pages: pages))
         bytes = MemberPages.valueBytes(pages: pages)
         unsafe storage = MemberBuffer.allocate(capacity)
-        MemberPages(view, valueBytes: bytes).initialize(kind, seed: seed)
+        paged.pages.initialize(kind, seed: seed)
         let old = unsafe MemberEncoding(view: ByteView(flat, count: flatBytes), kind: kind)
         var at = Members.flatHeadBytes
         while at < flatBytes {
             let end = old.memberEnd(at: at)
-            put(encoded: old.view.bytes(at: at, count: end - at))
+            put(encoded: old.view.bytes(at: at, count: end - at), isNew: true)
             at = end
         }
     }
@@ -204,7 +210,8 @@ public struct MemberBuffer: ~Copyable {
         large.forEachOffset(0..<large.count) { at in
             put(
                 encoded: encoding.view.bytes(
-                    at: encoding.dataOffset(at: at), count: encoding.encodedSize(ofMemberAt: at)))
+                    at: encoding.dataOffset(at: at), count: encoding.encodedSize(ofMemberAt: at)),
+                isNew: true)
         }
     }
 }

@@ -148,7 +148,7 @@ extension Keyspace {
         var edited = 0
         var isUnchanged = skipsUnchanged && edits.count > 0
         while let edit = MemberEdits.decodeEdit(edits, kind: head.kind, at: &offset) {
-            var outcome = unsafe pagedMembers(at: ref).apply(edit)
+            var outcome = unsafe pagedMembers(at: ref, kind: head.kind).apply(edit)
             while case .needs(let pages) = outcome {
                 let grown = unsafe growCollection(ref, byPages: pages, key: key)
                 // The edits applied so far are kept.
@@ -156,7 +156,7 @@ extension Keyspace {
                     return unsafe finishEdits(ref, head: head, key: key, editedBytes: edited)
                 }
                 ref = grown
-                outcome = unsafe pagedMembers(at: ref).apply(edit)
+                outcome = unsafe pagedMembers(at: ref, kind: head.kind).apply(edit)
             }
             if edit.isRemoval || outcome != .done(0, isChanged: false) { isUnchanged = false }
             edited = offset
@@ -173,10 +173,10 @@ extension Keyspace {
 
     /// Valid until the record moves.
     @unsafe @_lifetime(immortal)
-    private func pagedMembers(at ref: Ref) -> PagedMembers {
+    private func pagedMembers(at ref: Ref, kind: ValueKind) -> PagedMembers {
         let value = unsafe records[ref].value
         let view = unsafe ByteView(.init(mutating: value.baseAddress), count: value.count)
-        return PagedMembers(view, valueBytes: view.count)
+        return PagedMembers(view, kind: kind)
     }
 
     /// Adds `pages` pages or more, up to the size limit. The record may move. Returns 0 if it
@@ -185,7 +185,8 @@ extension Keyspace {
         let record = unsafe records[ref]
         let isLarge = unsafe arena.isLarge(ref)
         // A large block usually grows in place, and then only its used part costs memory.
-        let share = unsafe pagedMembers(at: ref).pages.capacity / (isLarge ? 16 : 4)
+        let share =
+            unsafe pagedMembers(at: ref, kind: record.kind).pages.capacity / (isLarge ? 16 : 4)
         // Every replica must be able to reach the same size limit, whatever its earlier growth
         // steps.
         let pagesLeft = unsafe (writtenBytesMax - record.valueCount) / MemberPages.pageBytes
@@ -215,16 +216,17 @@ extension Keyspace {
     private mutating func finishEdits(
         _ ref: Ref, head: Record.Head, key: Key, editedBytes edited: Int
     ) -> EditResult {
-        let paged = unsafe pagedMembers(at: ref)
+        let paged = unsafe pagedMembers(at: ref, kind: head.kind)
         if edited == 0 { return EditResult(ref: 0, edited: 0) }
         if paged.count == 0 { return EditResult(ref: ref, isEmpty: true, edited: edited) }
         advanceRecency(writtenBytes: edited + Record.fixedBytes)
         unsafe records[ref].update(stamp: head.stamp, version: head.version, recency: recency)
-        let left = unsafe Members(records[ref].value)
         var new: Ref = 0
-        if left.count <= MemberBuffer.flatCountMax / 2, left.bytes <= MemberBuffer.flatBytesMax / 4
+        if paged.count <= MemberBuffer.flatCountMax / 2,
+            paged.bytes <= MemberBuffer.flatBytesMax / 4
         {
-            unsafe members.convertToFlat(left.reader, seed: memberSeed(for: key))
+            let left = MemberReader(encoding: paged.encoding, isPaged: true, count: paged.count)
+            unsafe members.convertToFlat(left, seed: memberSeed(for: key))
             new = unsafe store(
                 head, hash: key.hash, key: key.bytes, value: members.value, over: ref)
         } else if paged.isSparse {
@@ -233,7 +235,7 @@ extension Keyspace {
             new = unsafe storeUsingFill(
                 head, hash: key.hash, key: key.bytes, valueBytes: bytes, over: ref
             ) {
-                unsafe paged.copy(to: ByteView($0, count: bytes), valueBytes: bytes)
+                unsafe paged.copy(to: ByteView($0, count: bytes))
             }
         }
         return EditResult(ref: new == 0 ? ref : new, edited: edited)

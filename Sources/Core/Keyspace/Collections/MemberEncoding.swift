@@ -54,24 +54,33 @@ struct MemberEncoding: ~Escapable {
         return length <= 0xFFFF ? 3 : 5
     }
 
-    /// The offset and length of a length-prefixed string.
+    /// The offset and length of a length-prefixed string. It calls nothing, so the loops over
+    /// members keep their state in registers.
     @inline(__always)
-    func stringRange(at: Int) -> (at: Int, count: Int) {
-        let first = view.u8(at)
-        return first < 240 ? (at &+ 1, first) : longStringRange(at: at, firstByte: first)
-    }
-
-    @inline(never)
-    private func longStringRange(at: Int, firstByte first: Int) -> (at: Int, count: Int) {
-        if first == 240 { return (at + 3, view.u16(at + 1)) }
-        if first == 241 { return (at + 5, view.u32(at + 1)) }
-        invariant(first == MemberEncoding.expiryMark, "a member has a length of no known form")
-        return stringRange(at: at + 9)
+    func stringRange(at start: Int) -> (at: Int, count: Int) {
+        var at = start
+        var first = view.u8(at)
+        if _fastPath(first < 240) { return (at &+ 1, first) }
+        if first == MemberEncoding.expiryMark {
+            at &+= 9
+            first = view.u8(at)
+            if first < 240 { return (at &+ 1, first) }
+        }
+        if first == 240 { return (at &+ 3, view.u16(at &+ 1)) }
+        invariant(first == 241, "a member has a length of no known form")
+        return (at &+ 5, view.u32(at &+ 1))
     }
 
     /// The end offset of the member that starts at `at`.
     @inline(__always)
     func memberEnd(at: Int) -> Int {
+        let length = view.u8(at)
+        return _fastPath(length < 240)
+            ? memberEnd(afterName: at &+ 1 &+ length) : longMemberEnd(at: at)
+    }
+
+    @inline(never)
+    private func longMemberEnd(at: Int) -> Int {
         if view.u8(at) == MemberEncoding.farMark { return at + MemberEncoding.farBytes }
         let name = stringRange(at: at)
         return memberEnd(afterName: name.at + name.count)
@@ -89,53 +98,90 @@ struct MemberEncoding: ~Escapable {
         }
     }
 
-    /// Searches the members between two offsets for a name.
-    func find(_ name: RawSpan, from start: Int, to end: Int) -> (at: Int, end: Int)? {
-        // Most commands spend their time here, so each kind gets a loop of its own.
-        switch kind {
-        case .hash: MemberEncoding(view: view, kind: .hash).linearSearch(name, from: start, to: end)
-        case .sortedSet:
-            MemberEncoding(view: view, kind: .sortedSet).linearSearch(name, from: start, to: end)
-        default: MemberEncoding(view: view, kind: .set).linearSearch(name, from: start, to: end)
+    /// The offset that lies `count` members after `start`, or `end` if there are fewer.
+    func offset(_ count: Int, membersAfter start: Int, to end: Int) -> Int {
+        var at = start
+        var left = count
+        while left > 0, at < end {
+            at = memberEnd(at: at)
+            left &-= 1
         }
+        return at
     }
 
-    @inline(__always)
-    private func linearSearch(_ name: RawSpan, from start: Int, to end: Int) -> (at: Int, end: Int)?
-    {
-        let count = name.count
-        // Names of one length often begin alike, so their ends are compared first.
-        // An empty name ends with its length, which is 0.
-        let last = name.last ?? 0
-        let tail = count < 8 ? 0 : name.integer(at: count - 8, as: UInt64.self)
-        guard start < end else { return nil }
-        // This covers each member's first byte, and the check of `behind` covers its name.
-        invariant(start >= 0 && end <= view.count, "a search outside of its collection")
+    // MARK: Searching by name
+
+    /// The length and the last eight bytes of a name. Names of one length often begin alike, so
+    /// their ends tell them apart best.
+    private struct NameEnding {
+        let length: Int
+        /// The bytes as they lie in the word that ends with the name.
+        private var bytes: UInt64 = 0
+        /// Leaves out the bytes before a short name.
+        private var mask = UInt64.max
+
+        @inline(__always)
+        init(_ name: RawSpan) {
+            length = name.count
+            if length >= 8 {
+                bytes = name.integer(at: length - 8)
+            } else {
+                mask = ~(UInt64.max &>> UInt64(8 &* length))
+                for index in 0..<length { bytes = bytes >> 8 | UInt64(name[index]) << 56 }
+            }
+        }
+
+        @inline(__always)
+        func matches(_ word: UInt64) -> Bool { word & mask == bytes }
+    }
+
+    /// Searches the members between two offsets for a name.
+    func find(_ name: RawSpan, from start: Int, to end: Int) -> (at: Int, end: Int)? {
+        let ending = NameEnding(name)
         var at = start
         while at < end {
-            let first = unsafe Int(view.loadUnchecked(at: at, as: UInt8.self))
-            guard _fastPath(first < 240) else {
-                let text = stringRange(at: dataOffset(at: at))
-                let next = self.memberEnd(at: at)
-                if text.count == count, view.isEqual(at: text.at, to: name) { return (at, next) }
-                at = next
-                continue
-            }
-            let behind = at &+ 1 &+ first
-            checkIndex(behind, count: kind == .set ? view.count &+ 1 : view.count)
-            let next = self.memberEnd(afterName: behind)
-            if first == count,
-                unsafe count < 8
-                    ? view.loadUnchecked(at: behind &- 1, as: UInt8.self) == last
-                    : view.loadUnchecked(at: behind &- 8, as: UInt64.self) == tail,
-                view.isEqual(at: at &+ 1, to: name)
-            {
-                return (at, next)
-            }
+            at = nextCandidate(for: ending, from: at, to: end)
+            guard at < end else { break }
+            let next = memberEnd(at: at)
+            if self.name(at: at).equals(name) { return (at, next) }
             at = next
         }
         return nil
     }
+
+    /// Most commands spend their time here, so each kind gets a loop of its own.
+    @inline(never)
+    private func nextCandidate(for ending: NameEnding, from at: Int, to end: Int) -> Int {
+        // The word that ends with a name must not begin before the collection.
+        guard at >= 7 else { return at }
+        let view = view.prefix(end)
+        return switch kind {
+        case .hash: MemberEncoding(view: view, kind: .hash).skipMembers(unlike: ending, from: at)
+        case .sortedSet:
+            MemberEncoding(view: view, kind: .sortedSet).skipMembers(unlike: ending, from: at)
+        default: MemberEncoding(view: view, kind: .set).skipMembers(unlike: ending, from: at)
+        }
+    }
+
+    /// Skips the members that have short names with another ending. `start` is at least 7.
+    @inline(__always)
+    private func skipMembers(unlike ending: NameEnding, from start: Int) -> Int {
+        var at = start
+        while view.contains(offset: at) {
+            let length = view.u8(at)
+            let behind = at &+ 1 &+ length
+            guard _fastPath(length < 240 && view.contains(offset: behind)) else { break }
+            let word = unsafe view.loadUnchecked(at: behind &- 8, as: UInt64.self)
+            if _slowPath(ending.matches(word)), length == ending.length { break }
+            at = memberEnd(afterName: behind)
+        }
+        return at
+    }
+
+    // MARK: Searching by score
+
+    /// A comparison of names costs about as much as stepping over this many members.
+    private static let comparisonStride = 8
 
     /// Finds a member's position among the sorted set members between two offsets. Returns its
     /// offset and the number of members before it.
@@ -143,28 +189,34 @@ struct MemberEncoding: ~Escapable {
         of probe: MemberTree.SearchKey, from start: Int, to end: Int
     ) -> (at: Int, index: Int) {
         let score = MemberEncoding.score(ofKey: probe.key)
-        var at = start
-        var index = 0
-        while at < end {
-            (at, index) = skipMembers(below: score, from: at, index: index, to: end)
-            guard at < end, memberSorts(at: at, before: probe) else { break }
-            at = self.memberEnd(at: at)
-            index &+= 1
+        var (at, index) = skipMembers(below: score, from: start, to: end)
+        guard at < end, memberSorts(at: at, before: probe) else { return (at, index) }
+        // The member at `at` always sorts before the probe. Long steps come first.
+        var stride = MemberEncoding.comparisonStride
+        while true {
+            let ahead = offset(stride, membersAfter: at, to: end)
+            if ahead < end, memberSorts(at: ahead, before: probe) {
+                at = ahead
+                index += stride
+            } else if stride > 1 {
+                stride /= 2
+            } else {
+                return (ahead, index + 1)
+            }
         }
-        return (at, index)
     }
 
     /// Skips the members that have short names and lower scores. ZADD spends its time
     /// here, so the loop calls nothing.
     @inline(__always)
     private func skipMembers(
-        below score: Double, from start: Int, index: Int, to end: Int
+        below score: Double, from start: Int, to end: Int
     ) -> (at: Int, index: Int) {
         // A short name and its score have less than 256 bytes, so the reads stay within the bytes.
         let end = min(end, view.count &- 256)
         invariant(start >= 0, "a search outside of its collection")
         var at = start
-        var index = index
+        var index = 0
         while at < end {
             let length = unsafe Int(view.loadUnchecked(at: at, as: UInt8.self))
             guard length < 240 else { break }
@@ -190,6 +242,8 @@ struct MemberEncoding: ~Escapable {
         if key != probe.key { return key < probe.key }
         return name(at: at).compare(probe.name) < 0
     }
+
+    // MARK: Reading a member
 
     /// A member's encoded size, whether it is stored inline or in its own pages.
     func encodedSize(ofMemberAt at: Int) -> Int {

@@ -31,14 +31,12 @@ struct MemberPages: ~Escapable {
     private static let listsAt = 48
 
     let view: ByteView
-    /// The number of pages that fit into the memory.
-    let capacity: Int
 
-    @_lifetime(copy view)
-    init(_ view: ByteView, valueBytes: Int) {
-        self.view = view
-        capacity = (valueBytes - MemberPages.headBytes) / MemberPages.pageBytes
-    }
+    @inline(__always) @_lifetime(copy view)
+    init(_ view: ByteView) { self.view = view }
+
+    /// The number of pages that fit into the memory.
+    var capacity: Int { (view.count - MemberPages.headBytes) / MemberPages.pageBytes }
 
     /// The length of a value that has this number of pages.
     static func valueBytes(pages: Int) -> Int { headBytes + pages * pageBytes }

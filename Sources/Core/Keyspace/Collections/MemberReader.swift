@@ -21,7 +21,7 @@ struct MemberReader: ~Escapable {
     }
 
     var paged: PagedMembers {
-        @inline(__always) @_lifetime(copy self) get { PagedMembers(view, valueBytes: valueBytes) }
+        @inline(__always) @_lifetime(copy self) get { PagedMembers(view, kind: kind) }
     }
 
     // MARK: By name
@@ -47,12 +47,12 @@ struct MemberReader: ~Escapable {
     // MARK: By rank
 
     @_lifetime(copy self)
-    func member(at rank: Int) -> Member {
+    func member(at rank: Int) -> Member { encoding.member(at: offset(atRank: rank)) }
+
+    private func offset(atRank rank: Int) -> Int {
         invariant(rank >= 0 && rank < count, "a member was asked for by a rank beyond the last")
         let (leaf, index) = leaf(atRank: rank)
-        var at = leaf.at
-        for _ in 0..<index { at = encoding.memberEnd(at: at) }
-        return encoding.member(at: at)
+        return encoding.offset(index, membersAfter: leaf.at, to: leaf.end)
     }
 
     /// A contiguous run of members.
@@ -94,8 +94,7 @@ struct MemberReader: ~Escapable {
         var left = ranks.count
         var (leaf, index) = leaf(atRank: isReversed ? ranks.upperBound - 1 : ranks.lowerBound)
         if isReversed { return forEachReversed(from: leaf, index: index, count: left, body) }
-        var at = leaf.at
-        for _ in 0..<index { at = encoding.memberEnd(at: at) }
+        var at = encoding.offset(index, membersAfter: leaf.at, to: leaf.end)
         while true {
             while at < leaf.end, left > 0 {
                 body(at)
@@ -141,18 +140,30 @@ struct MemberReader: ~Escapable {
     func count(before score: Double, inclusive: Bool) -> Int {
         invariant(kind == .sortedSet, "scores are searched in a collection that has none")
         let key = MemberEncoding.orderKey(for: score) + (inclusive ? 1 : 0)
-        return rank(of: MemberTree.SearchKey(key: key, name: RawSpan()))
+        return seek(to: MemberTree.SearchKey(key: key, name: RawSpan())).rank
     }
 
     func count(before name: RawSpan, inclusive: Bool) -> Int {
-        guard count > 0 else { return 0 }
-        let score = member(at: 0).score
-        let before =
-            score == member(at: count - 1).score
-            ? rank(of: MemberTree.scoreKey(score, name: name)) : lowerBound(ofName: name)
-        guard inclusive, before < count, member(at: before).name.compare(name) == 0
-        else { return before }
-        return before + 1
+        let (rank, at) = seek(toName: name)
+        guard inclusive, let at, encoding.name(at: at).equals(name) else { return rank }
+        return rank + 1
+    }
+
+    @_lifetime(copy self)
+    func firstMember(from name: RawSpan) -> Member? {
+        guard let at = seek(toName: name).at else { return nil }
+        return encoding.member(at: at)
+    }
+
+    /// Like `seek(to:)`, in a sorted set whose names are in order.
+    private func seek(toName name: RawSpan) -> (rank: Int, at: Int?) {
+        guard count > 0 else { return (0, nil) }
+        // Such a set usually has one score, and then its tree finds the name.
+        let score = encoding.score(ofMember: offset(atRank: 0))
+        let found = seek(to: MemberTree.scoreKey(score, name: name))
+        guard let at = found.at, encoding.score(ofMember: at) != score else { return found }
+        let rank = lowerBound(ofName: name)
+        return (rank, rank < count ? offset(atRank: rank) : nil)
     }
 
     /// The rank of the first member that does not come before a name, whatever the scores are.
@@ -173,7 +184,7 @@ struct MemberReader: ~Escapable {
     func rank(of name: RawSpan) -> Int? {
         guard let offset = offset(of: name) else { return nil }
         if kind == .sortedSet {
-            return rank(of: MemberTree.scoreKey(encoding.score(ofMember: offset), name: name))
+            return seek(to: MemberTree.scoreKey(encoding.score(ofMember: offset), name: name)).rank
         }
         var rank = 0
         var at = Members.flatHeadBytes
@@ -191,9 +202,12 @@ struct MemberReader: ~Escapable {
         return rank
     }
 
-    private func rank(of probe: MemberTree.SearchKey) -> Int {
-        if isPaged { return paged.rank(before: probe) }
-        return encoding.position(of: probe, from: Members.flatHeadBytes, to: valueBytes).index
+    /// The rank and offset of the first member that does not sort before `probe`. The offset is nil
+    /// if there is no such member.
+    private func seek(to probe: MemberTree.SearchKey) -> (rank: Int, at: Int?) {
+        if isPaged { return paged.seek(to: probe) }
+        let (at, rank) = encoding.position(of: probe, from: Members.flatHeadBytes, to: valueBytes)
+        return (rank, rank < count ? at : nil)
     }
 
     // MARK: Incremental scan

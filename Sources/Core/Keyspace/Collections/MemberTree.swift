@@ -22,22 +22,21 @@ struct MemberTree: ~Escapable {
     private static let childBytes = 24
     static let childrenMax = (MemberPages.pageBytes - childrenAt) / childBytes
 
-    let pages: MemberPages
     let encoding: MemberEncoding
     /// The offset in the header of the root's page number.
     let rootAt: Int
-    let hasher: KeyHash
 
-    @inline(__always) @_lifetime(copy pages, copy encoding)
-    init(pages: MemberPages, encoding: MemberEncoding, rootAt: Int, hasher: KeyHash) {
-        self.pages = pages
+    @inline(__always) @_lifetime(copy encoding)
+    init(encoding: MemberEncoding, rootAt: Int) {
         self.encoding = encoding
         self.rootAt = rootAt
-        self.hasher = hasher
     }
 
     var view: ByteView {
-        @inline(__always) @_lifetime(copy self) get { pages.view }
+        @inline(__always) @_lifetime(copy self) get { encoding.view }
+    }
+    var pages: MemberPages {
+        @inline(__always) @_lifetime(copy self) get { MemberPages(view) }
     }
     @inline(__always) var isOrdered: Bool { rootAt == MemberPages.orderedAt }
 
@@ -69,12 +68,16 @@ struct MemberTree: ~Escapable {
     @inline(__always)
     @_lifetime(copy name)
     func hashKey(for name: RawSpan) -> SearchKey {
-        SearchKey(key: hash(name), name: name)
+        SearchKey(key: Self.hash(name, using: makeHasher()), name: name)
     }
+
+    private func makeHasher() -> KeyHash { KeyHash(seed: view.u64(MemberPages.seedAt)) }
 
     /// Hashes a name to 52 bits, so that a scan cursor is exact even as a double.
     @inline(__always)
-    func hash(_ name: RawSpan) -> UInt64 { hasher.hash(0, name) >> 12 }
+    private static func hash(_ name: RawSpan, using hasher: KeyHash) -> UInt64 {
+        hasher.hash(0, name) >> 12
+    }
 
     @_lifetime(copy name)
     static func scoreKey(_ score: Double, name: RawSpan) -> SearchKey {
@@ -141,7 +144,7 @@ struct MemberTree: ~Escapable {
         view.u32(childOffset(inner, at: index) + 16)
     }
     @inline(__always) func childMemberCount(_ inner: Int, at index: Int) -> Int {
-        view.u32(childOffset(inner, at: index) + 20)
+        view.u32(childOffset(inner, at: index) &+ 20)
     }
     private func addToMemberCount(_ more: Int, in inner: Int, at index: Int) {
         let at = childOffset(inner, at: index) + 20
@@ -222,32 +225,49 @@ struct MemberTree: ~Escapable {
             to: bodyOffset(of: leaf) + usedBytes(ofLeaf: leaf))
     }
 
-    /// The rank of the leaf's first member.
+    /// The rank of the leaf's first member. Each page is counted from its nearer end.
     func firstRank(ofLeafAt path: Path) -> Int {
         var rank = 0
+        var total = view.u32(MemberPages.countAt)
         for level in 0..<path.depth {
-            for index in 0..<path.indices[level] {
-                rank += childMemberCount(path.pages[level], at: index)
-            }
+            let page = path.pages[level]
+            let index = path.indices[level]
+            let children = childCount(of: page)
+            rank +=
+                2 * index <= children
+                ? memberCount(below: 0..<index, in: page)
+                : total - memberCount(below: index..<children, in: page)
+            total = childMemberCount(page, at: index)
         }
         return rank
     }
 
-    /// The leaf that holds the member with this rank, and the member's index in that leaf.
+    private func memberCount(below children: Range<Int>, in inner: Int) -> Int {
+        var count = 0
+        for index in children { count &+= childMemberCount(inner, at: index) }
+        return count
+    }
+
+    /// The leaf that holds the member with this rank, and the member's index in that leaf. Each
+    /// page is searched from its nearer end.
     func leaf(atRank rank: Int) -> (leaf: Int, index: Int) {
         var page = root
-        var left = rank
+        var rank = rank
+        var total = view.u32(MemberPages.countAt)
         for _ in 0..<levels {
-            var index = 0
-            var count = self.childMemberCount(page, at: 0)
-            while left >= count {
-                left -= count
-                index += 1
-                count = self.childMemberCount(page, at: index)
+            let isBackward = 2 * rank > total
+            var skipped = isBackward ? total - 1 - rank : rank
+            var index = isBackward ? childCount(of: page) - 1 : 0
+            total = childMemberCount(page, at: index)
+            while skipped >= total {
+                skipped &-= total
+                index &+= isBackward ? -1 : 1
+                total = childMemberCount(page, at: index)
             }
-            page = self.childPage(page, at: index)
+            rank = isBackward ? total - 1 - skipped : skipped
+            page = childPage(page, at: index)
         }
-        return (page, left)
+        return (page, rank)
     }
 
     /// The leaf that covers a hash, and the first hash of the next leaf (0 if there is none).
@@ -352,8 +372,7 @@ struct MemberTree: ~Escapable {
             from: first, to: childOffset(new, at: 0), count: (count - left) * MemberTree.childBytes)
         setChildCount(of: page, to: left)
         setChildCount(of: new, to: count - left)
-        var members = 0
-        for index in 0..<count - left { members += self.childMemberCount(new, at: index) }
+        let members = memberCount(below: 0..<count - left, in: new)
         return (view.u64(first), view.u64(first + 8), members)
     }
 
@@ -371,11 +390,12 @@ struct MemberTree: ~Escapable {
     ) -> (key: UInt64, prefix: UInt64, count: Int) {
         let start = bodyOffset(of: leaf)
         let end = start + usedBytes(ofLeaf: leaf)
+        let hasher = makeHasher()
         var lowest = UInt64.max
         var highest: UInt64 = 0
         var at = start
         while at < end {
-            let hash = hash(encoding.name(at: at))
+            let hash = Self.hash(encoding.name(at: at), using: hasher)
             lowest = min(lowest, hash)
             highest = max(highest, hash)
             at = encoding.memberEnd(at: at)
@@ -390,7 +410,7 @@ struct MemberTree: ~Escapable {
         at = start
         while at < end {
             let next = encoding.memberEnd(at: at)
-            if hash(encoding.name(at: at)) >= middle {
+            if Self.hash(encoding.name(at: at), using: hasher) >= middle {
                 view.move(from: at, to: movedEnd, count: next - at)
                 movedEnd += next - at
                 moved += 1

@@ -109,6 +109,12 @@ public struct Members {
         unsafe reader.count(before: name, inclusive: inclusive)
     }
 
+    /// The first member that does not come before a name, assuming that the names are in order.
+    @unsafe @_lifetime(immortal)
+    public func firstMember(from name: RawSpan) -> Member? {
+        unsafe reader.firstMember(from: name)
+    }
+
     /// A member's position in the order of `forEach`.
     @unsafe
     public func rank(of name: RawSpan) -> Int? {

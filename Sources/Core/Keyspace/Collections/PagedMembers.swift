@@ -11,35 +11,37 @@ struct PagedMembers: ~Escapable {
         case needs(pages: Int)
     }
 
-    let pages: MemberPages
     let encoding: MemberEncoding
-    let hashTree: MemberTree
-    let scoreTree: MemberTree
 
-    @_lifetime(copy view)
-    init(_ view: ByteView, valueBytes: Int) {
-        pages = MemberPages(view, valueBytes: valueBytes)
-        encoding = MemberEncoding(
-            view: view, kind: ValueKind(rawValue: UInt8(view.u8(0) & 15)) ?? .set)
-        let hasher = KeyHash(seed: view.u64(MemberPages.seedAt))
-        hashTree = MemberTree(
-            pages: pages, encoding: encoding, rootAt: MemberPages.hashedAt, hasher: hasher)
-        scoreTree = MemberTree(
-            pages: pages, encoding: encoding, rootAt: MemberPages.orderedAt, hasher: hasher)
-    }
+    @inline(__always) @_lifetime(copy view)
+    init(_ view: ByteView, kind: ValueKind) { encoding = MemberEncoding(view: view, kind: kind) }
 
     var view: ByteView {
-        @inline(__always) @_lifetime(copy self) get { pages.view }
+        @inline(__always) @_lifetime(copy self) get { encoding.view }
+    }
+    var pages: MemberPages {
+        @inline(__always) @_lifetime(copy self) get { MemberPages(view) }
+    }
+    var hashTree: MemberTree {
+        @inline(__always) @_lifetime(copy self) get {
+            MemberTree(encoding: encoding, rootAt: MemberPages.hashedAt)
+        }
+    }
+    var scoreTree: MemberTree {
+        @inline(__always) @_lifetime(copy self) get {
+            MemberTree(encoding: encoding, rootAt: MemberPages.orderedAt)
+        }
     }
     var count: Int { view.u32(MemberPages.countAt) }
+    /// The total encoded size of the members.
+    var bytes: Int { Int(view.u64(MemberPages.bytesAt)) }
 
     /// Whether the collection would fit into half of its pages.
     var isSparse: Bool { pages.used > 16 && pages.free * 2 > pages.used }
 
     private func adjustTotals(members: Int, bytes: Int) {
         if members != 0 { view.put32(MemberPages.countAt, count + members) }
-        let all = Int(view.u64(MemberPages.bytesAt)) + bytes
-        view.put64(MemberPages.bytesAt, UInt64(all))
+        view.put64(MemberPages.bytesAt, UInt64(self.bytes + bytes))
     }
 
     // MARK: Lookup
@@ -52,18 +54,23 @@ struct PagedMembers: ~Escapable {
         return at < 0 ? nil : at
     }
 
-    /// The number of members that sort before `probe` in score order.
-    func rank(before probe: MemberTree.SearchKey) -> Int {
+    /// The rank and offset of the first member that does not sort before `probe` in score order.
+    /// The offset is nil if there is no such member.
+    func seek(to probe: MemberTree.SearchKey) -> (rank: Int, at: Int?) {
         var path = MemberTree.Path()
         scoreTree.findLeaf(for: probe, path: &path)
-        return scoreTree.firstRank(ofLeafAt: path)
-            + scoreTree.position(of: probe, in: path.leaf).index
+        let (at, index) = scoreTree.position(of: probe, in: path.leaf)
+        let rank = scoreTree.firstRank(ofLeafAt: path) + index
+        if index < scoreTree.count(ofLeaf: path.leaf) { return (rank, at) }
+        let next = scoreTree.nextLeaf(after: path.leaf)
+        return (rank, next == 0 ? nil : scoreTree.bodyOffset(of: next))
     }
 
     // MARK: Changing
 
-    /// Inserts a member, or replaces the member with the same name.
-    func put(_ member: RawSpan) -> Outcome {
+    /// Inserts a member, or replaces the member with the same name. `isNew` promises that there
+    /// is none, which saves the search.
+    func put(_ member: RawSpan, isNew: Bool = false) -> Outcome {
         let new = unsafe MemberEncoding(view: ByteView(reading: member), kind: encoding.kind)
         let name = new.name(at: 0)
         let isFar = member.count > MemberTree.memberBytesMax
@@ -73,7 +80,7 @@ struct PagedMembers: ~Escapable {
         var path = MemberTree.Path()
         let probe = hashTree.hashKey(for: name)
         hashTree.findLeaf(for: probe, path: &path)
-        var at = hashTree.offset(of: name, in: path.leaf)
+        var at = isNew ? -1 : hashTree.offset(of: name, in: path.leaf)
         var old = 0
         var oldScore = 0.0
         if at >= 0 {
@@ -175,7 +182,7 @@ struct PagedMembers: ~Escapable {
     // MARK: Moving
 
     /// Copies all members into another value of the same length, skipping free pages.
-    func copy(to view: ByteView, valueBytes: Int) {
+    func copy(to view: ByteView) {
         view.write(at: 0, self.view.bytes(at: 0, count: MemberPages.headBytes))
         for at in stride(from: MemberPages.usedAt, to: MemberPages.bytesAt, by: 8) {
             view.put64(at, 0)
@@ -183,7 +190,7 @@ struct PagedMembers: ~Escapable {
         for at in stride(from: MemberPages.bytesAt + 8, to: MemberPages.headBytes, by: 8) {
             view.put64(at, 0)
         }
-        let other = MemberPages(view, valueBytes: valueBytes)
+        let other = MemberPages(view)
         hashTree.copy(to: other)
         if hashTree.hasExpiries {
             view.put64(MemberPages.earliestExpiryAt, self.view.u64(MemberPages.earliestExpiryAt))
