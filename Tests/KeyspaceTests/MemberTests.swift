@@ -100,7 +100,7 @@ struct MemberTests {
             let count = dice.roll((dice.roll(9) == 0) ? 60 : 4) + 1
             buffer.withUnsafeMutableBytes { buffer in
                 var edits = MemberEdits(in: buffer)
-                var isSame = kind == .sortedSet && shard.withMembers("k") { $0?.isPaged == true }
+                var isSame = kind != .hash && shard.withMembers("k") { $0?.isPaged == true }
                 for _ in 0..<count {
                     let name = name(dice.roll(names), &dice, long: long)
                     if (dice.roll(5) == 0) == isGrowing {

@@ -6,7 +6,8 @@ extension Keyspace {
     /// with the kind of `command.value`, and deletes a collection that loses its last member. The
     /// caller has checked that the key holds no other kind of value.
     ///
-    /// The reply is `found`, and nothing is written, if a paged sorted set has all the scores already.
+    /// The reply is `found`, and nothing is written, if a paged set or sorted set has all the
+    /// members and scores already.
     @unsafe mutating func editMembers(_ command: borrowing Command, at now: Int64) -> Reply {
         let keyCount = unsafe command.key.bytes.count
         guard keyCount > 0, keyCount <= Key.bytesMax else { return unsafe Reply(.tooLarge) }
@@ -29,7 +30,7 @@ extension Keyspace {
         let base = unsafe live?.stamp
         let result = unsafe writeEdits(
             command.splice.inserted.bytes, head: head, key: command.key, over: ref, live: live,
-            skipsUnchanged: head.kind == .sortedSet)
+            skipsUnchanged: head.kind != .hash)
         if result.isUnchanged { return unsafe Reply(.found, records[result.ref]) }
         guard result.ref != 0 else { return unsafe Reply(result.isEmpty ? .missing : .outOfMemory) }
         if result.isEmpty {

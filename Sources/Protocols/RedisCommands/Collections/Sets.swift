@@ -22,7 +22,11 @@ extension Call {
         guard let members = lookUpMembers(arguments[1], .set) else { return }
         let before = members.count
         var edits = unsafe MemberEdits(in: editsBuffer(from: 2))
-        for index in 2..<arguments.count where unsafe !members.contains(arguments[index]) {
+        // The edit searches a paged set itself, and writes nothing if it finds the member. Of
+        // several members only the new ones may go into the edit, because subscribers see it.
+        let isSearchedByEdit = members.isPaged && arguments.count == 3
+        for index in 2..<arguments.count
+        where unsafe isSearchedByEdit || !members.contains(arguments[index]) {
             edits.put(arguments[index])
         }
         guard edits.count > 0 else {
@@ -75,9 +79,9 @@ extension Call {
         guard store.hasJournalCapacity(changes: 2, valueBytes: arguments[3].count * 2) else {
             return refuseWrite(.unwritable)
         }
-        let exists = unsafe target.contains(arguments[3])
-        // Add the member to the target first, so that it is not lost if memory runs out.
-        if !exists {
+        // Add the member to the target first, so that it is not lost if memory runs out. The edit
+        // searches a paged set itself.
+        if unsafe target.isPaged || !target.contains(arguments[3]) {
             var addition = unsafe MemberEdits(in: editsBuffer(from: 3))
             addition.put(arguments[3])
             guard applyEdits(to: arguments[2], kind: .set, edits: addition, event: .sadd) != nil
