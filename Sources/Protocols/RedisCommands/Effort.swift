@@ -90,8 +90,8 @@ extension Call {
             let bytes = touchedByteRange() ?? 0..<0
             let padding = bytes.lowerBound - storedSourceSize().bytes
             return (bytes.count + (metadata.flags.contains(.write) ? max(0, padding) : 0)) / 256 + 1
-        case .pfadd, .pfcount, .pfmerge:
-            return metadata.hasOneKey ? 25 + arguments.count / 4 : 50 * arguments.count
+        case .pfadd: return arguments.count / 2 + 1
+        case .pfcount, .pfmerge: return 50 * arguments.count
         case .geoadd: return 2 * arguments.count
         case .geopos, .geohash, .geodist: return 4 * arguments.count
         case .geosearch, .geosearchstore, .georadius, .georadiusRO, .georadiusbymember,

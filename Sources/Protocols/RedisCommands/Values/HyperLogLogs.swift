@@ -39,20 +39,30 @@ extension Call {
         return put(key, kind: .bytes, bytes: value.bytes, expiry: .keep, event: .pfadd)
     }
 
+    /// Writes only the bytes that change, to memory and to the journal.
     func addToHyperLogLog() {
-        var exists = false
-        guard let text = unsafe lookUpText(arguments[1], exists: &exists) else { return }
-        var one = HyperLogLog()
-        if exists {
-            guard let kept = parseHyperLogLog(text) else { return }
-            one = kept
+        var isRefused = false
+        let record = unsafe lookUpString(arguments[1], isRefused: &isRefused)
+        if isRefused { return }
+        let registers = (2..<arguments.count).map { HyperLogLog.register(for: arguments[$0]) }
+        guard let record = unsafe record else {
+            let value = HyperLogLog.encode(raising: registers)
+            if put(arguments[1], kind: .bytes, bytes: value.bytes, event: .pfadd) {
+                out.writeInteger(1)
+            }
+            return
         }
-        var isChanged = !exists
-        for index in 2..<max(2, arguments.count) where one.add(arguments[index]) {
-            isChanged = true
+        let splice: HyperLogLog.Splice?
+        do throws(HyperLogLog.DecodingError) {
+            splice = try unsafe HyperLogLog.splice(raising: registers, in: stringValue(of: record))
+        } catch {
+            return refuseInvalidHyperLogLog(error)
         }
-        guard isChanged else { return replyUnchanged(arguments[1]) }
-        if storeHyperLogLog(&one, key: arguments[1]) { out.writeInteger(1) }
+        guard let splice else { return replyUnchanged(arguments[1]) }
+        let inserted = splice.inserted
+        let count = unsafe replaceBytes(
+            splice.removed, of: record, with: inserted.bytes, key: arguments[1], event: .pfadd)
+        if count != nil { out.writeInteger(1) }
     }
 
     /// Computes the estimate once after each change, and caches it in the value, as Redis does.
@@ -97,9 +107,13 @@ extension Call {
                 return nil
             }
             guard exists else { continue }
-            guard let one = parseHyperLogLog(text) else { return nil }
-            // The first key is the target of PFMERGE, and the result keeps its header.
-            if index == 1 { all = one } else { all.merge(one) }
+            do throws(HyperLogLog.DecodingError) {
+                // The first key is the target of PFMERGE, and the result keeps its header.
+                if index == 1 { all = try HyperLogLog(text) } else { try all.merge(text) }
+            } catch {
+                refuseInvalidHyperLogLog(error)
+                return nil
+            }
         }
         return all
     }
@@ -123,7 +137,7 @@ extension Call {
             }
             out.writeBulk(runs.joined(separator: " "))
         } else if name.equalsOption("getreg") {
-            out.beginArray(one.registers.count)
+            out.beginArray(HyperLogLog.registersCount)
             for value in one.registers { out.writeInteger(Int(value)) }
         } else if name.equalsOption("todense") {
             guard !one.isDense else { return out.writeInteger(0) }

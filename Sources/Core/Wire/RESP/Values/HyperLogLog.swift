@@ -10,24 +10,44 @@ import Safety
 /// ```
 public struct HyperLogLog {
     public static let registersCount = 16384
-    private static let headBytes = 16
+    static let headBytes = 16
     private static let denseBytes = headBytes + registersCount * 6 / 8
-    /// Above either limit, Redis uses the dense form.
-    private static let sparseBytesMax = 3000
-    private static let sparseValueMax: UInt8 = 32
     /// Bits of a hash that follow the register's number.
     private static let runMax = 50
     private static let staleBit: UInt64 = 1 << 63
 
+    /// The stored form of a HyperLogLog without elements.
+    static var emptyBytes: [UInt8] {
+        var runs = SparseWriter()
+        runs.append(0, count: registersCount)
+        return head(isDense: false, estimateField: staleBit) + (runs.finish() ?? [])
+    }
+
     /// Why bytes are not a valid HyperLogLog.
     public enum DecodingError: Error { case otherValue, corrupted }
 
-    public private(set) var registers: [UInt8]
+    /// The register that an element belongs to, and the least value that the element gives it.
+    public struct Register: Sendable {
+        let index: Int
+        let value: UInt8
+    }
+
+    /// Eight registers in each word, one in a byte, the first one lowest.
+    private var words = [UInt64](repeating: 0, count: registersCount / 8)
     public private(set) var isDense = false
     /// The estimate cached in the head. It stays there even when it is stale.
     private var lastEstimate: UInt64 = 0
 
-    public init() { registers = Array(repeating: 0, count: Self.registersCount) }
+    public init() {}
+
+    public var registers: [UInt8] {
+        (0..<Self.registersCount).map { Self.byte($0 % 8, of: words[$0 / 8]) }
+    }
+
+    @inline(__always)
+    private static func byte(_ index: Int, of word: UInt64) -> UInt8 {
+        UInt8(truncatingIfNeeded: word &>> (8 &* index))
+    }
 
     // MARK: Reading
 
@@ -39,52 +59,65 @@ public struct HyperLogLog {
         return bytes[4] == 1 || bytes.count == denseBytes
     }
 
+    /// Whether bytes with a valid head have the dense form.
+    static func isDense(_ bytes: RawSpan) -> Bool { bytes[4] == 0 }
+
     public init(_ bytes: RawSpan) throws(DecodingError) {
-        guard Self.hasValidHead(bytes) else { throw .otherValue }
         self.init()
-        isDense = bytes[4] == 0
+        try merge(bytes)
         lastEstimate = Self.rawEstimateField(in: bytes) & ~Self.staleBit
-        if isDense {
-            for index in 0..<Self.registersCount {
-                let bit = index * 6
-                let at = Self.headBytes + bit / 8
-                let next = at + 1 < bytes.count ? bytes[at + 1] : 0
-                let pair = UInt16(bytes[at]) | UInt16(next) << 8
-                registers[index] = UInt8(pair >> UInt16(bit % 8) & 63)
-            }
-            return
+    }
+
+    /// Raises each register to its value in a stored HyperLogLog. An error may leave some raised.
+    public mutating func merge(_ bytes: RawSpan) throws(DecodingError) {
+        guard Self.hasValidHead(bytes) else { throw .otherValue }
+        if Self.isDense(bytes) { mergeDense(bytes) } else { try mergeSparse(bytes) }
+    }
+
+    private mutating func mergeDense(_ bytes: RawSpan) {
+        isDense = true
+        var words = self.words.mutableSpan
+        for index in words.indices {
+            // Eight registers fill six bytes. The load begins earlier, so it stays in bounds.
+            var new = bytes.integer(at: Self.headBytes + 6 * index - 2, as: UInt64.self) >> 16
+            new = new & 0xFF_FFFF | new << 8 & 0x00FF_FFFF_0000_0000
+            new = new & 0x0000_0FFF_0000_0FFF | new << 4 & 0x0FFF_0000_0FFF_0000
+            new = new & 0x003F_003F_003F_003F | new << 2 & 0x3F00_3F00_3F00_3F00
+            words[index] = Self.maxOfEachRegister(words[index], new)
         }
-        var index = 0
-        var isWhole = true
-        Self.forEachSparseRun(in: bytes) { count, value in
-            guard index + count <= Self.registersCount else {
-                isWhole = false
-                return
+    }
+
+    @inline(__always)
+    private static func maxOfEachRegister(_ one: UInt64, _ other: UInt64) -> UInt64 {
+        // No register uses the top bit of its byte. That bit survives unless `other` is greater.
+        let tops: UInt64 = 0x8080_8080_8080_8080
+        let survivors = ((one | tops) &- other) & tops
+        let mask = survivors &- survivors >> 7
+        return one & mask | other & ~mask
+    }
+
+    private mutating func mergeSparse(_ bytes: RawSpan) throws(DecodingError) {
+        var cursor = SparseCursor()
+        while let run = cursor.run(in: bytes) {
+            guard run.end <= Self.registersCount else { throw .corrupted }
+            if run.value > 0 {
+                for index in cursor.index..<run.end {
+                    raise(Register(index: index, value: run.value))
+                }
             }
-            for register in index..<(index + count) { registers[register] = value }
-            index += count
+            cursor.advance(past: run)
         }
-        guard isWhole, index == Self.registersCount else { throw .corrupted }
+        guard cursor.index == Self.registersCount else { throw .corrupted }
     }
 
     /// The runs of a sparse form: how many registers have which value.
     public static func forEachSparseRun(
         in bytes: RawSpan, _ body: (_ count: Int, _ value: UInt8) -> Void
     ) {
-        var at = headBytes
-        while at < bytes.count {
-            let first = bytes[at]
-            at += 1
-            if first & 0x80 != 0 {
-                body(Int(first & 3) + 1, first >> 2 & 31 + 1)
-            } else if first & 0x40 == 0 {
-                body(Int(first & 63) + 1, 0)
-            } else {
-                // A missing second byte produces an impossibly long run.
-                let second = at < bytes.count ? Int(bytes[at]) : registersCount
-                at += 1
-                body((Int(first & 63) << 8 | second) + 1, 0)
-            }
+        var cursor = SparseCursor()
+        while let run = cursor.run(in: bytes) {
+            body(run.end - cursor.index, run.value)
+            cursor.advance(past: run)
         }
     }
 
@@ -101,22 +134,24 @@ public struct HyperLogLog {
 
     // MARK: Adding
 
-    /// Returns true if a register changed.
-    public mutating func add(_ element: RawSpan) -> Bool {
-        let hash = Self.hash(element)
-        let index = Int(hash & UInt64(Self.registersCount - 1))
-        let rest = hash >> 14 | 1 << UInt64(Self.runMax)
-        let run = UInt8(rest.trailingZeroBitCount + 1)
-        guard run > registers[index] else { return false }
-        registers[index] = run
-        return true
+    public static func register(for element: RawSpan) -> Register {
+        let hash = hash(element)
+        let rest = hash >> 14 | 1 << UInt64(runMax)
+        return Register(
+            index: Int(hash & UInt64(registersCount - 1)),
+            value: UInt8(rest.trailingZeroBitCount + 1))
     }
 
-    public mutating func merge(_ other: HyperLogLog) {
-        isDense = isDense || other.isDense
-        for index in registers.indices where other.registers[index] > registers[index] {
-            registers[index] = other.registers[index]
-        }
+    /// Returns true if a register changed.
+    public mutating func add(_ element: RawSpan) -> Bool { raise(Self.register(for: element)) }
+
+    /// Returns true if the register was lower.
+    @discardableResult @inline(__always)
+    mutating func raise(_ register: Register) -> Bool {
+        let old = words[register.index >> 3]
+        let new = Self.maxOfEachRegister(old, UInt64(register.value) << (8 * (register.index & 7)))
+        words[register.index >> 3] = new
+        return new != old
     }
 
     public mutating func makeDense() { isDense = true }
@@ -150,7 +185,9 @@ public struct HyperLogLog {
     /// How many different elements there were, by the estimator of Otmar Ertl that Redis uses.
     public var estimate: UInt64 {
         var counts = [Int](repeating: 0, count: 64)
-        for value in registers { counts[Int(value)] += 1 }
+        for word in words {
+            for index in 0..<8 { counts[Int(Self.byte(index, of: word))] += 1 }
+        }
         let all = Double(Self.registersCount)
         var sum = all * Self.tau((all - Double(counts[Self.runMax + 1])) / all)
         for run in stride(from: Self.runMax, through: 1, by: -1) {
@@ -197,54 +234,37 @@ public struct HyperLogLog {
 
     /// The bytes to store. `estimate` is cached in the head; nil marks the cache as stale.
     public mutating func encode(estimate: UInt64? = nil) -> [UInt8] {
-        if !isDense, let sparse = sparse { return encodeHead(form: 1, estimate: estimate) + sparse }
+        let field = estimate ?? (lastEstimate | Self.staleBit)
+        if !isDense, let runs = sparseRuns() {
+            return Self.head(isDense: false, estimateField: field) + runs
+        }
         isDense = true
-        var bytes = encodeHead(form: 0, estimate: estimate)
+        var bytes = Self.head(isDense: true, estimateField: field)
         bytes += repeatElement(0, count: Self.denseBytes - Self.headBytes)
-        for index in registers.indices {
-            let bit = index * 6
-            let at = Self.headBytes + bit / 8
-            let pair = UInt16(registers[index]) << UInt16(bit % 8)
-            bytes[at] |= UInt8(truncatingIfNeeded: pair)
-            if pair > 255 { bytes[at + 1] |= UInt8(pair >> 8) }
+        var output = bytes.mutableSpan
+        for (index, word) in words.enumerated() {
+            var bits = word & 0x003F_003F_003F_003F | word >> 2 & 0x0FC0_0FC0_0FC0_0FC0
+            bits = bits & 0x0000_0FFF_0000_0FFF | bits >> 4 & 0x00FF_F000_00FF_F000
+            bits = bits & 0xFF_FFFF | bits >> 8 & 0xFFFF_FF00_0000
+            let start = Self.headBytes + 6 * index
+            for part in 0..<6 { output[start &+ part] = Self.byte(part, of: bits) }
         }
         return bytes
     }
 
-    private func encodeHead(form: UInt8, estimate: UInt64?) -> [UInt8] {
-        var bytes: [UInt8] = [0x48, 0x59, 0x4C, 0x4C, form, 0, 0, 0]
-        let kept = estimate ?? (lastEstimate | Self.staleBit)
-        for byte in 0..<8 { bytes.append(UInt8(truncatingIfNeeded: kept >> UInt64(8 * byte))) }
+    private static func head(isDense: Bool, estimateField: UInt64) -> [UInt8] {
+        var bytes: [UInt8] = [0x48, 0x59, 0x4C, 0x4C, isDense ? 0 : 1, 0, 0, 0]
+        for byte in 0..<8 { bytes.append(UInt8(truncatingIfNeeded: estimateField >> (8 * byte))) }
         return bytes
     }
 
     /// The sparse encoding; nil if it is too long or a register is too large for it.
-    private var sparse: [UInt8]? {
-        var bytes: [UInt8] = []
-        var at = 0
-        while at < registers.count {
-            let value = registers[at]
-            var end = at + 1
-            while end < registers.count, registers[end] == value { end += 1 }
-            if value > Self.sparseValueMax { return nil }
-            var left = end - at
-            while left > 0 {
-                if value > 0 {
-                    let run = min(left, 4)
-                    bytes.append(0x80 | (value - 1) << 2 | UInt8(run - 1))
-                    left -= run
-                } else if left > 64 {
-                    bytes.append(0x40 | UInt8((left - 1) >> 8))
-                    bytes.append(UInt8((left - 1) & 255))
-                    left = 0
-                } else {
-                    bytes.append(UInt8(left - 1))
-                    left = 0
-                }
-            }
-            if bytes.count > Self.sparseBytesMax { return nil }
-            at = end
+    private func sparseRuns() -> [UInt8]? {
+        var runs = SparseWriter()
+        for word in words {
+            for index in 0..<8 { runs.append(Self.byte(index, of: word), count: 1) }
         }
+        guard let bytes = runs.finish(), bytes.count <= Self.sparseBytesMax else { return nil }
         return bytes
     }
 }
