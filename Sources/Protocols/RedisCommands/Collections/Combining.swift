@@ -100,7 +100,7 @@ extension Call {
 
     /// Builds the union of the sets in `scratch.members`. False: there are more members.
     @unsafe private func gatherUnion(_ walk: inout MembersWalk, of sets: [Members]) -> Bool {
-        return unsafe walk.visitNext(of: sets) { scratch.members.put($1.name) }
+        return unsafe walk.visitNext(of: sets) { scratch.members.put($1.name, isNew: $0 == 0) }
     }
 
     /// Empties `scratch.members` before a command's first step.
@@ -161,7 +161,7 @@ extension Call {
                 unsafe combination.operation == .union
                 ? gatherUnion(&walk, of: sets)
                 : visitNextResultMembers(&walk, of: combination, sets: sets) {
-                    scratch.members.put($0)
+                    scratch.members.put($0, isNew: true)
                 }
             guard isComplete else { return false }
             walk.isGathered = true
@@ -289,7 +289,8 @@ extension Call {
                     unsafe gatherIntersection(&walk, of: sources, options: combination.options)
                 case .difference:
                     unsafe combination.visitNextOfDifference(&walk, sources: sources) {
-                        scratch.members.put($0.name, score: Self.score($0, of: sources[0]))
+                        scratch.members.put(
+                            $0.name, score: Self.score($0, of: sources[0]), isNew: true)
                     }
                 }
             guard walk.isGathered else { return false }
@@ -416,10 +417,9 @@ extension Call {
         return unsafe walk.visitNext(of: sources) { index, member in
             var score = Self.weightedScore(
                 Self.score(member, of: sources[index]), weight: weights[index])
-            if let before = unsafe scratch.members.members.score(of: member.name) {
-                score = Self.aggregateScores(before, score, using: aggregate)
-            }
-            scratch.members.put(member.name, score: score)
+            let before = unsafe index == 0 ? nil : scratch.members.members.score(of: member.name)
+            if let before { score = Self.aggregateScores(before, score, using: aggregate) }
+            scratch.members.put(member.name, score: score, isNew: before == nil)
         }
     }
 
@@ -441,7 +441,7 @@ extension Call {
                         Self.score(other, of: sources[index]), weight: weights[index]),
                     using: aggregate)
             }
-            scratch.members.put(member.name, score: score)
+            scratch.members.put(member.name, score: score, isNew: true)
         }
     }
 }

@@ -136,7 +136,7 @@ extension Call {
         }
         beginGathering(&walk, .sortedSet)
         let isComplete = unsafe walk.visitNext(ranks, of: members) { member in
-            scratch.members.put(member.name, score: member.score)
+            scratch.members.put(member.name, score: member.score, isNew: true)
         }
         guard isComplete else { return false }
         walk.isGathered = true

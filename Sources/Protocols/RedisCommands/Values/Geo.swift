@@ -182,7 +182,7 @@ extension Call {
         for index in unsafe found.indices {
             let one = unsafe found[index]
             let score = unsafe search.storesDistance ? one.distanceM / search.unitM : one.score
-            unsafe scratch.members.put(one.name.bytes, score: score)
+            unsafe scratch.members.put(one.name.bytes, score: score, isNew: true)
         }
         let event: KeyEvent =
             metadata.command == .geosearchstore ? .geosearchstore : .georadiusstore
