@@ -71,9 +71,9 @@ extension Call {
     ) -> Int {
         guard let range = SortedSetRange(kind, from: first, to: last) else { return 1 }
         var count = unsafe range.ranks(in: members).count
-        // In reverse order, the upper bound comes first.
-        if kind != .rank, let other = SortedSetRange(kind, from: last, to: first) {
-            count = unsafe max(count, other.ranks(in: members).count)
+        // In reverse order, the upper bound comes first. Then the range looks empty.
+        if count == 0, kind != .rank, let other = SortedSetRange(kind, from: last, to: first) {
+            count = unsafe other.ranks(in: members).count
         }
         for index in 4..<max(4, arguments.count - 2) where arguments[index].equalsOption("limit") {
             let limit = RESPNumber.parseInteger(arguments[index + 2]) ?? 0
