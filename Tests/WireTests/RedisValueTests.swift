@@ -64,6 +64,13 @@ import Testing
         #expect(signed.read(text, at: 200) == 0)
     }
 
+    @Test func `a place has the score that Redis gives it`() {
+        let palermo = Geohash.Point(longitude: 13.361389, latitude: 38.115556)
+        #expect(Geohash.score(of: palermo) == 3_479_099_956_230_698)
+        let found = Geohash.point(ofScore: 3_479_099_956_230_698)
+        #expect(found.distance(to: palermo) < 1)
+    }
+
     @Test func `a place is found again in the rectangles around it`() {
         for longitude in stride(from: -180.0, through: 180, by: 7.3) {
             for latitude in stride(from: -85.0, through: 85, by: 5.9) {

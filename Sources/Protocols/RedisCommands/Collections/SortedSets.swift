@@ -280,7 +280,7 @@ extension Call {
 
     // MARK: Adding
 
-    private struct AddOptions {
+    struct AddOptions {
         var onlyNew = false
         var onlyExisting = false
         var onlyGreater = false
@@ -332,15 +332,16 @@ extension Call {
         addSortedSetMembers(options, from: first)
     }
 
-    /// ZADD of one member, without options. A paged set is searched only once, by the edit.
-    private func addSortedSetMember(score: Double) {
+    /// Adds the last argument, without options. A paged set is searched only once, by the edit.
+    func addSortedSetMember(score: Double) {
+        let last = arguments.count - 1
         guard let members = lookUpMembers(arguments[1], .sortedSet) else { return }
-        if !members.isPaged, unsafe members.score(of: arguments[3]) == score {
+        if !members.isPaged, unsafe members.score(of: arguments[last]) == score {
             return replyUnchanged(arguments[1])
         }
         let before = members.count
-        var edits = unsafe MemberEdits(in: editsBuffer(from: 3))
-        edits.put(arguments[3], score: score)
+        var edits = unsafe MemberEdits(in: editsBuffer(from: last))
+        edits.put(arguments[last], score: score)
         guard let count = applyEdits(to: arguments[1], kind: .sortedSet, edits: edits, event: .zadd)
         else { return }
         out.writeInteger(count == before ? 0 : 1)
@@ -353,26 +354,35 @@ extension Call {
     }
 
     private func addSortedSetMembers(_ options: AddOptions, from first: Int) {
-        // Nothing is added unless all scores are numbers.
-        for index in stride(from: first, to: arguments.count, by: 2)
-        where RESPNumber.parseDouble(arguments[index]) == nil {
-            return out.writeError(RedisError.notFloat)
+        addSortedSetMembers(options, from: first, scoreArguments: 1) {
+            RESPNumber.parseDouble(arguments[$0]) ?? fail(RedisError.notFloat)
         }
+    }
+
+    /// Each member follows the `scoreArguments` that give its score. `parseScore` gets the position
+    /// of the first of them, and writes the error if it returns nil.
+    func addSortedSetMembers(
+        _ options: AddOptions, from first: Int, scoreArguments: Int, parseScore: (Int) -> Double?
+    ) {
+        let scoreIndices = stride(from: first, to: arguments.count, by: scoreArguments + 1)
+        // Nothing is added unless all scores are valid.
+        guard let firstScore = parseScore(first) else { return }
+        for index in scoreIndices where index > first && parseScore(index) == nil { return }
         guard let members = lookUpMembers(arguments[1], .sortedSet) else { return }
         if members.isEmpty, options.onlyExisting {
             return options.increments ? out.writeNull() : out.writeInteger(0)
         }
         // A member may be named more than once. Each occurrence sees the score that the previous
         // one set.
-        let isMany = arguments.count - first > 2
+        let isMany = arguments.count - first > scoreArguments + 1
         if isMany { scratch.members.reset(to: .sortedSet, seed: Randomness.uint64()) }
         var edits = unsafe MemberEdits(in: editsBuffer(from: first))
         var added = 0
         var updated = 0
         var result: Double? = nil
-        for index in stride(from: first, to: arguments.count, by: 2) {
-            let name = arguments[index + 1]
-            var score = RESPNumber.parseDouble(arguments[index]) ?? 0
+        for index in scoreIndices {
+            let name = arguments[index + scoreArguments]
+            var score = index == first ? firstScore : parseScore(index) ?? 0
             let before =
                 unsafe (isMany ? scratch.members.members.score(of: name) : nil)
                 ?? members.score(of: name)

@@ -51,31 +51,31 @@ extension Call {
 
     func addGeoMembers() {
         var first = 2
-        var onlyNew = false
-        var onlyExisting = false
+        var options = AddOptions()
         while first < arguments.count {
             let argument = arguments[first]
             if argument.equalsOption("nx") {
-                onlyNew = true
+                options.onlyNew = true
             } else if argument.equalsOption("xx") {
-                onlyExisting = true
-            } else if !argument.equalsOption("ch") {
+                options.onlyExisting = true
+            } else if argument.equalsOption("ch") {
+                options.countsChanges = true
+            } else {
                 break
             }
             first += 1
         }
-        guard (arguments.count - first) % 3 == 0, !(onlyNew && onlyExisting) else {
-            return out.writeError(RedisError.syntax)
+        guard arguments.count > first, (arguments.count - first) % 3 == 0,
+            !(options.onlyNew && options.onlyExisting)
+        else { return out.writeError(RedisError.syntax) }
+        func parseScore(at index: Int) -> Double? {
+            parseGeoPoint(at: index).map(Geohash.score(of:))
         }
-        // GEOADD runs as the equivalent ZADD.
-        var added = [Array("zadd".utf8)]
-        for index in 1..<first { added.append(Array(arguments[index])) }
-        for index in stride(from: first, to: arguments.count, by: 3) {
-            guard let point = parseGeoPoint(at: index) else { return }
-            added.append(Array("\(UInt64(Geohash.score(of: point)))".utf8))
-            added.append(Array(arguments[index + 2]))
+        if arguments.count > 5 {
+            addSortedSetMembers(options, from: first, scoreArguments: 2) { parseScore(at: $0) }
+        } else if let score = parseScore(at: first) {
+            addSortedSetMember(score: score)
         }
-        PackedCommand(added).withArguments { withArguments($0).addSortedSetMembers() }
     }
 
     func replyWithGeoPositions() {

@@ -83,21 +83,30 @@ public struct Geohash: Equatable, Sendable {
 
     private init(bits: UInt64, steps: Int) {
         self.steps = steps
-        x = 0
-        y = 0
-        for step in 0..<32 {
-            x |= (bits >> UInt64(2 * step + 1) & 1) << UInt64(step)
-            y |= (bits >> UInt64(2 * step) & 1) << UInt64(step)
-        }
+        x = Self.evenBits(of: bits >> 1)
+        y = Self.evenBits(of: bits)
     }
 
-    var bits: UInt64 {
-        var bits: UInt64 = 0
-        for step in 0..<32 {
-            bits |= (x >> UInt64(step) & 1) << UInt64(2 * step + 1)
-            bits |= (y >> UInt64(step) & 1) << UInt64(2 * step)
-        }
-        return bits
+    var bits: UInt64 { Self.spreadToEvenBits(x) << 1 | Self.spreadToEvenBits(y) }
+
+    /// Packs every second bit into the lower half. Each step joins neighbouring groups of bits.
+    private static func evenBits(of bits: UInt64) -> UInt64 {
+        var bits = bits & 0x5555_5555_5555_5555
+        bits = (bits | bits >> 1) & 0x3333_3333_3333_3333
+        bits = (bits | bits >> 2) & 0x0F0F_0F0F_0F0F_0F0F
+        bits = (bits | bits >> 4) & 0x00FF_00FF_00FF_00FF
+        bits = (bits | bits >> 8) & 0x0000_FFFF_0000_FFFF
+        return (bits | bits >> 16) & 0xFFFF_FFFF
+    }
+
+    /// The inverse of `evenBits`.
+    private static func spreadToEvenBits(_ half: UInt64) -> UInt64 {
+        var bits = half & 0xFFFF_FFFF
+        bits = (bits | bits << 16) & 0x0000_FFFF_0000_FFFF
+        bits = (bits | bits << 8) & 0x00FF_00FF_00FF_00FF
+        bits = (bits | bits << 4) & 0x0F0F_0F0F_0F0F_0F0F
+        bits = (bits | bits << 2) & 0x3333_3333_3333_3333
+        return (bits | bits << 1) & 0x5555_5555_5555_5555
     }
 
     /// The half-open range of scores of all locations in this rectangle.
