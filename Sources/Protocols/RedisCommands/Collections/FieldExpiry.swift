@@ -148,7 +148,8 @@ extension Call {
             if addresses.contains(address) { return endMs.map(decide) ?? .missing }
             let reply = decide(field.expiresAtMs)
             guard reply == .changed || reply == .deleted else { return reply }
-            addresses.insert(address)
+            // No field follows the last one, so a command with one field fills no set.
+            if index + 1 < indices.upperBound { addresses.insert(address) }
             unsafe chosen.append((field.name.unsafeBuffer, field.value.unsafeBuffer))
             bytes += MemberEdits.bytesMax(
                 name: field.name.count, value: endMs == nil ? 0 : field.value.count)
