@@ -24,7 +24,12 @@ public struct ConsumerGroup {
             self.entriesRead = entriesRead
         }
 
-        var member: [UInt8] { [Part.position] + lastID.packed + (entriesRead ?? -1).packed }
+        var member: [UInt8] {
+            var member = MemberName(Part.position)
+            member.append(lastID)
+            member.append(entriesRead ?? -1)
+            return member.bytes
+        }
     }
 
     public struct Consumer: Equatable, Sendable {
@@ -40,7 +45,10 @@ public struct ConsumerGroup {
         }
 
         var member: [UInt8] {
-            Part.encode(Part.consumer, name: name) + seenMs.packed + activeMs.packed
+            var member = MemberName(Part.consumer, consumer: name)
+            member.append(seenMs)
+            member.append(activeMs)
+            return member.bytes
         }
     }
 
@@ -59,10 +67,19 @@ public struct ConsumerGroup {
         }
 
         var member: [UInt8] {
-            let numbers = deliveredMs.packed + deliveries.packed
-            return [Part.pending] + id.packed + numbers + consumer
+            var member = MemberName(Part.pending, spareBytes: consumer.count)
+            member.append(id)
+            member.append(deliveredMs)
+            member.append(deliveries)
+            member.bytes += consumer
+            return member.bytes
         }
-        var ownedMember: [UInt8] { Part.encode(Part.owned, name: consumer) + id.packed }
+
+        var ownedMember: [UInt8] {
+            var member = MemberName(Part.owned, consumer: consumer)
+            member.append(id)
+            return member.bytes
+        }
     }
 
     private enum Part {
@@ -70,15 +87,39 @@ public struct ConsumerGroup {
         static let consumer: UInt8 = 1
         static let pending: UInt8 = 2
         static let owned: UInt8 = 3
+    }
 
-        static func encode(_ part: UInt8, name: [UInt8]) -> [UInt8] {
-            var bytes = [part]
-            bytes.reserveCapacity(name.count + 20)
+    /// Builds a member, or the beginning of one, in a single allocation.
+    private struct MemberName {
+        /// The part, and up to four numbers.
+        private static let fixedBytesMax = 33
+
+        var bytes: [UInt8] = []
+
+        init(_ part: UInt8, spareBytes: Int = 0) {
+            bytes.reserveCapacity(Self.fixedBytesMax + spareBytes)
+            bytes.append(part)
+        }
+
+        init(_ part: UInt8, consumer name: [UInt8]) {
+            self.init(part, spareBytes: name.count)
             for byte in name {
                 bytes.append(byte)
                 if byte == 0 { bytes.append(1) }
             }
-            return bytes + [0, 0]
+            bytes.append(0)
+            bytes.append(0)
+        }
+
+        mutating func append(_ number: Int64) {
+            for index in 0..<8 {
+                bytes.append(UInt8(truncatingIfNeeded: number >> (56 - 8 * index)))
+            }
+        }
+
+        mutating func append(_ id: LogID) {
+            append(Int64(bitPattern: id.ms))
+            append(Int64(bitPattern: id.sequence))
         }
     }
 
@@ -87,7 +128,17 @@ public struct ConsumerGroup {
     /// The log's side record that lists its groups, as a sorted set of their names.
     public static var directoryName: [UInt8] { [UInt8(ascii: "G")] }
     /// The name of a group's side record.
-    public static func sideRecordName(for group: [UInt8]) -> [UInt8] { [UInt8(ascii: "g")] + group }
+    public static func sideRecordName(for group: RawSpan) -> [UInt8] {
+        var name: [UInt8] = []
+        name.reserveCapacity(1 + group.count)
+        name.append(UInt8(ascii: "g"))
+        name.append(bytes: group)
+        return name
+    }
+
+    public static func sideRecordName(for group: [UInt8]) -> [UInt8] {
+        sideRecordName(for: group.bytes)
+    }
 
     private let members: Members
 
@@ -97,9 +148,9 @@ public struct ConsumerGroup {
 
     @unsafe
     public var position: Position {
-        let member = unsafe Array(members.member(at: 0).name)
-        let read = Int64(packed: member.suffix(8))
-        return Position(lastID: LogID(packed: member[1...]), entriesRead: read < 0 ? nil : read)
+        let member = unsafe members.member(at: 0).name
+        let read = member.number(at: 17)
+        return Position(lastID: member.logID(at: 1), entriesRead: read < 0 ? nil : read)
     }
 
     // MARK: Consumers
@@ -109,8 +160,8 @@ public struct ConsumerGroup {
 
     @unsafe
     public func consumer(named name: [UInt8]) -> Consumer? {
-        unsafe firstMember(withPrefix: Part.encode(Part.consumer, name: name)).map(
-            Self.decodeConsumer)
+        let prefix = MemberName(Part.consumer, consumer: name).bytes
+        return unsafe decodeMember(withPrefix: prefix, using: Self.decodeConsumer)
     }
 
     /// In the order of their names.
@@ -118,28 +169,30 @@ public struct ConsumerGroup {
     public var consumers: [Consumer] {
         var all: [Consumer] = []
         unsafe members.forEach(1..<lowerBound(of: [Part.pending])) {
-            all.append(Self.decodeConsumer(Array($0.name)))
+            all.append(Self.decodeConsumer($0.name))
         }
         return all
     }
 
-    private static func decodeConsumer(_ member: [UInt8]) -> Consumer {
+    private static func decodeConsumer(_ member: RawSpan) -> Consumer {
         var name: [UInt8] = []
+        name.reserveCapacity(member.count)
         var at = 1
         while member[at] != 0 || member[at + 1] != 0 {
             name.append(member[at])
             at += member[at] == 0 ? 2 : 1
         }
         return Consumer(
-            name: name, seenMs: Int64(packed: member.suffix(16)),
-            activeMs: Int64(packed: member.suffix(8)))
+            name: name, seenMs: member.number(at: at + 2), activeMs: member.number(at: at + 10))
     }
 
     // MARK: Pending entries
 
     @unsafe
     public func pendingEntry(_ id: LogID) -> Pending? {
-        unsafe firstMember(withPrefix: [Part.pending] + id.packed).map(Self.decodePending)
+        var prefix = MemberName(Part.pending)
+        prefix.append(id)
+        return unsafe decodeMember(withPrefix: prefix.bytes, using: Self.decodePending)
     }
 
     /// Where the pending entries between two ids are, of one consumer or of all.
@@ -147,10 +200,14 @@ public struct ConsumerGroup {
     public func pendingRanks(
         of consumer: [UInt8]? = nil, from first: LogID = .zero, through last: LogID = .max
     ) -> Range<Int> {
-        let prefix = consumer.map { Part.encode(Part.owned, name: $0) } ?? [Part.pending]
-        let start = unsafe lowerBound(of: prefix + first.packed)
+        var low = consumer.map { MemberName(Part.owned, consumer: $0) } ?? MemberName(Part.pending)
+        var high = low
+        low.append(first)
+        high.append(last)
         // In a member, the id is followed by nothing, or by a time that is not negative.
-        return unsafe start..<max(start, lowerBound(of: prefix + last.packed + [0xFF]))
+        high.bytes.append(0xFF)
+        let start = unsafe lowerBound(of: low.bytes)
+        return unsafe start..<max(start, lowerBound(of: high.bytes))
     }
 
     /// Passes pending entries to `body` in the order of their ids, until it returns false.
@@ -161,20 +218,20 @@ public struct ConsumerGroup {
         while shouldContinue, !rest.isEmpty {
             unsafe members.forEach(rest.prefix(64)) {
                 guard shouldContinue else { return }
-                let member = Array($0.name)
+                let member = $0.name
                 let found =
                     unsafe member[0] == Part.pending
-                    ? Self.decodePending(member) : pendingEntry(LogID(packed: member.suffix(16)))
+                    ? Self.decodePending(member) : pendingEntry(member.logID(at: member.count - 16))
                 if let found { shouldContinue = body(found) }
             }
             rest = rest.dropFirst(64)
         }
     }
 
-    private static func decodePending(_ member: [UInt8]) -> Pending {
+    private static func decodePending(_ member: RawSpan) -> Pending {
         Pending(
-            id: LogID(packed: member[1...]), consumer: Array(member[33...]),
-            deliveredMs: Int64(packed: member[17...]), deliveries: Int64(packed: member[25...]))
+            id: member.logID(at: 1), consumer: Array(member.extracting(33...)),
+            deliveredMs: member.number(at: 17), deliveries: member.number(at: 25))
     }
 
     // MARK: Searching
@@ -183,17 +240,28 @@ public struct ConsumerGroup {
         unsafe members.count(before: name.bytes, inclusive: false)
     }
 
-    @unsafe private func firstMember(withPrefix prefix: [UInt8]) -> [UInt8]? {
-        let rank = unsafe lowerBound(of: prefix)
-        guard rank < members.count else { return nil }
-        let member = unsafe Array(members.member(at: rank).name)
-        return member.starts(with: prefix) ? member : nil
+    @unsafe private func decodeMember<Decoded>(
+        withPrefix prefix: [UInt8], using decode: (RawSpan) -> Decoded
+    ) -> Decoded? {
+        guard let member = unsafe members.firstMember(from: prefix.bytes) else { return nil }
+        return member.name.begins(with: prefix.bytes) ? decode(member.name) : nil
+    }
+}
+
+extension RawSpan {
+    fileprivate func number(at offset: Int) -> Int64 { Int64(bigEndian: integer(at: offset)) }
+
+    fileprivate func logID(at offset: Int) -> LogID {
+        LogID(UInt64(bigEndian: integer(at: offset)), UInt64(bigEndian: integer(at: offset + 8)))
     }
 }
 
 /// Changes to a group's record, or to the directory of groups. nil stands for a part that is new, or
 /// that goes.
 public struct GroupEdits {
+    /// Enough for the delivery of one entry, so that the usual command allocates once.
+    private static let firstCapacity = 512
+
     public private(set) var bytes: [UInt8] = []
 
     public init() {}
@@ -219,6 +287,7 @@ public struct GroupEdits {
     }
 
     private mutating func appendEdit(_ member: [UInt8], isRemoval: Bool) {
+        if bytes.isEmpty { bytes.reserveCapacity(Self.firstCapacity) }
         let bytesMax = MemberEdits.bytesMax(name: member.count)
         unsafe withUnsafeTemporaryAllocation(byteCount: bytesMax, alignment: 8) { buffer in
             var edits = unsafe MemberEdits(in: buffer)

@@ -16,9 +16,9 @@ extension Call {
         _ edits: consuming GroupEdits, to group: ConsumerGroup, at index: Int, keyAt key: Int,
         isActive: Bool
     ) -> Bool {
-        let old = unsafe group.consumer(named: argumentBytes(at: index + 1))
-        var new =
-            old ?? ConsumerGroup.Consumer(name: argumentBytes(at: index + 1), seenMs: store.wallMs)
+        let name = argumentBytes(at: index + 1)
+        let old = unsafe group.consumer(named: name)
+        var new = old ?? ConsumerGroup.Consumer(name: name, seenMs: store.wallMs)
         if !edits.bytes.isEmpty || new.seenMs <= store.wallMs - Self.seenEveryMs {
             new.seenMs = store.wallMs
         }
@@ -54,7 +54,8 @@ extension Call {
                 ranks ?? 0..<0, of: group, log: log, budget: budget, edits: &edits)
         } else {
             guard let counts = unsafe streamCounts(of: log) else { return nil }
-            var position = unsafe group.position
+            let before = unsafe group.position
+            var position = before
             // After XGROUP SETID, entries ahead of the group may be pending already.
             let mayBePending = unsafe !group.pendingRanks(from: position.lastID.next ?? .max)
                 .isEmpty
@@ -65,7 +66,7 @@ extension Call {
                 let new = Pending(id: id, consumer: consumer, deliveredMs: store.wallMs)
                 unsafe edits.replace(mayBePending ? group.pendingEntry(id) : nil, with: new)
             }
-            unsafe edits.replace(group.position, with: position)
+            edits.replace(before, with: position)
         }
         guard let count else { return nil }
         let isActive = count > 0 && pendingAfter == nil
@@ -115,17 +116,19 @@ extension Call {
         let found = lookUpStreamForWrite(at: 1)
         if case .refused = found { return }
         guard case .log(let log) = found,
-            let group = unsafe findGroup(named: argumentBytes(at: 2), of: log)
+            let group = unsafe findGroup(at: 2, of: log)
         else {
             return out.writeInteger(0)
         }
         guard let ids = parseStreamIDs(from: 3) else { return }
         var edits = GroupEdits()
-        let pending = (ids.count == 1 ? ids : Array(Set(ids))).compactMap {
-            unsafe group.pendingEntry($0)
+        var count = 0
+        for id in ids.count == 1 ? ids : Array(Set(ids)) {
+            guard let pending = unsafe group.pendingEntry(id) else { continue }
+            edits.replace(pending, with: nil)
+            count += 1
         }
-        for one in pending { edits.replace(one, with: nil) }
-        out.writeInteger(pending.count)
+        out.writeInteger(count)
         _ = applyGroupEdits(edits, groupAt: 2, keyAt: 1)
     }
 

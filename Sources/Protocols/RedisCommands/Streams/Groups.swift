@@ -23,7 +23,9 @@ extension Call {
         return unsafe Members(record.value)
     }
 
-    func findGroup(named name: [UInt8], of log: Log) -> ConsumerGroup? {
+    /// The group that an argument names.
+    func findGroup(at index: Int, of log: Log) -> ConsumerGroup? {
+        let name = arguments[index]
         guard name.count <= ConsumerGroup.nameBytesMax else { return nil }
         return unsafe sideRecord(named: ConsumerGroup.sideRecordName(for: name), of: log).map {
             ConsumerGroup($0)
@@ -39,7 +41,7 @@ extension Call {
     {
         if case .refused = found { return nil }
         if case .log(let log) = found,
-            let group = unsafe findGroup(named: argumentBytes(at: index), of: log)
+            let group = unsafe findGroup(at: index, of: log)
         {
             return unsafe (log, group)
         }
@@ -77,7 +79,7 @@ extension Call {
         }
         if edits.bytes.isEmpty { return true }
         return changeSideRecord(
-            ConsumerGroup.sideRecordName(for: argumentBytes(at: index)), edits: edits, keyAt: key)
+            ConsumerGroup.sideRecordName(for: arguments[index]), edits: edits, keyAt: key)
     }
 
     /// Without `edits`, the side record is deleted.
@@ -129,10 +131,10 @@ extension Call {
             out.writeOK()
         } else if isOption(at: 1, "createconsumer") {
             guard validateGroupOrConsumerName(at: 4) else { return }
-            guard unsafe group.consumer(named: argumentBytes(at: 4)) == nil else {
+            let consumer = ConsumerGroup.Consumer(name: argumentBytes(at: 4), seenMs: store.wallMs)
+            guard unsafe group.consumer(named: consumer.name) == nil else {
                 return out.writeInteger(0)
             }
-            let consumer = ConsumerGroup.Consumer(name: argumentBytes(at: 4), seenMs: store.wallMs)
             edits.replace(nil, with: consumer)
             event = .xgroupCreateConsumer
             out.writeInteger(1)
@@ -205,7 +207,7 @@ extension Call {
             return refuseWrite(.unwritable)
         }
         if let log = unsafe log {
-            guard unsafe findGroup(named: name, of: log) == nil else {
+            guard unsafe findGroup(at: 3, of: log) == nil else {
                 return out.writeError("BUSYGROUP Consumer Group name already exists")
             }
             guard unsafe groupCount(of: log) < Self.groupsMax else {
@@ -240,7 +242,7 @@ extension Call {
     private func destroyGroup(in found: FoundStream) {
         guard case .log(let log) = found else { return }
         let name = argumentBytes(at: 3)
-        guard unsafe findGroup(named: name, of: log) != nil else { return out.writeInteger(0) }
+        guard unsafe findGroup(at: 3, of: log) != nil else { return out.writeInteger(0) }
         guard changeSideRecord(ConsumerGroup.sideRecordName(for: name), edits: nil, keyAt: 2) else {
             return
         }

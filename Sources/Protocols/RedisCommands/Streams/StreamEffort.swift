@@ -18,9 +18,10 @@ extension Call {
         }
         // Parsing may write an error, which is not the reply yet.
         let call = discardingReply()
-        let group =
-            unsafe index + 1 < arguments.count
-            ? findGroup(named: argumentBytes(at: index + 1), of: log) : nil
+        // Most estimates need no group, so it is looked up only on demand.
+        var group: ConsumerGroup? {
+            unsafe index + 1 < arguments.count ? findGroup(at: index + 1, of: log) : nil
+        }
         switch metadata.command {
         case .xrange, .xrevrange:
             guard let (ids, count) = call.parseStreamRangeOptions() else { return 1 }
@@ -85,9 +86,7 @@ extension Call {
         var effort = 1
         for index in read.keys {
             guard let log = unsafe uncheckedStream(at: index) else { continue }
-            let group =
-                unsafe read.group > 0
-                ? findGroup(named: argumentBytes(at: read.group), of: log) : nil
+            let group = unsafe read.group > 0 ? findGroup(at: read.group, of: log) : nil
             let id = LogID(arguments[index + read.keys.count])
             var count = min(limit, group?.memberCount ?? 1)
             var after = id
