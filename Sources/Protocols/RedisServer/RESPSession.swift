@@ -187,17 +187,17 @@ struct CommandQueue {
     mutating func append(
         _ metadata: CommandMetadata, context: RESPContext, arguments command: RESPArguments
     ) -> Bool {
-        let size = command.packedBytes + MemoryLayout<Entry>.stride
+        let packedBytes = command.packedBytes
+        let size = packedBytes + MemoryLayout<Entry>.stride
         // Reserves twice the size, because the array grows by doubling.
         if let held, !held.tryGrow(by: 2 * size) { return false }
-        if !currentBlock.isEmpty, 8 * currentBlock.count + command.packedBytes > Self.blockBytesMax
-        {
+        if !currentBlock.isEmpty, 8 * currentBlock.count + packedBytes > Self.blockBytesMax {
             fullBlocks.append(currentBlock)
             currentBlock = []
         }
-        bytes += command.packedBytes
+        bytes += packedBytes
         let offset = currentBlock.count
-        currentBlock.append(contentsOf: repeatElement(0, count: command.packedBytes / 8))
+        currentBlock.append(contentsOf: repeatElement(0, count: packedBytes / 8))
         unsafe currentBlock.withUnsafeMutableBytes { buffer in
             unsafe command.pack(to: buffer.baseAddress.unsafelyUnwrapped + offset * 8)
         }
@@ -230,18 +230,36 @@ struct CommandQueue {
         command.capacity + 16 * command.argumentCount
     }
 
-    /// Passes the arguments of a queued command to `body`. They are valid only during the call.
-    func withArguments<Result>(at entryIndex: Int, _ body: (RESPArguments) -> Result) -> Result {
-        switch entries[entryIndex].location {
-        case .adopted(let index):
-            let command = adopted[index]
-            return withExtendedLifetime(command) { unsafe body(command.arguments) }
-        case .packed(let index, let offset):
-            let block = index < fullBlocks.count ? fullBlocks[index] : currentBlock
-            return unsafe block.withUnsafeBytes { buffer in
-                body(unsafe RESPArguments(packed: buffer.baseAddress.unsafelyUnwrapped + offset))
+    /// The memory that holds the arguments of one command. It is cheaper to keep than the queue.
+    enum StoredArguments {
+        case packed(block: [UInt64], offset: Int)
+        case adopted(ArrivingCommand)
+
+        /// Passes the arguments to `body`. They are valid only during the call.
+        func withArguments<Result>(_ body: (RESPArguments) -> Result) -> Result {
+            switch self {
+            case .adopted(let command):
+                return withExtendedLifetime(command) { unsafe body(command.arguments) }
+            case .packed(let block, let offset):
+                return unsafe block.withUnsafeBytes { bytes in
+                    body(unsafe RESPArguments(packed: bytes.baseAddress.unsafelyUnwrapped + offset))
+                }
             }
         }
+    }
+
+    func storedArguments(at entryIndex: Int) -> StoredArguments {
+        switch entries[entryIndex].location {
+        case .adopted(let index): .adopted(adopted[index])
+        case .packed(let index, let offset):
+            .packed(
+                block: index < fullBlocks.count ? fullBlocks[index] : currentBlock, offset: offset)
+        }
+    }
+
+    /// Passes the arguments of a queued command to `body`. They are valid only during the call.
+    func withArguments<Result>(at entryIndex: Int, _ body: (RESPArguments) -> Result) -> Result {
+        storedArguments(at: entryIndex).withArguments(body)
     }
 }
 

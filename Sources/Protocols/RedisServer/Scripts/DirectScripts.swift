@@ -64,7 +64,7 @@ enum DirectScripts {
             shard[.redis].machines.release(run.machine)
             Blocking.serveBlockedClients(on: &shard)
         } else {
-            run.unhandled = event
+            run.phase = .handedOver(event)
             var queue = CommandQueue()
             queue.append(metadata, context: context, arguments: arguments)
             let lockSet =

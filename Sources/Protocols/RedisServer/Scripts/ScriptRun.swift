@@ -6,6 +6,17 @@ import Wire
 
 /// One execution of a script, either direct (without locks) or as a command of a transaction.
 final class ScriptRun {
+    /// Where a script in a transaction has stopped.
+    enum Phase {
+        /// Its time slice is over.
+        case paused
+        /// This event stopped a direct run. The transaction that takes over handles it first.
+        case handedOver(ScriptMachine.Event)
+        /// It has called a command, which is not sent in full yet.
+        case sending(CommandMetadata)
+        case awaitingReply
+    }
+
     let machine: ScriptMachine
     let text: ScriptText
     let mayWrite: Bool
@@ -15,11 +26,7 @@ final class ScriptRun {
     /// The slot of the declared keys, if their table is spread.
     var slot: SpreadKeys.TableSlot? = nil
     let startedMs: UInt64
-    /// The command that the script waits for, and whether it has been sent.
-    var pendingCommand: CommandMetadata? = nil
-    var isSent = false
-    /// The event that stopped a direct run. The transaction that takes over handles it first.
-    var unhandled: ScriptMachine.Event? = nil
+    var phase = Phase.paused
 
     private let shared: Immortal<SharedRedisState>
     private let kills: Int

@@ -231,27 +231,26 @@ enum Scripting {
         guard transaction.pending == 0 else { return false }
         let run: ScriptRun
         var event: ScriptMachine.Event
-        if let begun = transaction.script, let unhandled = begun.unhandled.take() {
+        if let begun = transaction.script {
             run = begun
-            event = unhandled
-        } else if let begun = transaction.script {
-            run = begun
-            if let metadata = run.pendingCommand, !run.isSent {
-                run.isSent = sendCommand(
-                    metadata, of: run, in: transaction, at: commandIndex, on: &shard)
+            switch run.phase {
+            case .handedOver(let unhandled): event = unhandled
+            case .sending(let metadata):
+                sendCommand(metadata, of: run, in: transaction, at: commandIndex, on: &shard)
                 return false
+            case let phase:
+                var reply: [UInt8]?
+                if case .awaitingReply = phase {
+                    reply = takeReply(from: transaction, at: commandIndex)
+                }
+                if let reason = run.reasonToAbort(
+                    entry.metadata.command, arguments, atMs: shard.turn.nowMs)
+                {
+                    return abortScript(transaction, at: commandIndex, reason: reason)
+                }
+                run.machine.beginSlice()
+                event = reply.map { run.machine.resume(reply: $0) } ?? run.machine.resume()
             }
-            let reply =
-                run.pendingCommand == nil ? nil : takeReply(from: transaction, at: commandIndex)
-            if let reason = run.reasonToAbort(
-                entry.metadata.command, arguments, atMs: shard.turn.nowMs)
-            {
-                return abortScript(transaction, at: commandIndex, reason: reason)
-            }
-            run.pendingCommand = nil
-            run.isSent = false
-            run.machine.beginSlice()
-            event = reply.map { run.machine.resume(reply: $0) } ?? run.machine.resume()
         } else {
             guard
                 let begun = beginScript(
@@ -280,16 +279,16 @@ enum Scripting {
                             ofScript: ticket, metadata: metadata, arguments: run.machine.arguments,
                             on: &shard)
                     }
-                    run.pendingCommand = metadata
-                    run.isSent = sendCommand(
-                        metadata, of: run, in: transaction, at: commandIndex, on: &shard)
+                    sendCommand(metadata, of: run, in: transaction, at: commandIndex, on: &shard)
                     return false
                 case .reply(let reply): event = run.machine.resume(reply: reply)
                 case nil:
                     restartWithAllLocks(transaction, on: &shard)
                     return false
                 }
-            case .yielded: return false
+            case .yielded:
+                run.phase = .paused
+                return false
             case .outOfClientMemory:
                 return abortScript(
                     transaction, at: commandIndex, reason: RedisError.outOfClientMemory)
@@ -514,11 +513,11 @@ enum Scripting {
         return .command(metadata)
     }
 
-    /// Sends the script's command, or the next part of it. False: sending must continue later.
+    /// Sends the script's command, or the next part of it.
     private static func sendCommand(
         _ metadata: CommandMetadata, of run: ScriptRun, in transaction: RESPTransaction,
         at commandIndex: Int, on shard: inout Shard
-    ) -> Bool {
+    ) {
         let arguments = unsafe run.machine.arguments
         var context = run.context
         context.version = run.machine.version
@@ -527,14 +526,15 @@ enum Scripting {
             transaction.hasBegunWriting = true
         }
         let entry = CommandQueue.Entry(metadata: metadata, context: context)
-        if KeyBatches.needsBatches(metadata, arguments) {
-            return KeyBatches.continueBatches(
+        let isSent =
+            KeyBatches.needsBatches(metadata, arguments)
+            ? KeyBatches.continueBatches(
                 transaction, at: commandIndex, entry: entry, context: context, arguments: arguments,
                 on: &shard)
-        }
-        return Coordinator.routeCommand(
-            transaction, at: commandIndex, entry: entry, context: context, arguments: arguments,
-            on: &shard)
+            : Coordinator.routeCommand(
+                transaction, at: commandIndex, entry: entry, context: context, arguments: arguments,
+                on: &shard)
+        run.phase = isSent ? .awaitingReply : .sending(metadata)
     }
 
     /// Takes the reply to the script's command, and releases its client memory.
@@ -542,9 +542,9 @@ enum Scripting {
         -> [UInt8]
     {
         let held = transaction.heldReplies
-        var reply = transaction.replies[commandIndex]
-        transaction.replies[commandIndex] = []
-        if let long = transaction.longReplies.removeValue(forKey: commandIndex) {
+        var reply = exchange(&transaction.replies[commandIndex], with: [])
+        // A long reply leaves the short one empty.
+        if reply.isEmpty, let long = transaction.longReplies.removeValue(forKey: commandIndex) {
             reply =
                 long.flattened(heldBy: held, isNeeded: false) ?? RESPTransaction.outOfClientMemory
         }

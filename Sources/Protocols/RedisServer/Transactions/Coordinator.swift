@@ -499,12 +499,12 @@ enum Coordinator {
         sending: while transaction.next < count {
             let commandIndex = transaction.next
             let entry = transaction.queue.entries[commandIndex]
-            let queue = transaction.queue
             var isDone = true
             if let refusal = midwayRefusal(transaction, entry.metadata, on: &shard) {
                 transaction.replies[commandIndex] = RESPText.error(refusal)
             } else {
-                isDone = queue.withArguments(at: commandIndex) {
+                let stored = transaction.queue.storedArguments(at: commandIndex)
+                isDone = stored.withArguments {
                     sendCommand(
                         transaction, at: commandIndex, entry: entry, arguments: $0, on: &shard)
                 }
