@@ -142,8 +142,7 @@ let package = Package(
         module("Sources/Core/Wire", ["Safety", "CBytes"], alwaysOptimised),
         module("Sources/Core/Keyspace", ["Safety", "CBytes"], alwaysOptimised),
         module(
-            "Sources/Core/Journal", ["Safety", "Keyspace", "CBytes", "CZstd"], small,
-            links: ["zstd"]),
+            "Sources/Core/Journal", ["Safety", "Keyspace", "CBytes", "CZstd"], links: ["zstd"]),
         module(
             "Sources/Core/Identity", ["Safety", "COpenSSL", "Wire"], small, links: ["crypto"]),
         module("Sources/Core/TLS", ["Safety", "COpenSSL"], small, links: openSSL),

@@ -76,6 +76,7 @@ struct BlockDecoder {
     private var names: [Name] = []
     private var types: [Name] = []
     private var owners: [OwnerID] = []
+    private var words = WordDecoder()
 
     /// The location of a table name or a content type in the block.
     private struct Name {
@@ -108,7 +109,7 @@ struct BlockDecoder {
         var valuesEnd = size
         let isCoded = block.integer(at: 6, as: UInt16.self) == SnapshotBlock.Coding.words
         if isCoded {
-            guard let bytes = Self.decodeWords(block, from: keysEnd, columns, into: &values)
+            guard let bytes = decodeWords(block, from: keysEnd, columns, into: &values)
             else { return false }
             valueAt = 0
             valuesEnd = bytes
@@ -135,7 +136,8 @@ struct BlockDecoder {
             guard keyAt + keyCount <= keysEnd, valueAt + valueCount <= valuesEnd,
                 keyCount <= Key.bytesMax
             else { return false }
-            unsafe record.key = block.slice(at: keyAt, count: keyCount).unsafeBuffer
+            let key = block.slice(at: keyAt, count: keyCount)
+            unsafe record.key = key.unsafeBuffer
             unsafe record.value = allValues.slice(at: valueAt, count: valueCount).unsafeBuffer
             var kind = flags & SnapshotBlock.Flag.kinds
             if kind == SnapshotBlock.Flag.kinds, valueCount > 0 { kind = allValues[valueAt] & 15 }
@@ -175,9 +177,7 @@ struct BlockDecoder {
                     block, in: columns.index, count: replicated, row: replicatedAt, width: 8)
                 replicatedAt += 1
             }
-            if withSlots {
-                record.slot = unsafe Slot.forKey(record.key.bytes, offset: names[table].offset)
-            }
+            if withSlots { record.slot = Slot.forKey(key, offset: names[table].offset) }
             body(record)
         }
         return valueAt == valuesEnd && keyAt == keysEnd
@@ -185,7 +185,7 @@ struct BlockDecoder {
 
     /// Reads a row's table, owner, stamp and version into the record. Returns the index of its
     /// table in `names`, or nil if the row names an unknown table or owner.
-    @inline(__always)
+    @inline(always)
     private func readMetadata(
         ofRow row: Int, count: Int, in block: RawSpan, columns: ColumnLayout,
         into record: inout JournalRecord
@@ -214,7 +214,7 @@ struct BlockDecoder {
 
     /// Decodes values that are coded as words into `values`. Returns their bytes, or nil if they are
     /// corrupt.
-    private static func decodeWords(
+    private mutating func decodeWords(
         _ block: RawSpan, from start: Int, _ columns: ColumnLayout, into values: inout Scratch
     ) -> Int? {
         var bytes = 0
@@ -224,9 +224,8 @@ struct BlockDecoder {
                     block, in: columns.valueCount, count: columns.count, row: row, width: 4))
         }
         guard bytes <= WordCoding.bytesMax else { return nil }
-        values.ensureCapacity(bytes)
-        let isWhole = unsafe WordCoding.decode(
-            block.extracting(droppingFirst: start), into: values.base, size: bytes)
+        let isWhole = words.decode(
+            block.extracting(droppingFirst: start), into: &values, size: bytes)
         return isWhole ? bytes : nil
     }
 
@@ -274,7 +273,7 @@ struct BlockDecoder {
 }
 
 /// Reads a number of `width` bytes out of a column's planes.
-@inline(__always)
+@inline(always)
 private func readCell(
     _ block: RawSpan, in column: Int, count: Int, row: Int, width: Int
 ) -> UInt64 {
@@ -282,7 +281,7 @@ private func readCell(
     var at = column + row
     for plane in 0..<width {
         value |= UInt64(block[at]) << UInt64(plane * 8)
-        at += count
+        at &+= count
     }
     return value
 }

@@ -14,13 +14,14 @@ import Safety
 /// 0xFF, byte         a byte from 0x80 on
 /// ```
 ///
-/// A word is two letters of ASCII or more, with the space that follows.
+/// A word is two letters of ASCII or more, with the space that follows. `WordDecoder` reads
+/// this coding.
 struct WordCoding: ~Copyable {
     /// Larger input is usually a single value and not text.
     static let bytesMax = 1 << 20
     static let shortWords = 96
     static let wordsMax = shortWords + 31 * 256
-    fileprivate static let wordBytesMax = 32
+    static let wordBytesMax = 32
     /// Rarer words cost more in the list than they save.
     private static let countMin: UInt32 = 4
     private static let slotsMax = 1 << 14
@@ -189,145 +190,5 @@ struct WordCoding: ~Copyable {
         }
         output.put(UInt32(to - countAt - 4), at: countAt)
         return to < size - size / 8 ? to : nil
-    }
-
-    // MARK: Decoding
-
-    /// Turns coded bytes back into exactly `size` bytes at `out`; false when they are invalid or
-    /// decode to another size.
-    static func decode(_ coded: RawSpan, into out: UnsafeMutableRawPointer, size: Int) -> Bool {
-        guard coded.count >= 6 else { return false }
-        let words = Int(coded.integer(at: 0, as: UInt16.self))
-        guard words <= wordsMax, 2 + words + 4 <= coded.count else { return false }
-        var textBytes = 0
-        for number in 0..<words {
-            let count = Int(coded[2 + number])
-            guard count > 0, count <= wordBytesMax else { return false }
-            textBytes += count
-        }
-        let textAt = 2 + words
-        let codesAt = textAt + textBytes + 4
-        guard codesAt <= coded.count,
-            Int(coded.integer(at: codesAt - 4, as: UInt32.self)) == coded.count - codesAt
-        else { return false }
-        let tableBytes = unsafe DecodingTable.bytes + textBytes + wordBytesMax
-        return unsafe withUnsafeTemporaryAllocation(byteCount: tableBytes, alignment: 16) {
-            memory in
-            let table = unsafe DecodingTable(
-                in: memory.baseAddress.unsafelyUnwrapped, counts: coded.slice(at: 2, count: words),
-                wordTexts: coded.slice(at: textAt, count: textBytes))
-            var at = codesAt
-            var to = 0
-            return unsafe table.decodeFast(coded, at: &at, into: out, size: size, written: &to)
-                && table.decodeRemainder(coded, from: at, into: out, size: size, written: to)
-        }
-    }
-}
-
-/// The decoding table. Literal bytes and words are looked up in the same way.
-@unsafe
-private struct DecodingTable {
-    /// One-byte codes are indexed by their byte. Two-byte codes start at this index.
-    private static let longFrom = 256
-    private static let firstOfLong = 0xE0
-    private static let count = longFrom + (256 - firstOfLong) * 256
-    /// The offset of the text area: the 256 literal bytes, then the words.
-    private static let textAt = count * 4
-    static let bytes = textAt + 256
-
-    /// For each code, the offset of its text, with the length in the lowest byte. Zero for an
-    /// invalid code.
-    private let entries: UnsafeMutablePointer<UInt32>
-    private let text: UnsafeRawPointer
-
-    init(in memory: UnsafeMutableRawPointer, counts: RawSpan, wordTexts: RawSpan) {
-        unsafe entries = memory.bindMemory(to: UInt32.self, capacity: DecodingTable.count)
-        unsafe text = UnsafeRawPointer(memory + DecodingTable.textAt)
-        unsafe entries.initialize(repeating: 0, count: DecodingTable.count)
-        let escaped = unsafe DecodingTable.count - 256
-        for byte in 0..<256 {
-            unsafe memory.put(UInt8(byte), at: DecodingTable.textAt + byte)
-            let entry = UInt32(byte << 8 | 1)
-            if byte < 0x80 { unsafe entries[byte] = entry }
-            unsafe entries[escaped + byte] = entry
-        }
-        unsafe memory.put(wordTexts.unsafeBuffer, at: DecodingTable.bytes)
-        var from = 256
-        for word in 0..<counts.count {
-            let code =
-                unsafe word < WordCoding.shortWords
-                ? 0x80 + word : DecodingTable.longFrom + word - WordCoding.shortWords
-            let count = Int(counts[word])
-            unsafe entries[code] = UInt32(from << 8 | count)
-            from += count
-        }
-    }
-
-    /// The fast path, used while there is space to copy past a word's end. It copies a word without
-    /// a loop or a call, and takes four codes from each eight-byte load: words are short, and there
-    /// are millions. Returns false for an invalid code.
-    func decodeFast(
-        _ coded: RawSpan, at: inout Int, into out: UnsafeMutableRawPointer,
-        size: Int, written to: inout Int
-    ) -> Bool {
-        let codes = 4
-        let atMax = coded.count - 8
-        let toMax = size - codes * 32
-        var offset = at
-        var made = to
-        // Becomes negative once a code has length zero.
-        var lengths = 0
-        while offset <= atMax, made <= toMax {
-            var bits = coded.integer(at: offset, as: UInt64.self)
-            var consumedBits = 0
-            for _ in 0..<codes {
-                let byte = Int(truncatingIfNeeded: bits & 0xFF)
-                let next = Int(truncatingIfNeeded: bits >> 8 & 0xFF)
-                // Branch-free, because short and long codes alternate unpredictably.
-                let isLong = unsafe (byte &+ 256 &- DecodingTable.firstOfLong) &>> 8
-                let more =
-                    unsafe DecodingTable.longFrom &- DecodingTable.firstOfLong &* 256 &+ byte &* 255
-                    &+ next
-                let meaning = unsafe Int(entries[byte &+ (more & (0 &- isLong))])
-                let width = 8 &<< isLong
-                bits &>>= UInt64(truncatingIfNeeded: width)
-                consumedBits &+= width
-                let from = meaning &>> 8
-                let count = meaning & 0xFF
-                let word = unsafe text.loadUnaligned(fromByteOffset: from, as: SIMD32<UInt8>.self)
-                unsafe out.storeBytes(of: word, toByteOffset: made, as: SIMD32<UInt8>.self)
-                lengths |= count &- 1
-                made &+= count
-            }
-            offset &+= consumedBits &>> 3
-        }
-        at = offset
-        to = made
-        return lengths >= 0
-    }
-
-    func decodeRemainder(
-        _ coded: RawSpan, from start: Int, into out: UnsafeMutableRawPointer, size: Int,
-        written done: Int
-    ) -> Bool {
-        var at = start
-        var to = done
-        while at < coded.count {
-            var code = Int(coded[at])
-            at += 1
-            if unsafe code >= DecodingTable.firstOfLong {
-                guard at < coded.count else { return false }
-                let next = Int(coded[at])
-                code =
-                    unsafe DecodingTable.longFrom + (code - DecodingTable.firstOfLong) * 256 + next
-                at += 1
-            }
-            let meaning = unsafe Int(entries[code])
-            let count = meaning & 0xFF
-            guard count > 0, to + count <= size else { return false }
-            unsafe out.put(UnsafeRawBufferPointer(start: text + meaning >> 8, count: count), at: to)
-            to += count
-        }
-        return to == size
     }
 }
