@@ -65,7 +65,8 @@ struct SegmentReader: ~Copyable {
             let count = min(FileWindow.bytes, window.size - at)
             guard try window.load(at: at, count: count) else { break }
             let bytes = window.bytes(at: at, count: count)
-            var position = 0
+            // A segment is allocated in advance, so most of its tail is zeros.
+            var position = bytes.isAllZero ? count : 0
             while position < count {
                 if count - position < 8 {
                     for last in position..<count {
@@ -91,6 +92,13 @@ struct SegmentReader: ~Copyable {
             at += count == FileWindow.bytes ? count - Frame.headBytes : count
         }
         return rest
+    }
+}
+
+extension RawSpan {
+    /// Compares each byte with the next one, because one comparison of ranges is faster than a loop.
+    fileprivate var isAllZero: Bool {
+        first == 0 && extracting(droppingFirst: 1).equals(extracting(droppingLast: 1))
     }
 }
 
