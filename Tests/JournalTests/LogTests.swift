@@ -17,6 +17,23 @@ import Testing
         #expect(try recovered(disk) == [samples])
     }
 
+    @Test func `estimates the keys that stay, and not the changes`() throws {
+        let disk = SimulatedDisk(seed: 1)
+        let scribe = try Scribe(disk)
+        var overwritten = Sample(50)
+        overwritten.created = 5
+        var expiring = Sample(51)
+        expiring.expiresAt = 1_700_000_000_123
+        var deleted = Sample(52)
+        deleted.kind = .deleted
+        try scribe.write(
+            (0..<11).map { Sample($0) } + [overwritten, overwritten, expiring, deleted])
+        let recovery = try Recovery.open(disk)
+        let verdicts = try recovery.scanAndValidateJournals(disk)
+        #expect(recovery.estimatedRecordCount(for: 0, of: 1, verdicts: verdicts) == 10)
+        #expect(recovery.estimatedRecordCount(for: 1, of: 2, verdicts: verdicts) == 5)
+    }
+
     @Test(arguments: Self.kinds) func `keeps every part of a record`(_ sample: Sample) throws {
         let disk = SimulatedDisk(seed: 2)
         let scribe = try Scribe(disk)

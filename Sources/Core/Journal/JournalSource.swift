@@ -35,6 +35,8 @@ public struct JournalSource: Hashable, Sendable {
         /// The valid length of each segment that belongs to the journal.
         var segmentBytes: [Int] = []
         var transactions = TransactionsSeen()
+        /// About how many keys the journal adds; negative if it removes more.
+        var addedKeys = 0
     }
 
     func segment(_ sequence: UInt32) -> Segment {
@@ -140,6 +142,7 @@ public struct JournalSource: Hashable, Sendable {
                 changes += record.takesPosition ? 1 : 0
                 verdict.stampMax = max(verdict.stampMax, record.stamp)
                 verdict.transactions.add(record)
+                verdict.addedKeys += record.addedKeys
             case .transaction(let end):
                 guard end.others.allSatisfy({ $0.shard < epoch.shards }) else { return nil }
                 verdict.transactions.add(end)
@@ -293,6 +296,18 @@ public struct JournalSource: Hashable, Sendable {
             let file = try disk.open(segment(sequence).path, forWriting: true)
             defer { disk.close(file) }
             try body(file, end)
+        }
+    }
+}
+
+extension JournalRecord {
+    /// What this record adds to an estimate of the number of keys. A high estimate wastes memory. So
+    /// a key with an expiry does not count, because no record tells of its end.
+    fileprivate var addedKeys: Int {
+        switch kind {
+        case .updated: created == stamp && expiresAt == 0 ? 1 : 0
+        case .deleted, .evicted: -1
+        case .note, .cut, .spliced: 0
         }
     }
 }

@@ -186,8 +186,15 @@ public struct Recovery: Sendable {
         }
     }
 
-    /// Estimates how many records `readRecords` will deliver to a shard, from the snapshot alone.
-    public func estimatedRecordCount(for shard: Int, of count: Int) -> Int {
+    /// Estimates how many keys a shard has after `readRecords`.
+    public func estimatedRecordCount(
+        for shard: Int, of count: Int, verdicts: [[JournalSource.Verdict]]
+    ) -> Int {
+        let addedKeys = verdicts.joined().reduce(0) { $0 + $1.addedKeys }
+        return snapshotRecordCount(for: shard, of: count) + max(0, addedKeys) / count
+    }
+
+    private func snapshotRecordCount(for shard: Int, of count: Int) -> Int {
         guard let snapshot else { return 0 }
         let blocks = snapshot.footer.blocks
         if snapshot.header.epoch.shards != count {

@@ -227,22 +227,10 @@ public struct Loading: Sendable {
         let nowMs = Int64(Clock.wallMs())
         try runOnThreads(count: shardCount, name: "load") { [loaders] number in
             let loader = loaders[number]
-            let expected = recovery.estimatedRecordCount(for: number, of: shardCount)
-            loader.value.keyspace.beginLoading(expecting: expected)
             do throws(JournalFailure) {
-                try recovery.readRecords(
-                    disk, for: number, of: shardCount, verdicts: verdicts, incomplete: undone,
-                    withSlots: false,
-                    skipped: { unsafe loader.value.skip($0, at: nowMs) }
-                ) { record in
-                    let name = unsafe record.table
-                    if let onlyTables,
-                        !onlyTables.contains(where: { unsafe name.elementsEqual($0) })
-                    {
-                        return
-                    }
-                    unsafe loader.value.apply(record, at: nowMs)
-                }
+                try readRecords(
+                    of: recovery, verdicts: verdicts, incomplete: undone, into: &loader.value,
+                    at: nowMs)
             } catch {
                 return results.fail(loadFailure(for: error))
             }
@@ -259,6 +247,27 @@ public struct Loading: Sendable {
             }
         }
         return loaders
+    }
+
+    /// `loader` is `inout`, because each access to it through its box would be checked at run time.
+    private func readRecords(
+        of recovery: Recovery, verdicts: [[JournalSource.Verdict]], incomplete: [Set<UInt64>],
+        into loader: inout ShardLoader, at nowMs: Int64
+    ) throws(JournalFailure) {
+        let shard = loader.number
+        loader.keyspace.beginLoading(
+            expecting: recovery.estimatedRecordCount(for: shard, of: shardCount, verdicts: verdicts)
+        )
+        try recovery.readRecords(
+            disk, for: shard, of: shardCount, verdicts: verdicts, incomplete: incomplete,
+            withSlots: false, skipped: { unsafe loader.skip($0, at: nowMs) }
+        ) { record in
+            let name = unsafe record.table
+            if let onlyTables, !onlyTables.contains(where: { unsafe name.elementsEqual($0) }) {
+                return
+            }
+            unsafe loader.apply(record, at: nowMs)
+        }
     }
 
     /// Runs one thread for each number and waits for all of them. Logs the progress every second. A

@@ -43,8 +43,12 @@ public struct ShardLoader: ~Copyable {
     private(set) var failure: LoadFailure?
     private var hasEvicted = false
 
-    /// The table and the owner of the previous record. The next record often has the same ones.
+    /// The table, the owner and the content type of the previous record. The next record often has
+    /// the same ones.
     private var lastTable = ReservedTable.accounts
+    private var lastSpace: Space?
+    private var lastTableName: [UInt8] = []
+    private var lastContentType = ContentTypes.unknown
     private var lastOwner = OwnerID.anonymous
     private var lastOwnerNumber = Principal.anonymous.rawValue
 
@@ -74,9 +78,10 @@ public struct ShardLoader: ~Copyable {
 
     @unsafe mutating func apply(_ record: borrowing JournalRecord, at nowMs: Int64) {
         guard failure == nil, let key = unsafe resolveKey(of: record) else { return }
+        let contentType = unsafe resolveContentType(record.contentType.bytes)
         let applied = unsafe replay.apply(
             record, key: key, owner: RecordOwner(rawValue: lastOwnerNumber),
-            contentType: contentType(of: record), at: nowMs, into: &keyspace)
+            contentType: contentType, at: nowMs, into: &keyspace)
         switch applied {
         case .applied, .stale: break
         case .outOfMemory:
@@ -93,37 +98,43 @@ public struct ShardLoader: ~Copyable {
 
     @unsafe mutating func skip(_ record: borrowing JournalRecord, at nowMs: Int64) {
         guard failure == nil, let key = unsafe resolveKey(of: record) else { return }
+        let contentType = unsafe resolveContentType(record.contentType.bytes)
         unsafe replay.stashUncommitted(
             record, key: key, owner: RecordOwner(rawValue: lastOwnerNumber),
-            contentType: contentType(of: record), at: nowMs)
+            contentType: contentType, at: nowMs)
     }
 
-    @unsafe private func contentType(of record: borrowing JournalRecord) -> UInt16 {
-        guard unsafe record.contentType.count > 0 else { return ContentTypes.unknown }
-        return unsafe contentTypes.findOrAddNumber(of: record.contentType.bytes)
-            ?? ContentTypes.unknown
+    /// The loaders of all shards share the lock of `findOrAddNumber`.
+    private mutating func resolveContentType(_ text: RawSpan) -> UInt16 {
+        guard !text.isEmpty else { return ContentTypes.unknown }
+        if !text.equals(contentTypes.text(of: lastContentType)) {
+            lastContentType = contentTypes.findOrAddNumber(of: text) ?? ContentTypes.unknown
+        }
+        return lastContentType
     }
 
     /// Finds the numbers that this run gives to the record's table and owner. Returns the key with
     /// its table, and leaves the owner in `lastOwnerNumber`.
+    @inline(always)
     private mutating func resolveKey(of record: borrowing JournalRecord) -> Key? {
-        if unsafe !isTable(lastTable, in: record.space, named: record.table.bytes) {
-            guard let table = unsafe findOrAddTable(in: record.space, named: record.table.bytes)
-            else {
-                failure = LoadFailure("the data files contain more tables than a node supports")
-                return nil
-            }
-            lastTable = table
+        let name = unsafe record.table
+        if unsafe record.space != lastSpace || !name.bytes.equals(lastTableName.bytes) {
+            guard unsafe resolveTable(in: record.space, named: name.bytes) else { return nil }
         }
         if record.owner != lastOwner { resolveOwner(record.owner) }
         return unsafe Key(lastTable, record.key, hasher: keyspace.hasher)
     }
 
-    private func isTable(_ table: TableNumber, in space: Space, named name: RawSpan) -> Bool {
-        guard tables[table].space == space, let known = unsafe tables.name(of: table) else {
+    private mutating func resolveTable(in space: Space, named name: RawSpan) -> Bool {
+        guard let table = findOrAddTable(in: space, named: name) else {
+            failure = LoadFailure("the data files contain more tables than a node supports")
             return false
         }
-        return unsafe name.equals(known.bytes)
+        lastTable = table
+        lastSpace = space
+        lastTableName.removeAll(keepingCapacity: true)
+        lastTableName.append(bytes: name)
+        return true
     }
 
     private mutating func findOrAddTable(in space: Space, named name: RawSpan) -> TableNumber? {
