@@ -59,6 +59,18 @@ import Testing
         }
     }
 
+    @Test func `keys of any bytes come in order`() throws {
+        let shard = try Shard()
+        shard.space.beginLoading(expecting: 10_000)
+        var dice = Dice(6)
+        let keys = Set(
+            (0..<10_000).map { _ in (0...dice.roll(18)).map { _ in UInt8(dice.roll(256)) } })
+        for key in Self.shuffled(Self.inOrder(Array(keys)), seed: 7) { _ = shard.run(.put, key) }
+        shard.space.finishLoading()
+        shard.space.audit()
+        #expect(shard.list().keys == Self.inOrder(Array(keys)))
+    }
+
     @Test func `records of many tables in turns come to their own`() throws {
         let shard = try Shard()
         shard.space.beginLoading(expecting: 3000)

@@ -109,56 +109,58 @@
 
     /// Sorts by the sort key's byte at `shift` and all lower bytes. The higher bytes are already
     /// equal.
-    private func radixSort(_ entries: UnsafeMutableBufferPointer<Entry>, shift start: UInt64) {
-        var shift = start
-        while unsafe entries.count > KeyOrder.fewMax {
-            var ends = InlineArray<256, Int>(repeating: 0)
-            for index in entries.indices {
-                ends[unsafe KeyOrder.radixDigit(of: entries[index], shift: shift)] += 1
-            }
-            if ends[unsafe KeyOrder.radixDigit(of: entries[0], shift: shift)] == entries.count {
-                if shift == 0 { return }
-                shift -= 8
-                continue
-            }
-            var next = InlineArray<256, Int>(repeating: 0)
-            var sum = 0
-            for digit in 0..<256 {
-                next[digit] = sum
-                sum += ends[digit]
-                ends[digit] = sum
-            }
-            for digit in 0..<256 {
-                while next[digit] < ends[digit] {
-                    // Move the entry to its bucket, then the entry that it displaced, until the
-                    // cycle returns here.
-                    let index = next[digit]
-                    var entry = unsafe entries[index]
-                    var home = unsafe KeyOrder.radixDigit(of: entry, shift: shift)
-                    while home != digit {
-                        let target = next[home]
-                        next[home] += 1
-                        let displaced = unsafe entries[target]
-                        unsafe entries[target] = entry
-                        entry = displaced
-                        home = unsafe KeyOrder.radixDigit(of: entry, shift: shift)
-                    }
-                    unsafe entries[index] = entry
-                    next[digit] += 1
-                }
-            }
-            if shift == 0 { return }
-            var from = 0
-            for digit in 0..<256 {
-                if ends[digit] - from > 1 {
-                    unsafe radixSort(
-                        UnsafeMutableBufferPointer(rebasing: entries[from..<ends[digit]]),
-                        shift: shift - 8)
-                }
-                from = ends[digit]
-            }
-            return
+    private func radixSort(_ entries: UnsafeMutableBufferPointer<Entry>, shift: UInt64) {
+        guard unsafe entries.count > KeyOrder.fewMax else { return unsafe insertionSort(entries) }
+        var ends = InlineArray<256, Int>(repeating: 0)
+        var lowest = 255
+        var highest = 0
+        for index in entries.indices {
+            let digit = unsafe KeyOrder.radixDigit(of: entries[index], shift: shift)
+            ends[digit] &+= 1
+            lowest = min(lowest, digit)
+            highest = max(highest, digit)
         }
+        // Keys are mostly text, which uses a small range of the digits.
+        let digits = lowest..<highest + 1
+        for digit in digits.dropFirst() { ends[digit] += ends[digit - 1] }
+        if digits.count > 1 {
+            unsafe moveToBuckets(entries, shift: shift, digits: digits, ends: ends.span)
+        }
+        guard shift > 0 else { return }
+        var start = 0
+        for digit in digits {
+            if ends[digit] - start > 1 {
+                unsafe radixSort(.init(rebasing: entries[start..<ends[digit]]), shift: shift - 8)
+            }
+            start = ends[digit]
+        }
+    }
+
+    /// Orders the entries by one digit. `ends` has the end of each digit's bucket.
+    ///
+    /// Each swap moves one entry to its bucket. The displaced entry waits for a later round, so the
+    /// processor can begin the next swap before this one has ended.
+    private func moveToBuckets(
+        _ entries: UnsafeMutableBufferPointer<Entry>, shift: UInt64, digits: Range<Int>,
+        ends: Span<Int>
+    ) {
+        var next = InlineArray<256, Int>(repeating: 0)
+        for digit in digits.dropFirst() { next[digit] = ends[digit - 1] }
+        var left = entries.count
+        while left > 0 {
+            for digit in digits {
+                let unsorted = next[digit]..<ends[digit]
+                for index in unsorted {
+                    let home = unsafe KeyOrder.radixDigit(of: entries[index], shift: shift)
+                    unsafe entries.swapAt(index, next[home])
+                    next[home] &+= 1
+                }
+                left -= unsorted.count
+            }
+        }
+    }
+
+    private func insertionSort(_ entries: UnsafeMutableBufferPointer<Entry>) {
         for index in 1..<max(1, entries.count) {
             let entry = unsafe entries[index]
             var at = index
@@ -172,7 +174,7 @@
 
     @inline(__always)
     private static func radixDigit(of entry: Entry, shift: UInt64) -> Int {
-        Int(entry.sortKey >> shift & 0xFF)
+        Int(entry.sortKey &>> shift & 0xFF)
     }
 }
 
@@ -185,9 +187,11 @@ extension Record {
     static func sortKey(of key: UnsafeRawBufferPointer, skipping skip: Int) -> UInt64 {
         let left = key.count - skip
         guard let start = key.baseAddress, left > 0 else { return 0 }
-        if left >= 8 {
-            return UInt64(
-                bigEndian: unsafe start.loadUnaligned(fromByteOffset: skip, as: UInt64.self))
+        if key.count >= 8 {
+            // Near the key's end, the load begins earlier, and the shift drops those bytes.
+            let offset = min(skip, key.count - 8)
+            let bytes = unsafe start.loadUnaligned(fromByteOffset: offset, as: UInt64.self)
+            return UInt64(bigEndian: bytes) &<< UInt64((skip - offset) * 8)
         }
         var head: UInt64 = 0
         for index in skip..<key.count { head = head << 8 | UInt64(unsafe key[index]) }

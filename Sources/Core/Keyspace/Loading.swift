@@ -19,7 +19,7 @@ extension Keyspace {
         }
         let estimate = min(expected, pagesMax * Index.splitAt)
         unsafe index.reserveCapacity(estimate, pages: &pages)
-        // The journal may add an unknown number of records to those of the snapshot.
+        // The estimate may be too low.
         loadedEntries = LoadedEntries(
             capacity: min(estimate + estimate / 4, LoadedEntries.capacityMax))
     }
@@ -166,11 +166,16 @@ struct LoadedEntries: ~Copyable {
         invariant(sum == count, "the tables' counts don't add up")
         let starts = next
         for table in 0..<tables {
-            while next[table] < ends[table] {
-                let index = next[table]
+            var index = next[table]
+            let end = ends[table]
+            while index < end {
                 let home = unsafe Int(entries[index].table)
-                if home != table { unsafe entries.swapAt(index, next[home]) }
-                next[home] += 1
+                if home == table {
+                    index += 1
+                } else {
+                    unsafe entries.swapAt(index, next[home])
+                    next[home] += 1
+                }
             }
         }
         return unsafe (0..<tables).map { table in
