@@ -124,8 +124,8 @@ import Safety
     /// there are no writes, the cleaner has time to clean more.
     var wantsCleaning: Bool {
         let share = isQuiet ? Arena.quietGarbageShare : Arena.garbageShare
-        return victim >= 0
-            || garbage > heldSegments * segmentBytes / share + 2 * segmentBytes
+        // Each new record asks this, and a division takes longer than all the rest.
+        return victim >= 0 || (garbage - 2 * segmentBytes) * share > heldSegments * segmentBytes
     }
 
     static let garbageShare = 10
@@ -163,6 +163,7 @@ import Safety
     }
 
     /// Allocates a block. Returns 0 if a new segment would exceed `limit` resident bytes.
+    @inline(always)
     mutating func allocate(_ bytes: Int, surviving isSurvivor: Bool = false, limit: Int) -> Ref {
         if bytes > largeThreshold { return allocateLarge(bytes, limit: limit) }
         var segment = isSurvivor ? survivorSegment : writeSegment
@@ -339,6 +340,7 @@ import Safety
 
     // MARK: Segments
 
+    @inline(never)
     private mutating func acquireSegment(limit: Int) -> Int {
         guard reclaimToFit(warmCount > 0 ? 0 : segmentBytes, limit: limit) else { return -1 }
         let segment: Int
@@ -433,6 +435,7 @@ import Safety
         return used - run
     }
 
+    @inline(never)
     private mutating func allocateLarge(_ bytes: Int, limit: Int) -> Ref {
         // Reserve 50% more address space if enough is left. It takes no memory until the block
         // grows into it.

@@ -434,6 +434,7 @@ import Safety
         }
     }
 
+    @inline(always)
     private static func insert(into page: UnsafeMutableRawPointer, hash: UInt64, ref: Ref) {
         var bucket = homeBucket(hash)
         while true {
