@@ -35,14 +35,11 @@ public enum Memory {
 
     /// `MemTotal:       2097152 kB`, the first line of /proc/meminfo.
     static func parseMemTotal(_ text: String) -> Int? {
-        for line in text.split(separator: "\n") where line.hasPrefix("MemTotal:") {
-            let fields = line.split(separator: " ")
-            guard fields.count == 3, fields[2] == "kB", let number = Int(fields[1]) else {
-                return nil
-            }
-            return number << 10
-        }
-        return nil
+        let fields = text.prefix { $0 != "\n" }.split(separator: " ")
+        guard fields.count == 3, fields[0] == "MemTotal:", fields[2] == "kB",
+            let number = Int(fields[1])
+        else { return nil }
+        return number << 10
     }
 
     /// A number of bytes. Version 2 writes `max` for no limit, version 1 a number near 2^63.
