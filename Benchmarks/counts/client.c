@@ -16,6 +16,8 @@
 // `respget` and `respset` do the same as a Redis client does. `hset` overwrites one of 100 fields of
 // one hash. `evalsha` runs a script that reads a record with `redis.call`.
 // `append` adds such a value to one log, and `publish` sends it to one subscriber.
+// `keyed` is `append` with a new `Idempotency-Key` in each request, as our clients send it.
+// `pushput` and `pushkeyed` are `put` and `keyed` with one subscriber, who must get every event.
 // RECORDS in the environment replaces the 100,000. It is a multiple of 50.
 
 #define _GNU_SOURCE
@@ -36,6 +38,8 @@ enum {
     request_bytes_max = 4096,
     value_bytes = 348,
     fields = 100,
+    pushed_keys = 100,
+    serial_digits = 16,
     load_depth = 50,
     reply_bytes_max = 1 << 20,
     // A server that has not finished by then, even under callgrind, hangs.
@@ -48,7 +52,7 @@ static size_t batch_bytes, reply_bytes;
 static long connections, depth;
 static int speaks_resp;
 static unsigned records = 100000;
-/// The event stream of `publish`.
+/// The event stream of a workload that has a subscriber.
 static int subscriber = -1;
 
 /// One request; its key's digits, where it has one, stand at `key_offset`.
@@ -58,9 +62,13 @@ struct request {
     size_t key_offset;
     /// How many different keys it asks for, if not all records.
     unsigned keys;
+    /// Where the digits of its `Idempotency-Key` stand, if it has one.
+    size_t serial_offset;
+    /// The versions in its replies outgrow one digit, so each reply has a length of its own.
+    int has_varying_replies;
 };
 static struct request workload;
-static unsigned long long dice = 42;
+static unsigned long long dice = 42, serial;
 
 __attribute__((format(printf, 1, 2))) static void fail(const char *format, ...) {
     va_list arguments;
@@ -144,6 +152,10 @@ static void write_request(char *to, const struct request *request, unsigned key)
     for (size_t digit = key_digits; request->key_offset && key; key /= 10) {
         to[request->key_offset + --digit] = (char)('0' + key % 10);
     }
+    if (!request->serial_offset) return;
+    char digits[serial_digits + 1];
+    snprintf(digits, sizeof digits, "%0*llx", serial_digits, serial++);
+    memcpy(to + request->serial_offset, digits, serial_digits);
 }
 
 static void fill_batch(void) {
@@ -164,7 +176,8 @@ static void write_value(char *to) {
     memcpy(to + at, "\"}", 3);
 }
 
-static struct request about_a_key(const char *method, long port, int with_token, int with_value) {
+static struct request about_a_key(
+    const char *method, const char *table, long port, int with_token, int with_value) {
     struct request request = {0};
     const char *token = getenv("TOKEN");
     if (with_token && !token) fail("TOKEN is not set");
@@ -180,7 +193,7 @@ static struct request about_a_key(const char *method, long port, int with_token,
             "Content-Type: application/json\r\nContent-Length: %d\r\n", body_bytes);
     }
     request.bytes = (size_t)snprintf(request.text, sizeof request.text,
-        "%s /counts/key/%s HTTP/1.1\r\nHost: 127.0.0.1:%ld\r\n%s%s%s%s\r\n%s", method, key_sample,
+        "%s /%s/key/%s HTTP/1.1\r\nHost: 127.0.0.1:%ld\r\n%s%s%s%s\r\n%s", method, table, key_sample,
         port, with_token ? "Authorization: Bearer " : "", with_token ? token : "",
         with_token ? "\r\n" : "", length, body);
     if (request.bytes >= sizeof request.text) fail("TOKEN is too long");
@@ -235,8 +248,8 @@ static struct request call_of_a_script(int fd) {
 
 /// Stores every record, unless the last is there already.
 static void load_records(int fd, long port) {
-    struct request get = speaks_resp ? command_on_a_key(0) : about_a_key("GET", port, 0, 0);
-    struct request put = speaks_resp ? command_on_a_key(1) : about_a_key("PUT", port, 1, 1);
+    struct request get = speaks_resp ? command_on_a_key(0) : about_a_key("GET", "counts", port, 0, 0);
+    struct request put = speaks_resp ? command_on_a_key(1) : about_a_key("PUT", "counts", port, 1, 1);
     const char *stored = speaks_resp ? "+OK\r\n" : "HTTP/1.1 201 ";
     const char *found = speaks_resp ? "$348\r\n" : "HTTP/1.1 200 ";
     char text[request_bytes_max + 1];
@@ -350,15 +363,25 @@ static struct request about_an_own_key(long port) {
     return request;
 }
 
-/// A POST of a value, always to the same path.
-static struct request post_to(const char *path, long port) {
+/// A POST of a value, always to the same path. `more` are further header fields.
+static struct request post_to(const char *path, const char *more, long port) {
     struct request request = {0};
     char value[value_bytes + 16];
     write_value(value);
     request.bytes = (size_t)snprintf(request.text, sizeof request.text,
         "POST %s HTTP/1.1\r\nHost: 127.0.0.1:%ld\r\nAuthorization: Bearer %s\r\n"
-        "Content-Type: application/json\r\nContent-Length: %zu\r\n\r\n{\"value\":%s}",
-        path, port, getenv("TOKEN"), value_bytes + strlen("{\"value\":}"), value);
+        "Content-Type: application/json\r\n%sContent-Length: %zu\r\n\r\n{\"value\":%s}",
+        path, port, getenv("TOKEN"), more, value_bytes + strlen("{\"value\":}"), value);
+    return request;
+}
+
+static struct request keyed_append(const char *table, long port) {
+    static const char name[] = "Idempotency-Key: ";
+    char path[64], field[64];
+    snprintf(path, sizeof path, "/%s/append/keyed", table);
+    snprintf(field, sizeof field, "%s%0*d\r\n", name, serial_digits, 0);
+    struct request request = post_to(path, field, port);
+    request.serial_offset = (size_t)(strstr(request.text, name) - request.text) + strlen(name);
     return request;
 }
 
@@ -375,23 +398,48 @@ static void receive_lines(long count, char last) {
     }
 }
 
-/// Subscribes to a topic, and returns the request that publishes to it.
-static struct request message_to_a_subscriber(long port) {
-    static const char subscribe[] = "GET /counts/subscribe/topic HTTP/1.1\r\nHost: t\r\n\r\n";
+/// Opens the event stream. `rest` follows `/subscribe` in its path.
+static void subscribe(const char *table, const char *rest, long port) {
+    char request[request_bytes_max];
+    int bytes = snprintf(request, sizeof request,
+        "GET /%s/subscribe%s HTTP/1.1\r\nHost: t\r\n\r\n", table, rest);
     subscriber = open_connection(port);
-    send_all(subscriber, subscribe, sizeof subscribe - 1);
+    send_all(subscriber, request, (size_t)bytes);
     // An empty comment says that the stream is live.
     receive_lines(1, ':');
-    return post_to("/counts/publish/topic", port);
+}
+
+/// Subscribes, and returns the request whose events the subscriber gets.
+static struct request request_with_a_subscriber(const char *what, long port) {
+    if (!strcmp(what, "publish")) {
+        subscribe("counts", "/topic", port);
+        return post_to("/counts/publish/topic", "", port);
+    }
+    // Each shape has an empty table, so that its stream begins without events.
+    char table[32];
+    snprintf(table, sizeof table, "%.9s%ld", what, connections);
+    if (!strcmp(what, "pushkeyed")) {
+        subscribe(table, "/keyed", port);
+        return keyed_append(table, port);
+    }
+    subscribe(table, "", port);
+    struct request request = about_a_key("PUT", table, port, 1, 1);
+    request.keys = pushed_keys;
+    request.has_varying_replies = 1;
+    return request;
 }
 
 static void run_rounds(long rounds) {
     for (long round = 0; round < rounds; round++) {
         for (long i = 0; i < connections; i++) {
-            if (workload.key_offset) fill_batch();
+            if (workload.key_offset || workload.serial_offset) fill_batch();
             send_all(sockets[i], batch, batch_bytes);
         }
         for (long i = 0; i < connections; i++) {
+            if (workload.has_varying_replies) {
+                learn_reply(sockets[i]);
+                continue;
+            }
             receive_all(sockets[i], replies, reply_bytes * (size_t)depth);
             // The first and the last begin as replies begin; the lengths between then fit too.
             // (A Date header may change, so the bytes are not compared further.)
@@ -416,7 +464,8 @@ int main(int count, char **arguments) {
         return 0;
     }
     if (count != 8) {
-        fputs("usage: client PORT PATH|get|getauth|getruled|getown|put|append|publish|respget|respset|hset|evalsha\n"
+        fputs("usage: client PORT PATH|get|getauth|getruled|getown|put|append|keyed|publish|pushput|pushkeyed\n"
+              "                   |respget|respset|hset|evalsha\n"
               "              CONNECTIONS DEPTH WARM_ROUNDS ROUNDS DUMP\n"
               "       client PORT token\n", stderr);
         return 64;
@@ -433,6 +482,7 @@ int main(int count, char **arguments) {
     if (getenv("RECORDS")) records = (unsigned)strtoul(getenv("RECORDS"), NULL, 10);
     // Another sequence for each shape: a version of two digits would make a reply longer.
     dice += (unsigned long long)depth;
+    serial = (unsigned long long)depth << 32;
 
     for (long i = 0; i < connections; i++) sockets[i] = open_connection(port);
     expected = malloc(reply_bytes_max + 1);
@@ -440,12 +490,13 @@ int main(int count, char **arguments) {
 
     const char *what = arguments[2];
     int is_ruled = !strcmp(what, "getruled");
-    if (!strcmp(what, "get")) workload = about_a_key("GET", port, 0, 0);
-    else if (!strcmp(what, "getauth") || is_ruled) workload = about_a_key("GET", port, 1, 0);
+    if (!strcmp(what, "get")) workload = about_a_key("GET", "counts", port, 0, 0);
+    else if (!strcmp(what, "getauth") || is_ruled) workload = about_a_key("GET", "counts", port, 1, 0);
     else if (!strcmp(what, "getown")) workload = about_an_own_key(port);
-    else if (!strcmp(what, "put")) workload = about_a_key("PUT", port, 1, 1);
-    else if (!strcmp(what, "append")) workload = post_to("/counts/append/log", port);
-    else if (!strcmp(what, "publish")) workload = message_to_a_subscriber(port);
+    else if (!strcmp(what, "put")) workload = about_a_key("PUT", "counts", port, 1, 1);
+    else if (!strcmp(what, "append")) workload = post_to("/counts/append/log", "", port);
+    else if (!strcmp(what, "keyed")) workload = keyed_append("counts", port);
+    else if (!strcmp(what, "publish") || !strncmp(what, "push", 4)) workload = request_with_a_subscriber(what, port);
     else if (*what != '/') {
         speaks_resp = 1;
         if (!strcmp(what, "hset")) workload = command_on_a_field(sockets[0]);
@@ -456,6 +507,7 @@ int main(int count, char **arguments) {
         workload.bytes = (size_t)snprintf(workload.text, sizeof workload.text,
             "GET %s HTTP/1.1\r\nHost: 127.0.0.1:%ld\r\n\r\n", what, port);
     }
+    if (workload.has_varying_replies && depth > 1) fail("%s takes no pipeline", what);
     batch_bytes = workload.bytes * (size_t)depth;
     batch = malloc(batch_bytes);
     if (!batch) fail("no memory");
