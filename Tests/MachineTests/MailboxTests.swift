@@ -102,17 +102,6 @@ import Testing
         }
         #expect(received > 10_000)
     }
-
-    @Test func `a sleeper is woken exactly once per sleep`() {
-        let flag = WakeFlag()
-        #expect(!flag.tryClaimWake())
-        flag.markAsleep()
-        #expect(flag.tryClaimWake())
-        #expect(!flag.tryClaimWake())
-        flag.markAsleep()
-        flag.markAwake()
-        #expect(!flag.tryClaimWake())
-    }
 }
 
 /// Two threads, each with a mailbox to the other, as two shards have.
@@ -227,7 +216,7 @@ import Testing
 
     /// What a sleeping side blocks on: a pipe, since a byte in it stays until it is read.
     private struct Bell: Sendable {
-        let flag = WakeFlag()
+        let flag = Doorbell()
         let pipe = Pipe()
 
         func destroy() {

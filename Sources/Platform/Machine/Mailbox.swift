@@ -135,8 +135,8 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
         }
 
         /// Whether `reserve` would succeed. A shard that waits for space must check this again
-        /// after `markAsleep` and before it blocks. The reader must then check that shard's
-        /// `WakeFlag` after `releaseReadMessages`.
+        /// after `markAsleep` and before it blocks. The reader must then call `tryClaimWake` on
+        /// that shard's `Doorbell` after `releaseReadMessages`.
         @inlinable
         public func hasCapacity(for byteCount: Int) -> Bool { endOfRecord(byteCount) != nil }
 
@@ -178,7 +178,7 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
             unsafe state.pointee.reserved != state.pointee.published
         }
 
-        /// Makes all reserved messages visible. Afterwards, check the reader's `WakeFlag`.
+        /// Makes all reserved messages visible. Afterwards, ring the reader's `Doorbell`.
         @inlinable
         public func publish() {
             let reserved = unsafe state.pointee.reserved
@@ -208,7 +208,7 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
             self.capacity = capacity
         }
 
-        /// Whether there is nothing to read. Check it again after `markAsleep`, before blocking.
+        /// Whether there is nothing to read.
         @inlinable
         public var isEmpty: Bool {
             unsafe state.pointee.read == tail.pointee.load(ordering: .acquiring)
@@ -253,47 +253,5 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
     @inlinable @inline(__always)
     static func recordBytes(_ byteCount: Int) -> Int {
         (byteCount + headerBytes + 7) & ~7
-    }
-}
-
-/// Shows whether a shard sleeps, so that other shards wake it only when needed. A wake-up costs a
-/// system call, and 50 µs on a halted processor.
-///
-/// The sleeper calls `markAsleep`, checks all its mailboxes again, and blocks only if they are
-/// empty. When it wakes for any reason, it calls `markAwake`. A writer publishes, then wakes the
-/// sleeper if `tryClaimWake` returns true. Both sides store before they load, with a full fence in
-/// between. So at least one sees the other's store, and no wake-up is lost. `tryClaimWake` returns
-/// true to exactly one writer per sleep.
-///
-/// It is safe because its memory is never freed.
-@safe public struct WakeFlag: @unchecked Sendable {
-    @usableFromInline let asleep: UnsafeMutablePointer<Atomic<UInt32>>
-
-    /// The flag has a pair of cache lines for itself.
-    public init() {
-        let memory = UnsafeMutableRawPointer.allocate(byteCount: 128, alignment: 128)
-        unsafe asleep = memory.bindMemory(to: Atomic<UInt32>.self, capacity: 1)
-        unsafe asleep.initialize(to: Atomic(0))
-    }
-
-    /// Called by the shard before it sleeps. From now on, writers will wake it.
-    @inlinable
-    public func markAsleep() {
-        unsafe asleep.pointee.store(1, ordering: .relaxed)
-        atomicMemoryFence(ordering: .sequentiallyConsistent)
-    }
-
-    /// Called by the shard when it wakes. It polls its mailboxes again and needs no wake-up.
-    @inlinable
-    public func markAwake() {
-        unsafe asleep.pointee.store(0, ordering: .relaxed)
-    }
-
-    /// Called by a writer after `publish`. Returns true if this writer must wake the shard.
-    @inlinable
-    public func tryClaimWake() -> Bool {
-        atomicMemoryFence(ordering: .sequentiallyConsistent)
-        if unsafe asleep.pointee.load(ordering: .relaxed) == 0 { return false }
-        return unsafe asleep.pointee.exchange(0, ordering: .relaxed) == 1
     }
 }

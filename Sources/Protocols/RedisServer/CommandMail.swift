@@ -77,7 +77,7 @@ enum CommandMail {
         let mustSend = shard[.redis].mustSend
         guard
             mustSend || target == shard.shardIndex
-                || shard.mailbox(to: target).hasCapacity(for: size)
+                || shard.hasMailCapacity(for: size, to: target)
         else {
             return false
         }

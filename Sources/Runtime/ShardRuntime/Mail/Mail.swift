@@ -1,6 +1,6 @@
 import Buffers
 import HTTPAPI
-import Machine
+public import Machine
 package import Pools
 import Safety
 import Storage
@@ -39,7 +39,15 @@ import Storage
     /// The requests about many groups that this shard has asked for, or serves.
     var gatherCount = 0
     /// Replies to each shard that found its mailbox full.
-    package var backlogs: [[OwnedMessage]]
+    @usableFromInline var backlogs: [[OwnedMessage]]
+    /// It includes each shard that has a backlog.
+    @usableFromInline var backloggedTargets = ShardMask()
+    /// The other shards ring it when they have published messages for this one.
+    let doorbell: Doorbell
+    /// It includes each shard for which there is an unpublished message.
+    @usableFromInline var unsentTargets = ShardMask()
+    /// It includes each shard whose mailbox has no capacity for a request.
+    @usableFromInline var maybeFullTargets = ShardMask()
     /// In this turn a request waits for a slot, or for space in the mailbox of its key's shard.
     var awaitsMailCapacity = false
 
@@ -49,7 +57,19 @@ import Storage
         let pending = try PendingReplies.make(
             SlotBudget(capacity: capacities.pendingReplies, shardCount: shards),
             countedIn: start.state.value.clientMemory)
-        return Mail(pending: pending, shards: shards, capacities: capacities)
+        return Mail(
+            pending: pending, doorbell: start.state.value.doorbells[start.shardIndex],
+            shards: shards, capacities: capacities)
+    }
+
+    @inlinable @inline(always)
+    package func hasBacklog(to target: Int) -> Bool {
+        !backloggedTargets.isEmpty && !backlogs[target].isEmpty
+    }
+
+    mutating func addToBacklog(_ message: OwnedMessage, to target: Int) {
+        backlogs[target].append(message)
+        backloggedTargets.insert(target)
     }
 
     /// The body of an error, which is valid until the next call.
@@ -60,7 +80,10 @@ import Storage
         return unsafe .message(.init(memory))
     }
 
-    private init(pending: consuming PendingReplies, shards: Int, capacities: Capacities) {
+    private init(
+        pending: consuming PendingReplies, doorbell: Doorbell, shards: Int, capacities: Capacities
+    ) {
+        self.doorbell = doorbell
         self.pending = pending
         prefixRequests = Pool(.prefixRequests, capacity: capacities.prefixRequests)
         unsafe deferBuffer = .allocate(capacity: BlockPool.blockBytes)

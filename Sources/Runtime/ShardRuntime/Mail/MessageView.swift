@@ -88,7 +88,7 @@ extension MessageHead {
 }
 
 /// A message that waits outside a mailbox.
-package struct OwnedMessage {
+@usableFromInline package struct OwnedMessage {
     package let storage: OwnedBytes
 
     /// The storage must hold a whole message before it is read.
@@ -174,15 +174,15 @@ extension Shard {
     }
 
     package mutating func postMessageCopy(_ message: MessageView, to target: Int) {
-        if mail.backlogs[target].isEmpty, mailbox(to: target).post(copyOf: message) { return }
-        mail.backlogs[target].append(OwnedMessage(copying: message))
+        if !mail.hasBacklog(to: target), mailbox(to: target).post(copyOf: message) { return }
+        mail.addToBacklog(OwnedMessage(copying: message), to: target)
     }
 
     /// The pointer is valid until the mailboxes are published.
     @usableFromInline mutating func reserveMessage(bytes size: Int, to target: Int)
         -> UnsafeMutableRawPointer
     {
-        if mail.backlogs[target].isEmpty, let pointer = unsafe mailbox(to: target).reserve(size) {
+        if !mail.hasBacklog(to: target), let pointer = unsafe mailbox(to: target).reserve(size) {
             return unsafe pointer
         }
         return unsafe reserveInMailBacklog(bytes: size, to: target)
@@ -193,7 +193,7 @@ extension Shard {
         -> UnsafeMutableRawPointer
     {
         let storage = unsafe OwnedBytes(uninitializedCount: size)
-        unsafe mail.backlogs[target].append(OwnedMessage(unchecked: storage))
+        unsafe mail.addToBacklog(OwnedMessage(unchecked: storage), to: target)
         return unsafe UnsafeMutableRawPointer(storage.start)
     }
 }

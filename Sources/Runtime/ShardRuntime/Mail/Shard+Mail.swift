@@ -17,8 +17,17 @@ public import Wire
 /// full mailboxes would wait for each other. It goes to a backlog, which is bounded by the slots of
 /// the shard that asked.
 extension Shard {
-    @inlinable package mutating func mailbox(to target: Int) -> Mailbox.Writer {
-        nodeState.mailboxes[shardIndex * shardCount + target].writer
+    /// The mailbox to another shard. Write to it at once: only this call makes the turn publish it.
+    @inlinable @inline(always)
+    package mutating func mailbox(to target: Int) -> Mailbox.Writer {
+        mail.unsentTargets.insert(target)
+        mail.maybeFullTargets.insert(target)
+        return writer(to: target)
+    }
+
+    @inlinable @inline(always)
+    mutating func writer(to target: Int) -> Mailbox.Writer {
+        nodeState.mailboxes[shardIndex &* shardCount &+ target].writer
     }
 
     // MARK: Sending
@@ -26,13 +35,21 @@ extension Shard {
     /// Whether the mailboxes to all other shards have capacity for one more request.
     @inline(__always)
     public mutating func hasMailCapacity() -> Bool {
-        shardCount == 1 || allMailboxesHaveCapacity()
+        mail.maybeFullTargets.isEmpty || allMailboxesHaveCapacity()
+    }
+
+    /// Whether the mailbox to one shard has capacity for a message.
+    @inlinable @inline(always)
+    package mutating func hasMailCapacity(for bytes: Int, to target: Int) -> Bool {
+        writer(to: target).hasCapacity(for: bytes)
     }
 
     private mutating func allMailboxesHaveCapacity() -> Bool {
-        for target in 0..<shardCount where target != shardIndex {
-            if !mailbox(to: target).hasCapacity(for: Message.requestBytesMax) { return false }
+        for target in mail.maybeFullTargets.shards(of: shardCount)
+        where !writer(to: target).hasCapacity(for: Message.requestBytesMax) {
+            return false
         }
+        mail.maybeFullTargets = ShardMask()
         return true
     }
 
@@ -252,24 +269,30 @@ extension Shard {
     }
 
     /// Publishes this turn's messages to the other shards, and wakes those that sleep.
+    @inline(__always)
     mutating func publishMailboxes() {
-        let shards = shardCount
-        guard shards > 1 else { return }
+        if !mail.unsentTargets.isEmpty || hasUnsentMail() { publishUnsentMail() }
+    }
+
+    private mutating func publishUnsentMail() {
         // A published reply belongs to its reader, and one from a backlog is freed.
         if unsafe !mail.revealingReplies.isEmpty {
             unsafe mail.revealingReplies.removeAll(keepingCapacity: true)
         }
-        for target in 0..<shards where target != shardIndex {
-            if !mail.backlogs[target].isEmpty { drainMailBacklog(to: target) }
-            let writer = mailbox(to: target)
+        for target in mail.backloggedTargets.take().shards(of: shardCount) {
+            drainMailBacklog(to: target)
+        }
+        for target in mail.unsentTargets.take().shards(of: shardCount) {
+            let writer = writer(to: target)
             guard writer.hasUnpublished else { continue }
             writer.publish()
+            nodeState.doorbells[target].ring(from: shardIndex)
             wakeShardIfAsleep(target)
         }
     }
 
     private mutating func wakeShardIfAsleep(_ target: Int) {
-        guard nodeState.wakeFlags[target].tryClaimWake() else { return }
+        guard nodeState.doorbells[target].tryClaimWake() else { return }
         metrics.counters.wakeUps &+= 1
         nodeState.wakers[target].wake()
     }
@@ -278,22 +301,16 @@ extension Shard {
     /// flushing requests the next pages of a list, or serves a request that had waited for
     /// capacity.
     mutating func hasUnpublishedMail() -> Bool {
-        let shards = shardCount
-        guard shards > 1 else { return false }
-        for target in 0..<shards where target != shardIndex {
-            if mailbox(to: target).hasUnpublished { return true }
+        for target in mail.unsentTargets.shards(of: shardCount)
+        where writer(to: target).hasUnpublished {
+            return true
         }
         return false
     }
 
     /// Whether a message waits for space in a mailbox.
     @inline(__always)
-    mutating func hasUnsentMail() -> Bool {
-        for target in 0..<shardCount where !mail.backlogs[target].isEmpty {
-            return true
-        }
-        return false
-    }
+    mutating func hasUnsentMail() -> Bool { !mail.backloggedTargets.isEmpty }
 
     private mutating func drainMailBacklog(to target: Int) {
         var sent = 0
@@ -303,15 +320,14 @@ extension Shard {
             sent += 1
         }
         mail.backlogs[target].removeFirst(sent)
+        if !mail.backlogs[target].isEmpty { mail.backloggedTargets.insert(target) }
     }
 
     // MARK: Receiving
 
     mutating func readMailboxes() {
-        let shards = shardCount
-        guard shards > 1 else { return }
-        for from in 0..<shards where from != shardIndex {
-            let reader = nodeState.mailboxes[from * shards + shardIndex].reader
+        for from in mail.doorbell.takeSenders().shards(of: shardCount) {
+            let reader = nodeState.mailboxes[from &* shardCount &+ shardIndex].reader
             guard !reader.isEmpty else { continue }
             turn.isIdle = false
             applyNewTableRules()
@@ -349,7 +365,10 @@ extension Shard {
                 handleMessage(message, from: shard)
             }
             if !turn.isBusy, isCharging { chargeStepTime(to: tenant(of: message)) }
-            if shouldYieldLoop(count: &count, endNs: &endNs) { break }
+            if shouldYieldLoop(count: &count, endNs: &endNs) {
+                mail.doorbell.ring(from: shard)
+                break
+            }
         }
         flushQueuedReads(&queuedReads, from: shard)
         endTimedStep(of: stepLine?.tenant)

@@ -70,7 +70,7 @@ package import Synchronization
     package let shardCount: Int
     /// A mailbox for each pair of shards: `[from * shardCount + to]`.
     @usableFromInline let mailboxes: ImmortalArray<Mailbox>
-    let wakeFlags: ImmortalArray<WakeFlag>
+    let doorbells: ImmortalArray<Doorbell>
     /// Whether a shard has steps to retry. They may wait for space in a mailbox, so its readers
     /// wake it.
     let isWaiting: ImmortalArray<Atomic<Bool>>
@@ -91,7 +91,7 @@ package import Synchronization
         bodyBytesMax: Int, valueBytesMax: Int, info: NodeInfo, files: FileStore, limitBytes: Int
     ) throws(SystemError) -> Immortal<NodeState> {
         let counts = ImmortalArray(count: shardCount) { _ in Atomic(0) }
-        let flags = ImmortalArray(count: shardCount) { _ in WakeFlag() }
+        let doorbells = ImmortalArray(count: shardCount) { _ in Doorbell() }
         let wakers = try ImmortalArray(count: shardCount) { _ throws(SystemError) in
             try Waker.make()
         }
@@ -101,7 +101,7 @@ package import Synchronization
         return Immortal(
             NodeState(
                 shardConnections: counts, shardCount: shardCount, mailboxes: boxes,
-                wakeFlags: flags, wakers: wakers, info: info,
+                doorbells: doorbells, wakers: wakers, info: info,
                 files: files,
                 socketsMax: socketsMax, clientBytesMax: clientBytesMax, bodyBytesMax: bodyBytesMax,
                 valueBytesMax: valueBytesMax,
@@ -111,7 +111,7 @@ package import Synchronization
 
     private init(
         shardConnections: ImmortalArray<Atomic<Int>>, shardCount: Int,
-        mailboxes: ImmortalArray<Mailbox>, wakeFlags: ImmortalArray<WakeFlag>,
+        mailboxes: ImmortalArray<Mailbox>, doorbells: ImmortalArray<Doorbell>,
         wakers: ImmortalArray<Waker>,
         info: NodeInfo, files: FileStore, socketsMax: Int, clientBytesMax: Int,
         bodyBytesMax: Int, valueBytesMax: Int, limitBytes: Int
@@ -119,7 +119,7 @@ package import Synchronization
         self.shardConnections = shardConnections
         self.shardCount = shardCount
         self.mailboxes = mailboxes
-        self.wakeFlags = wakeFlags
+        self.doorbells = doorbells
         isWaiting = ImmortalArray(count: shardCount) { _ in Atomic(false) }
         self.wakers = wakers
         inboxes = (0..<shardCount).map { ShardInbox(wakers[$0]) }

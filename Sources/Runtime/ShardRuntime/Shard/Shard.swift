@@ -193,7 +193,7 @@ public import Wire
             metrics.checks.longestSleepMs = max(metrics.checks.longestSleepMs, sleepMs ?? .max)
             let completions = unsafe transport.driver.waitForCompletions(timeoutMs: sleepMs)
             let batch = unsafe completions.span
-            nodeState.wakeFlags[shardIndex].markAwake()
+            mail.doorbell.markAwake()
             beginTurn(isIdle: batch.isEmpty)
             if store.keyspace.nextTaskMs <= turn.wallMs { runDueKeyspaceTasks() }
             prefetchRecords(for: batch)
@@ -245,7 +245,7 @@ public import Wire
         store.finishJournal()
     }
 
-    /// How long the driver may wait. Checks the mailboxes once more after it has announced that the
+    /// How long the driver may wait. Checks the doorbell once more after it has announced that the
     /// shard sleeps, so that no message is missed.
     private mutating func prepareToSleep() -> UInt64? {
         if transport.dirty.count > 0 || hasUnpublishedMail() || transport.awaitingFrames.count > 0 {
@@ -269,13 +269,8 @@ public import Wire
         var timeout = wakeMs.map { $0 > turn.nowMs ? $0 - turn.nowMs : 0 }
         if scheduling.isActive { timeout = earlier(timeout, msUntilScheduledWork()) }
         guard shardCount > 1 else { return timeout }
-        nodeState.wakeFlags[shardIndex].markAsleep()
-        for from in 0..<shardCount where from != shardIndex {
-            if !nodeState.mailboxes[from * shardCount + shardIndex].reader.isEmpty {
-                return 0
-            }
-        }
-        return timeout
+        mail.doorbell.markAsleep()
+        return mail.doorbell.hasRung ? 0 : timeout
     }
 
     private mutating func beginTurn(isIdle: Bool) {
