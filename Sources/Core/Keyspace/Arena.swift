@@ -108,7 +108,7 @@ import Safety
     var residentBytes: Int { (heldSegments + warmCount) * segmentBytes + largeBytes }
 
     /// Resident bytes that belong to no live record, and that cleaning can free.
-    var garbage: Int {
+    @inline(always) var garbage: Int {
         heldSegments * segmentBytes - (live - largeBytes) - freeBytes(in: writeSegment)
             - freeBytes(in: survivorSegment)
             - packedEndBytes
@@ -122,7 +122,7 @@ import Safety
     /// Garbage may grow to a tenth. Records that change size at random then cost three or four
     /// bytes moved per byte written, and a fragmented shard takes 10/9 of its live bytes. While
     /// there are no writes, the cleaner has time to clean more.
-    var wantsCleaning: Bool {
+    @inline(always) var wantsCleaning: Bool {
         let share = isQuiet ? Arena.quietGarbageShare : Arena.garbageShare
         // Each new record asks this, and a division takes longer than all the rest.
         return victim >= 0 || (garbage - 2 * segmentBytes) * share > heldSegments * segmentBytes

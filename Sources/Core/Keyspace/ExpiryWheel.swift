@@ -16,6 +16,8 @@ import Safety
     static let listsPerLevel = 256
 
     private let heads: UnsafeMutablePointer<Ref>
+    /// One bit for each list that has a record. Every turn asks for the next of those.
+    private var occupied = InlineArray<16, UInt64>(repeating: 0)
     /// The tick being processed. All earlier ticks are done.
     private(set) var tick: Int64 = 0
     private(set) var count = 0
@@ -47,6 +49,7 @@ import Safety
         unsafe record.wheelPrevious = ExpiryWheel.headMark(ofList: list)
         if next != 0 { unsafe records[next].wheelPrevious = ref }
         unsafe heads[list] = ref
+        occupied[list >> 6] |= 1 &<< UInt64(list & 63)
         count += 1
     }
 
@@ -57,6 +60,7 @@ import Safety
         if next != 0 { unsafe records[next].wheelPrevious = previous }
         if let list = ExpiryWheel.listIndex(ofHeadMark: previous) {
             unsafe heads[list] = next
+            if next == 0 { occupied[list >> 6] &= ~(1 &<< UInt64(list & 63)) }
         } else {
             unsafe records[previous].wheelNext = next
         }
@@ -113,22 +117,19 @@ import Safety
 
     /// When to call `nextExpired` again, in milliseconds: at or shortly before the next expiry. nil
     /// if no record has an expiry.
-    var nextDueMs: Int64? {
+    @inline(always) var nextDueMs: Int64? {
         guard count > 0 else { return nil }
         var earliest = Int64.max
         for level in 0..<ExpiryWheel.levels {
             let shift = Int64(level * 8)
             let current = tick >> shift
-            for ahead in 0..<Int64(256) {
-                guard unsafe heads[level << 8 | Int((current + ahead) & 255)] != 0 else { continue }
-                // The current span's list was redistributed when the wheel entered the span, so its
-                // records belong to the next lap. At the span's first tick this has not happened
-                // yet.
-                let isEntered = tick & (1 << shift - 1) != 0
-                let laps = ahead == 0 && isEntered ? 256 : ahead
-                earliest = min(earliest, (current + laps) << shift + 1)
-                if laps == ahead { break }
+            // The current span's list was redistributed when the wheel entered the span, so its
+            // records belong to the next lap. At the span's first tick this has not happened yet.
+            let first = tick & (1 << shift - 1) == 0 ? current : current + 1
+            guard let ahead = distanceToOccupiedList(level: level, from: Int(first & 255)) else {
+                continue
             }
+            earliest = min(earliest, (first + Int64(ahead)) << shift + 1)
         }
         return earliest << ExpiryWheel.tickShift
     }
@@ -140,6 +141,7 @@ import Safety
         unsafe addToList(ref, in: records)
     }
 
+    @inline(always)
     private func listIndex(forTick due: Int64) -> Int {
         let last = tick + (1 << Int64(ExpiryWheel.levels * 8)) - 1
         let due = min(max(due, tick), last)
@@ -150,10 +152,11 @@ import Safety
 
     /// The next tick at which there may be anything to do.
     private var nextTick: Int64 {
-        var next = tick + 1
-        while next & 255 != 0 {
-            if unsafe heads[Int(next & 255)] != 0 { return next }
-            next += 1
+        let next = tick + 1
+        if let ahead = distanceToOccupiedList(level: 0, from: Int(next & 255)),
+            (next + Int64(ahead)) >> 8 == tick >> 8
+        {
+            return next + Int64(ahead)
         }
         // A level's lists become due at ticks whose lower bits are all zero. If the lower levels
         // are empty, there is no work before such a tick.
@@ -165,10 +168,21 @@ import Safety
     }
 
     private func isEmpty(level: Int) -> Bool {
-        for list in 0..<ExpiryWheel.listsPerLevel where unsafe heads[level << 8 | list] != 0 {
-            return false
+        distanceToOccupiedList(level: level, from: 0) == nil
+    }
+
+    /// How many lists of a level come before the first that has a record, from `start` on and around.
+    @inline(always)
+    private func distanceToOccupiedList(level: Int, from start: Int) -> Int? {
+        let occupied = occupied.span
+        var distance = 0
+        while distance < ExpiryWheel.listsPerLevel {
+            let list = (start &+ distance) & 255
+            let bits = occupied[level << 2 | list >> 6] &>> UInt64(list & 63)
+            if bits != 0 { return distance &+ bits.trailingZeroBitCount }
+            distance &+= 64 &- list & 63
         }
-        return true
+        return nil
     }
 
     private static func headMark(ofList list: Int) -> Ref { Ref(truncatingIfNeeded: list + 1) }
@@ -183,6 +197,8 @@ import Safety
         for list in 0..<ExpiryWheel.levels * ExpiryWheel.listsPerLevel {
             var previous = ExpiryWheel.headMark(ofList: list)
             var ref = unsafe heads[list]
+            let isMarked = occupied[list >> 6] >> UInt64(list & 63) & 1 == 1
+            invariant(isMarked == (ref != 0), "a list of the wheel has the wrong mark")
             while ref != 0 {
                 unsafe invariant(
                     records[ref].wheelPrevious == previous, "the wheel's links are broken")

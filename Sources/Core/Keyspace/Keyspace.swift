@@ -326,8 +326,12 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     /// kept for reuse.
     public var memoryBytes: Int { arena.residentBytes + otherBytes }
 
-    /// The part of `memoryBytes` that may be on the heap.
-    public var heapBytes: Int { otherBytes - pages.residentBytes }
+    /// `memoryBytes`, and the part of it that may be on the heap. It is mutating, so that the compiler
+    /// does not copy the keyspace for it.
+    public mutating func measureMemory() -> (bytes: Int, heapBytes: Int) {
+        let other = otherBytes
+        return (arena.residentBytes + other, other - pages.residentBytes)
+    }
 
     /// Bytes of live records, headers included.
     public var liveBytes: Int { arena.live }
@@ -338,7 +342,7 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     /// The number of remembered deletions, including those of keys that were recreated since.
     public var tombstoneEntries: Int { tombstones.count }
 
-    var otherBytes: Int {
+    @inline(always) var otherBytes: Int {
         pages.residentBytes + index.directoryBytes + ExpiryWheel.bytes + tombstones.bytes
             + tablesCapacity * MemoryLayout<TableState>.stride + reservedListingBytes
             + scheduleBytes
@@ -426,6 +430,7 @@ public struct ReservationRefused: Error, CustomStringConvertible {
 
     /// Records a change. A journaled change gets the next position.
     @discardableResult
+    @inline(always)
     mutating func recordChange(
         _ kind: Change.Kind, _ record: Record, version: UInt64, stamp: Stamp, journaled: Bool = true
     ) -> CommitPosition {

@@ -8,11 +8,13 @@ extension Keyspace {
         arena.isQuiet = cleaningDebt == 0
         cleaningDebt += budget * 1024
         beginWrite(expecting: 0)
-        arena.releaseDeadLargeRecords(budget: Keyspace.releasedBytesPerCallMax)
+        if arena.holdsDeadLarge {
+            arena.releaseDeadLargeRecords(budget: Keyspace.releasedBytesPerCallMax)
+        }
         var left = min(budget, Keyspace.removalsPerCallMax)
         // Rescheduling a record in the wheel is cheaper than removing one, so allow more steps.
         var steps = left * 4
-        while left > 0 {
+        while left > 0, wheel.count > 0 {
             let ref = unsafe wheel.nextExpired(at: now, in: records, budget: &steps)
             guard ref != 0 else { break }
             unsafe removeExpired(ref, hash: index.hash(of: records[ref]), at: now)
@@ -30,7 +32,7 @@ extension Keyspace {
             let target = liveBytesMax - settings.memoryBytesMax / 32
             while left > 0, arena.live > target, unsafe evictOne(sparing: 0) { left -= 1 }
         }
-        compactListingBlocks(budget: left)
+        if pages.needsCompaction { compactListingBlocks(budget: left) }
         let isCleaning = arena.wantsCleaning && !isCleanerStuck
         return left <= 0 || steps <= 0 || isCleaning || pages.needsCompaction
             || arena.holdsDeadLarge
@@ -232,6 +234,7 @@ extension Keyspace {
     /// stores the counter at its last use in eight bits. So the counter wraps after four times the
     /// limit has been written, and by then unused records are long evicted. Without writes, nothing
     /// ages.
+    @inline(always)
     mutating func advanceRecency(writtenBytes bytes: Int) {
         guard tracksRecency else { return }
         bytesSinceRecency += bytes
