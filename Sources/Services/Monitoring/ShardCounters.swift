@@ -109,6 +109,14 @@ public struct ShardCounters: BitwiseCopyable, Sendable {
         MemoryLayout<ShardCounters>.size / MemoryLayout<UInt64>.size
     }
 
+    @inlinable public static var allWords: Range<Int> { 0..<wordCount }
+
+    /// The words that describe the records: from `changes` to `tombstones`.
+    @inlinable public static var keyspaceWords: Range<Int> {
+        MemoryLayout<Self>.offset(of: \.changes)! / 8..<MemoryLayout<Self>.offset(of: \.tombstones)!
+            / 8 + 1
+    }
+
     /// Requests over HTTP and RESP.
     @inlinable public var requests: UInt64 {
         replies1xx &+ replies2xx &+ replies3xx &+ replies4xx &+ replies5xx &+ commands

@@ -38,11 +38,14 @@ public struct ShardMetrics: @unchecked Sendable {
 
     /// `counters` is not changed. It is `inout` because passing it by value would copy all of it.
     @inlinable @inline(__always)
-    public func publish(_ counters: inout ShardCounters) {
+    public func publish(
+        _ counters: inout ShardCounters, words range: Range<Int> = ShardCounters.allWords
+    ) {
         unsafe withUnsafeMutableBytes(of: &counters) { bytes in
-            // Lets the compiler drop the check of each index.
+            // With this copy and this check, the compiler loads no address and checks no index in the loop.
+            let words = words
             checkIndex(Self.turnsAt, count: words.count)
-            for word in 0..<ShardCounters.wordCount {
+            for word in range {
                 unsafe words[Self.padding &+ word].store(
                     bytes.load(fromByteOffset: word &* 8, as: UInt64.self), ordering: .relaxed)
             }
