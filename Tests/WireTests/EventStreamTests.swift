@@ -39,9 +39,12 @@ import Wire
             "", "a", "\n", "\r\n", "{\n\"a\":\r1}", "no breaks at all in sixteen", "x\n\n\n",
             String(repeating: "é\r\n\n\t1", count: 9),
         ] {
-            var bytes = Array(text.utf8)
-            bytes.withUnsafeMutableBytes { EventStream.replaceLineBreaks(in: $0) }
-            let expected = text.utf8.map { $0 == 10 || $0 == 13 ? 32 : $0 }
+            let bytes = [UInt8](capacity: 1 + text.utf8.count) { writer in
+                writer.write("\n")
+                for byte in text.utf8 { writer.write(byte: byte) }
+                EventStream.replaceLineBreaks(in: &writer, from: 1)
+            }
+            let expected = [10] + text.utf8.map { $0 == 10 || $0 == 13 ? 32 : $0 }
             #expect(bytes == expected)
         }
     }

@@ -222,17 +222,17 @@ extension JournalRecord {
     @unsafe @inline(__always)
     public var encodedBytes: Int {
         var bytes = JournalRecord.fixedBytes
-        if owner != .anonymous { bytes += 16 }
-        if space != .shared { bytes += 8 }
-        if created != stamp { bytes += 8 }
-        if expiresAt != 0 { bytes += 8 }
-        if term != 0 || index != 0 { bytes += 16 }
+        if owner != .anonymous { bytes &+= 16 }
+        if space != .shared { bytes &+= 8 }
+        if created != stamp { bytes &+= 8 }
+        if expiresAt != 0 { bytes &+= 8 }
+        if term != 0 || index != 0 { bytes &+= 16 }
         let type = unsafe contentType.count
-        if type > 0 { bytes += 2 + type }
-        if transaction != 0 { bytes += 8 }
-        if kind == .spliced { bytes += JournalRecord.spliceBytes }
-        if unsafe !hasDefaultTable { bytes += unsafe table.count }
-        return unsafe bytes + key.count + value.count
+        if type > 0 { bytes &+= 2 &+ type }
+        if transaction != 0 { bytes &+= 8 }
+        if kind == .spliced { bytes &+= JournalRecord.spliceBytes }
+        if unsafe !hasDefaultTable { bytes &+= unsafe table.count }
+        return unsafe bytes &+ key.count &+ value.count
     }
 
     /// Writes the record; `bytes` is its `encodedBytes`.
@@ -244,39 +244,39 @@ extension JournalRecord {
             parts |= Part.owner
             unsafe base.put(owner.high, at: offset)
             unsafe base.put(owner.low, at: offset + 8)
-            offset += 16
+            offset &+= 16
         }
         if space != .shared {
             parts |= Part.space
             unsafe base.put(space.rawValue, at: offset)
-            offset += 8
+            offset &+= 8
         }
         if created != stamp {
             parts |= Part.created
             unsafe base.put(created.rawValue, at: offset)
-            offset += 8
+            offset &+= 8
         }
         if expiresAt != 0 {
             parts |= Part.expires
             unsafe base.put(expiresAt, at: offset)
-            offset += 8
+            offset &+= 8
         }
         if term != 0 || index != 0 {
             parts |= Part.replicated
             unsafe base.put(term, at: offset)
             unsafe base.put(index, at: offset + 8)
-            offset += 16
+            offset &+= 16
         }
         let typeCount = unsafe contentType.count
         if typeCount > 0 {
             parts |= Part.contentType
             unsafe base.put(UInt16(truncatingIfNeeded: typeCount), at: offset)
-            offset += 2
+            offset &+= 2
         }
         if transaction != 0 {
             parts |= Part.transaction
             unsafe base.put(transaction, at: offset)
-            offset += 8
+            offset &+= 8
         }
         if kind == .spliced {
             parts |= Part.splice
@@ -284,17 +284,17 @@ extension JournalRecord {
             unsafe base.put(spliceOffset, at: offset + 8)
             unsafe base.put(spliceRemoved, at: offset + 12)
             unsafe base.put(spliceCountChange, at: offset + 16)
-            offset += JournalRecord.spliceBytes
+            offset &+= JournalRecord.spliceBytes
         }
         var tableCount = 0
         if unsafe !hasDefaultTable {
             tableCount = unsafe table.count
             unsafe base.put(table, at: offset)
-            offset += tableCount
+            offset &+= tableCount
         }
         if typeCount > 0 {
             unsafe base.put(contentType, at: offset)
-            offset += typeCount
+            offset &+= typeCount
         }
         unsafe base.put(key, at: offset)
         unsafe base.put(value, at: offset + key.count)

@@ -46,7 +46,10 @@ extension RawSpan {
 
     @inlinable
     public func firstIndex(of byte: UInt8, from start: Int = 0) -> Int? {
-        firstIndex(from: start) { $0 == byte }
+        let rest = unsafe extracting(start...).unsafeBuffer
+        guard let base = rest.baseAddress, let found = unsafe memchr(base, Int32(byte), rest.count)
+        else { return nil }
+        return unsafe start + (UnsafeRawPointer(found) - base)
     }
 
     @inlinable
@@ -65,7 +68,7 @@ extension RawSpan {
 
 extension RawSpan {
     /// Negative if these bytes sort before `other`, 0 if they are equal, and positive otherwise.
-    @inlinable
+    @inlinable @inline(__always)
     public func compare(_ other: RawSpan) -> Int {
         let shared = min(count, other.count)
         guard shared > 0 else { return count - other.count }
@@ -86,12 +89,7 @@ extension RawSpan {
     /// Whether these bytes are exactly `text`.
     @inlinable @inline(__always)
     public func equals(_ text: StaticString) -> Bool {
-        let count = text.utf8CodeUnitCount
-        guard byteCount == count else { return false }
-        for index in 0..<count where unsafe self[index] != text.utf8Start[index] {
-            return false
-        }
-        return true
+        byteCount == text.utf8CodeUnitCount && begins(with: text)
     }
 
     /// Whether these bytes are `text` when the case of ASCII letters is disregarded.
@@ -113,10 +111,8 @@ extension RawSpan {
     public func begins(with text: StaticString) -> Bool {
         let count = text.utf8CodeUnitCount
         guard byteCount >= count else { return false }
-        for index in 0..<count where unsafe self[index] != text.utf8Start[index] {
-            return false
-        }
-        return true
+        // For a literal, the compiler makes this one or two comparisons of integers.
+        return unsafe count == 0 || memcmp(unsafeBuffer.baseAddress!, text.utf8Start, count) == 0
     }
 }
 

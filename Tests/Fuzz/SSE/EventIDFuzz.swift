@@ -20,8 +20,10 @@ func fuzzTarget(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
         let again = UnsafeRawBufferPointer(writer.written)
         demand(EventID.parse(again.bytes) == parsed, "another id when written again")
     }
-    var flat = bytes
-    flat.withUnsafeMutableBytes { EventStream.replaceLineBreaks(in: $0) }
+    let flat = [UInt8](capacity: bytes.count) { writer in
+        for byte in bytes { writer.write(byte: byte) }
+        EventStream.replaceLineBreaks(in: &writer, from: 0)
+    }
     demand(flat == bytes.map { $0 == 10 || $0 == 13 ? 32 : $0 }, "not one line")
     return 0
 }

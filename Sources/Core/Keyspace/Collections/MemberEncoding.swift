@@ -191,7 +191,7 @@ struct MemberEncoding: ~Escapable {
         let score = MemberEncoding.score(ofKey: probe.key)
         var (at, index) = skipMembers(below: score, from: start, to: end)
         guard at < end, memberSorts(at: at, before: probe) else { return (at, index) }
-        // The member at `at` always sorts before the probe. Long steps come first.
+        // The member at `at` always sorts before the probe. A step that goes too far is halved.
         var stride = MemberEncoding.comparisonStride
         while true {
             let ahead = offset(stride, membersAfter: at, to: end)

@@ -1,4 +1,5 @@
 import CBytes
+import Safety
 
 /// Loads and searches over bytes that a peer sent.
 ///
@@ -38,7 +39,7 @@ extension RawSpan {
 
     @inline(__always)
     func simd16(at index: Int) -> SIMD16<UInt8> {
-        assert(index >= 0 && index + 16 <= byteCount)
+        checkIndex(index, count: max(0, byteCount &- 15))
         return unsafe unsafeLoadUnaligned(fromUncheckedByteOffset: index, as: SIMD16<UInt8>.self)
     }
 }
@@ -60,7 +61,8 @@ extension SIMD16<UInt8> {
     /// Marks the lanes that a JSON string must escape, and those that are not ASCII.
     @inline(__always)
     var stringStops: SIMD16<UInt8> {
-        marking(equalTo: 0x22) | marking(equalTo: 0x5C) | marking(nonASCIIOrBelow: 0x20)
+        // Flipping this bit swaps the quote and the space, so the quote follows the controls.
+        (self ^ 0x02).marking(nonASCIIOrBelow: 0x21) | marking(equalTo: 0x5C)
     }
 
     /// Marks a control, a space, DEL, `#`, `?` and the lanes that are not ASCII.
@@ -158,14 +160,15 @@ enum ByteScan {
         var index = start
         while index &+ 16 <= end {
             let lanes = bytes.simd16(at: index)
-            let invalid =
-                ~lanes.markingLow7Bits(atLeast: 0x20) | lanes.markingLow7Bits(atLeast: 0x7F)
-            let control = (invalid & ~lanes).firstMarked
-            index &+= control
-            if control < 16 {
-                if bytes.byte(index) != 0x09 { return index }
-                index &+= 1
+            let controls =
+                (lanes.marking(nonASCIIOrBelow: 0x20) & ~lanes) | lanes.marking(equalTo: 0x7F)
+            if controls.isUnmarked {
+                index &+= 16
+                continue
             }
+            index &+= controls.firstMarked
+            if bytes.byte(index) != 0x09 { return index }
+            index &+= 1
         }
         while index < end, isFieldValueByte(bytes.byte(index)) { index &+= 1 }
         return index
@@ -262,11 +265,9 @@ enum ByteScan {
         var index = start
         while index &+ 16 <= end {
             let lanes = bytes.simd16(at: index)
-            let equal =
-                ~(lanes.markingLow7Bits(notEqualTo: one) & lanes.markingLow7Bits(notEqualTo: other))
-            let found = (equal & ~lanes).firstMarked
-            index &+= found
-            if found < 16 { return index }
+            let found = lanes.marking(equalTo: one) | lanes.marking(equalTo: other)
+            if !found.isUnmarked { return index &+ found.firstMarked }
+            index &+= 16
         }
         while index < end, bytes.byte(index) != one, bytes.byte(index) != other { index &+= 1 }
         return index

@@ -70,7 +70,8 @@ public struct ByteWriter: ~Escapable, BitwiseCopyable {
     @inlinable @inline(__always)
     public mutating func write(_ text: StaticString) {
         let size = text.utf8CodeUnitCount
-        unsafe appendUninitialized(size).update(from: text.utf8Start, count: size)
+        unsafe UnsafeMutableRawPointer(appendUninitialized(size)).copyMemory(
+            from: text.utf8Start, byteCount: size)
     }
 
     @inlinable @inline(__always)
@@ -93,6 +94,13 @@ public struct ByteWriter: ~Escapable, BitwiseCopyable {
     @inlinable @inline(__always)
     public mutating func write(byte: UInt8) {
         unsafe appendUninitialized(1).pointee = byte
+    }
+
+    /// The bytes of an integer, the lowest first.
+    @inlinable @inline(__always)
+    public mutating func write<Value: FixedWidthInteger & BitwiseCopyable>(integer: Value) {
+        unsafe UnsafeMutableRawPointer(appendUninitialized(MemoryLayout<Value>.size)).storeBytes(
+            of: integer, as: Value.self)
     }
 
     @inlinable @inline(__always)
@@ -140,6 +148,13 @@ public struct ByteWriter: ~Escapable, BitwiseCopyable {
         writeEightDigits(UInt32(truncatingIfNeeded: value &- upper &* 100_000_000))
     }
 
+    /// A number of at most sixteen digits, with leading zeros.
+    @inlinable @inline(__always)
+    public mutating func writeSixteenDigits(_ value: UInt64) {
+        writeEightDigits(UInt32(value / 100_000_000))
+        writeEightDigits(UInt32(truncatingIfNeeded: value % 100_000_000))
+    }
+
     @inlinable @inline(__always)
     mutating func writeEightDigits(_ value: UInt32) {
         let digits = DigitText.packEightDigits(value) | 0x3030_3030_3030_3030
@@ -171,13 +186,17 @@ public struct ByteWriter: ~Escapable, BitwiseCopyable {
     }
 
     /// The number in lower-case hexadecimal, without leading zeros.
-    @inlinable
+    @inlinable @inline(__always)
     public mutating func write(hex value: UInt64) {
-        writeHex(value, digits: max(1, (67 &- value.leadingZeroBitCount) / 4))
+        if value < 16 { return write(byte: Self.hexDigit(UInt8(truncatingIfNeeded: value))) }
+        writeHex(value, digits: (67 &- value.leadingZeroBitCount) &>> 2)
     }
 
+    @inlinable @inline(__always)
+    static func hexDigit(_ nibble: UInt8) -> UInt8 { nibble &+ (nibble < 10 ? 0x30 : 0x57) }
+
     /// The last `digits` hexadecimal digits of the number, leading zeros included.
-    @inlinable
+    @inlinable @inline(__always)
     public mutating func writeHex(_ value: UInt64, digits: Int) {
         if digits == 16 { return writeHex16(value) }
         let target = unsafe appendUninitialized(digits)
@@ -185,8 +204,7 @@ public struct ByteWriter: ~Escapable, BitwiseCopyable {
         var index = digits
         while index > 0 {
             index &-= 1
-            let nibble = UInt8(truncatingIfNeeded: rest & 15)
-            unsafe target[index] = nibble < 10 ? 0x30 &+ nibble : 0x57 &+ nibble
+            unsafe target[index] = Self.hexDigit(UInt8(truncatingIfNeeded: rest & 15))
             rest &>>= 4
         }
     }

@@ -17,7 +17,7 @@ struct JSONCursor: ~Escapable {
     var at: Int
     /// Why the last call returned false.
     var fault: JSONFault
-    /// Whether the last skipped string contained a backslash. A string without one can be compared
+    /// Whether the string of the last `skipString` contained a backslash. A string without one can be compared
     /// byte by byte.
     var sawEscape: Bool
 
@@ -167,6 +167,14 @@ struct JSONCursor: ~Escapable {
     /// part of a longer sequence.
     @inline(always)
     private func plainTextEnd(from start: Int) -> Int {
+        // Most strings end in their first block. A loop here would cost each of them its set-up.
+        guard start &+ 16 <= end else { return longPlainTextEnd(from: start) }
+        let stops = simd16(at: start).stringStops
+        return stops.isUnmarked ? longPlainTextEnd(from: start &+ 16) : start &+ stops.firstMarked
+    }
+
+    @inline(never)
+    private func longPlainTextEnd(from start: Int) -> Int {
         var i = start
         while i &+ 16 <= end {
             let stops = simd16(at: i).stringStops
@@ -305,15 +313,14 @@ struct JSONCursor: ~Escapable {
         let result = scanValue(depthMax: depthMax)
         at = result.at
         fault = result.fault
-        sawEscape = result.sawEscape
         return result.isValid
     }
 
     @inline(never)
-    private func scanValue(depthMax: Int) -> SkipResult {
+    private func scanValue(depthMax: Int) -> (at: Int, fault: JSONFault, isValid: Bool) {
         var cursor = self
         let isValid = cursor.skipValueInline(depthMax: depthMax)
-        return (cursor.at, cursor.fault, cursor.sawEscape, isValid)
+        return (cursor.at, cursor.fault, isValid)
     }
 
     @inline(always)

@@ -56,6 +56,7 @@ public struct JSONMember: Equatable, Sendable {
     public let nameHasEscapes: Bool
 
     /// Whether the name, once decoded, is `text`: `"\u0076alue"` is named `value` too.
+    @inline(__always)
     public func isNamed(_ text: StaticString, in bytes: RawSpan) -> Bool {
         if nameHasEscapes { return JSONString.decodes(bytes.extracting(name), to: text.bytes) }
         guard name.count == text.utf8CodeUnitCount + 2 else { return false }

@@ -9,7 +9,11 @@ public enum LossyJSONString {
 
     /// How many bytes `write` writes, quotes included.
     public static func encodedCount(_ text: RawSpan) -> Int {
-        if isPlainASCII(text) { return text.count + 2 }
+        isPlainASCII(text) ? text.count &+ 2 : escapedCount(text)
+    }
+
+    @inline(never)
+    private static func escapedCount(_ text: RawSpan) -> Int {
         if UTF8Text.isValid(text) { return JSONString.encodedCount(text) }
         var count = 2
         var at = 0
@@ -33,12 +37,14 @@ public enum LossyJSONString {
     }
 
     public static func write(_ text: RawSpan, into writer: inout ByteWriter) {
-        if isPlainASCII(text) {
-            writer.write(byte: 0x22)
-            writer.write(text)
-            writer.write(byte: 0x22)
-            return
-        }
+        guard isPlainASCII(text) else { return writeEscaped(text, into: &writer) }
+        writer.write(byte: 0x22)
+        writer.write(text)
+        writer.write(byte: 0x22)
+    }
+
+    @inline(never)
+    private static func writeEscaped(_ text: RawSpan, into writer: inout ByteWriter) {
         guard UTF8Text.isValid(text) else {
             return writeReplacingInvalidUTF8(text, into: &writer)
         }

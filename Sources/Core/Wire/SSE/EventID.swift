@@ -40,7 +40,7 @@ public enum EventID {
     }
 
     /// Appends one position after the origin or the previous position.
-    @inlinable
+    @inlinable @inline(__always)
     public static func writePosition(
         shard: Int, seq: UInt64, isFirst: Bool, into writer: inout ByteWriter
     ) {

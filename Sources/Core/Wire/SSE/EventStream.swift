@@ -1,3 +1,5 @@
+import Safety
+
 /// The pieces of a Server-Sent Events stream (WHATWG HTML 9.2), as bytes.
 ///
 /// A message is a few lines followed by an empty line. Our data is always one line. JSON allows raw
@@ -49,15 +51,18 @@ public enum EventStream {
         writer.write("\n")
     }
 
-    /// Replaces line breaks in JSON with spaces. A raw line break can only occur between tokens.
-    public static func replaceLineBreaks(in text: UnsafeMutableRawBufferPointer) {
-        let bytes = unsafe UnsafeRawBufferPointer(text).bytes
+    /// Replaces line breaks with spaces, in the JSON that was written from `start` on. A raw line
+    /// break can only occur between tokens.
+    public static func replaceLineBreaks(in writer: inout ByteWriter, from start: Int) {
+        let bytes = writer.bytes(from: start)
+        guard bytes.contains(0x0A) || bytes.contains(0x0D) else { return }
+        let text = unsafe UnsafeMutableRawBufferPointer(mutating: bytes.unsafeBuffer)
         var at = 0
         while true {
-            at = ByteScan.firstIndex(of: 0x0A, or: 0x0D, in: bytes, from: at, to: text.count)
-            if at == text.count { return }
+            at = ByteScan.firstIndex(of: 0x0A, or: 0x0D, in: bytes, from: at, to: bytes.count)
+            if at == bytes.count { return }
             // A search for each break would be slow in a text that has millions.
-            let end = min(at + 16, text.count)
+            let end = min(at + 16, bytes.count)
             for index in at..<end {
                 let byte = bytes.byte(index)
                 unsafe text[index] = byte == 0x0A || byte == 0x0D ? 0x20 : byte
