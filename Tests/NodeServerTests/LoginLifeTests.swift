@@ -48,6 +48,29 @@ import Testing
         }
     }
 
+    /// A shard remembers who has sent a set of header fields, also if only the body's length differs.
+    @Test(arguments: NodeConfig.few)
+    func `writes that repeat their header fields keep their own user, and end with the login`(
+        _ config: NodeConfig
+    ) throws {
+        let server = try config.start()
+        let connection = try server.connect()
+        let alice = Caller(connection, try server.token("alice", "alice's secret"))
+        let bobby = Caller(connection, try server.token("bobby", "bobby's secret"))
+        for value in ["1", "22", "333", "22"] {
+            expect(201, try alice.put("/t/key/k", value))
+            expect(201, try alice.put("/t/key/k", value))
+            expect(401, try bobby.put("/t/key/k", value))
+            expect(201, try bobby.put("/t/key/b", value))
+            expect(201, try alice.post("/t/append/log", "{\"value\":\(value)}"))
+        }
+        expect(201, try alice.put("/t/key/k", "1"))
+        expect(200, try Caller(try server.connect(), alice.token).post("/logout", ""))
+        expect(401, try alice.put("/t/key/k", "1"))
+        expect(401, try alice.post("/t/append/log", "{\"value\":22}"))
+        expect(201, try bobby.put("/t/key/b", "1"))
+    }
+
     @Test(arguments: NodeConfig.few)
     func `a changed secret ends all logins but the one that it gives`(_ config: NodeConfig) throws {
         let server = try config.start(environment: ["ADMIN_PASSWORD=\(TableNode.adminPassword)"])

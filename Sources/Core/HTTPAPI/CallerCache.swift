@@ -2,8 +2,8 @@ public import Keyspace
 public import Safety
 public import Wire
 
-/// Caches the identity for each header section in `HTTPHeadCache`. Identical sections contain the
-/// same token, so a plain read of a non-public table can skip the token check.
+/// Caches the identity for each header section in `HTTPHeadCache`. Equal sections contain the
+/// same token, so a later request can skip the token check.
 public struct CallerCache: ~Copyable {
     @usableFromInline struct Entry: BitwiseCopyable {
         @usableFromInline var section = HTTPHeadCache.Section.none

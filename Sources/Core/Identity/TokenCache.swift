@@ -157,6 +157,7 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
         }
     }
 
+    @inline(always)
     private func principal(at slot: Int) -> Principal {
         unsafe (slots + slot * slotBytes).load(as: Principal.self)
     }
@@ -207,7 +208,7 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
                 difference |= differing(at: offset)
                 offset &+= 32
             }
-            return difference == SIMD4(repeating: 0)
+            return difference[0] | difference[1] | difference[2] | difference[3] == 0
         }
     }
 

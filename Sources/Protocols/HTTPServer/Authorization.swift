@@ -112,6 +112,49 @@ public enum Authorization {
             owners: shard.store.owners)
     }
 
+    /// Who has sent earlier requests with this section, unless the token has expired or may be revoked.
+    @inline(__always)
+    static func cachedCaller(of section: HTTPHeadCache.Section, on shard: inout Shard) -> Caller? {
+        shard[.http].callers.caller(
+            for: section, nowMs: shard.turn.wallMs,
+            revocationCount: shard.accounts.authenticator.revocationCount)
+    }
+
+    /// Who sent a request, or nil if it has no valid credentials. Later requests with the same section
+    /// find the sender in `cachedCaller`.
+    @inline(never)
+    static func authenticateAndCache(_ request: borrowing Request, on shard: inout Shard) -> Caller?
+    {
+        // Another thread may revoke the token after its check. The entry must then be out of date.
+        let revocationCount = shard.accounts.authenticator.revocationCount
+        let authentication = authenticate(of: request, on: &shard)
+        guard case .user = authentication else { return nil }
+        cacheCaller(authentication, of: request, revocationCount: revocationCount, on: &shard)
+        return authentication.caller
+    }
+
+    static func cacheAnonymousCaller(of request: borrowing Request, on shard: inout Shard) {
+        cacheCaller(
+            .nobody, of: request, revocationCount: shard.accounts.authenticator.revocationCount,
+            on: &shard)
+    }
+
+    /// Also records a new user's name.
+    private static func cacheCaller(
+        _ authentication: Authentication, of request: borrowing Request, revocationCount: Int,
+        on shard: inout Shard
+    ) {
+        // All requests share one head, so it is read before anything is written.
+        let section = request.section
+        let isLocal = section != nil && shard.shardCount > 1 && hasLocalHeaders(request, on: &shard)
+        let credential = shard.credential(of: authentication)
+        guard let section else { return }
+        shard[.http].callers.store(
+            section, caller: credential.caller(atMs: shard.turn.wallMs),
+            endsAtMs: min(credential.endsAtMs, shard.turn.wallMs + CallerCache.lifetimeMs),
+            revocationCount: revocationCount, hasLocalHeaders: isLocal)
+    }
+
     /// Authenticates a new stream or WebSocket by a header field, or by `?access_token=` where a
     /// browser cannot set one. An invalid credential counts as anonymous.
     static func credential(

@@ -67,7 +67,8 @@ import Wire
 
     @inline(always)
     mutating func cacheHead(_ bytes: RawSpan, connection: UInt32) {
-        unsafe heads.store(bytes, connection: connection, head: headMemory.pointee)
+        let head = unsafe headMemory
+        unsafe heads.store(bytes, connection: connection, head: &head.pointee)
     }
 
     /// The request whose head was just parsed from `bytes`. It must not outlive the bytes.

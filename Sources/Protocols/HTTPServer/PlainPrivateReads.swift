@@ -39,9 +39,7 @@ enum PlainPrivateReads {
         let reads = shard[.http].pipelinedReads
         let parsed = unsafe parsePipeline(connection, input: bytes, count: count, on: &shard)
         guard parsed > 0,
-            let caller = shard[.http].callers.caller(
-                for: reads[0].section, nowMs: shard.turn.wallMs,
-                revocationCount: shard.accounts.authenticator.revocationCount),
+            let caller = Authorization.cachedCaller(of: reads[0].section, on: &shard),
             caller.isSignedIn
         else { return 0 }
         let user = shard.store.owners.identifier(of: caller.principal.rawValue)

@@ -199,9 +199,7 @@ enum PlainReads {
         cache cached: inout CachedAccess, on shard: inout Shard
     ) -> Bool {
         guard
-            let caller = shard[.http].callers.caller(
-                for: section, nowMs: shard.turn.wallMs,
-                revocationCount: shard.accounts.authenticator.revocationCount)
+            let caller = Authorization.cachedCaller(of: section, on: &shard)
         else { return false }
         let access = shard.store.readAccess(to: shard[.http].tableCache.number, for: caller)
         guard unsafe access.permits(key.bytes, ownedBy: owner) else { return false }
@@ -259,19 +257,6 @@ enum PlainReads {
         let body = unsafe EntityTag.writeField(
             version: record.version, stamp: record.stamp, to: destination + headCount)
         unsafe RecordText.writePlain(record, owner: shard[.http].ownerCache.name, to: body)
-    }
-
-    /// Caches the identity of the current request for later requests with the same header section.
-    static func cacheCaller(
-        _ credential: Credential, of request: borrowing Request, on shard: inout Shard
-    ) {
-        guard let section = shard[.http].heads.section else { return }
-        shard[.http].callers.store(
-            section, caller: credential.caller(atMs: shard.turn.wallMs),
-            endsAtMs: min(credential.endsAtMs, shard.turn.wallMs + CallerCache.lifetimeMs),
-            revocationCount: shard.accounts.authenticator.revocationCount,
-            hasLocalHeaders: shard.shardCount > 1
-                && Authorization.hasLocalHeaders(request, on: &shard))
     }
 }
 

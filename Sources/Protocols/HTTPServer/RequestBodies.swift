@@ -181,7 +181,6 @@ enum RequestBodies {
         connection.arriving = nil
         connection.phase = .head
         connection.deadlineMeaning = .idle
-        shard[.http].heads.clearCurrentSection()
         request.withRequest { Requests.serveRequest(connection, $0, on: &shard) }
         releaseMemory(of: request, on: &shard)
     }

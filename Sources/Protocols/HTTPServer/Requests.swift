@@ -81,18 +81,27 @@ public enum Requests {
         switch shard[.http].head.body {
         case .none:
             unsafe serveRequest(connection, shard[.http].request(raw), on: &shard)
-            let left = connection.turnRequests
-            if left & (Shard.clockedRequests / 4 - 1) == 0 { shard.endShareIfTimeIsUp(connection) }
+            if isClockDue(for: connection) { shard.endShareIfTimeIsUp(connection) }
             return headCount
         case .length(let length) where length <= UInt64(raw.count - headCount):
             let body = raw.extracting(headCount..<headCount + Int(length))
             unsafe serveRequest(connection, shard[.http].request(raw, body: body), on: &shard)
-            shard.endShareIfTimeIsUp(connection)
+            if length > shortBodyBytesMax || isClockDue(for: connection) {
+                shard.endShareIfTimeIsUp(connection)
+            }
             return headCount + Int(length)
         case .length, .chunked:
             RequestBodies.beginBody(connection, raw, on: &shard)
             return headCount
         }
+    }
+
+    /// A request with such a body is as cheap as one without. `Router` notices if it takes long.
+    private static var shortBodyBytesMax: UInt64 { 1024 }
+
+    @inline(__always)
+    private static func isClockDue(for connection: Connection) -> Bool {
+        connection.turnRequests & (Shard.clockedRequests / 4 - 1) == 0
     }
 
     /// Kept apart, so that `readRequest` stays small.

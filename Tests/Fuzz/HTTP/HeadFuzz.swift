@@ -32,10 +32,10 @@ private func holdsForMemo(_ bytes: [UInt8]) {
     let span = UnsafeRawBufferPointer(exact).bytes
     var recalled = HTTPRequestHead()
     let isKnown = memo.parseFromCache(span, connection: 0, limits: limits, into: &recalled)
-    guard case .head(let head) = HTTPRequestParser.parse(span, limits: limits) else {
+    guard case .head(var head) = HTTPRequestParser.parse(span, limits: limits) else {
         return demand(!isKnown, "recalled what is no head")
     }
-    memo.store(span, connection: 0, head: head)
+    memo.store(span, connection: 0, head: &head)
     guard isKnown else { return }
     demand(
         recalled.headByteCount == head.headByteCount && recalled.path == head.path

@@ -116,18 +116,25 @@ struct HTTPFieldRules {
     }
 
     /// Digits only, and no list: RFC 9110 8.6 lets a recipient refuse even equal values.
-    private mutating func parseContentLength(
-        _ bytes: RawSpan, from start: Int, to end: Int
-    ) -> HTTPRequestParser.Step {
-        guard start < end else { return .invalid(.malformedContentLength) }
+    static func contentLength(_ bytes: RawSpan, from start: Int, to end: Int) -> UInt64? {
+        guard start < end else { return nil }
         var number: UInt64 = 0
         for index in start..<end {
             let digit = bytes.byte(index) &- 0x30
-            guard digit < 10 else { return .invalid(.malformedContentLength) }
+            guard digit < 10 else { return nil }
             let (tens, overTens) = number.multipliedReportingOverflow(by: 10)
             let (sum, overSum) = tens.addingReportingOverflow(UInt64(digit))
-            if overTens || overSum { return .invalid(.malformedContentLength) }
+            if overTens || overSum { return nil }
             number = sum
+        }
+        return number
+    }
+
+    private mutating func parseContentLength(
+        _ bytes: RawSpan, from start: Int, to end: Int
+    ) -> HTTPRequestParser.Step {
+        guard let number = Self.contentLength(bytes, from: start, to: end) else {
+            return .invalid(.malformedContentLength)
         }
         length = number
         return .done

@@ -7,6 +7,8 @@ import Safety
 /// A client's requests usually differ only in the path. The section after it (the version and all
 /// fields) stays the same. The parse result depends only on the bytes and the limits, so an equal
 /// section gives the same result. For a section with a token, comparing costs a tenth of parsing.
+/// Writes also differ in the values of Content-Length and Idempotency-Key. If those keep their lengths,
+/// only they are parsed again.
 ///
 /// A connection's entry is its number modulo the entry count. The most recent section of any
 /// connection is tried first. If sections keep changing, the cache stops storing them, except for
@@ -37,21 +39,22 @@ public struct HTTPHeadCache: ~Copyable {
     private var credit = creditMax
     private var misses = 0
 
-    /// Identifies a cached section. The caller may cache results that depend only on its bytes,
-    /// such as the sender's identity. They stay valid for every request with an equal `Section`.
-    public struct Section: Equatable, Sendable, BitwiseCopyable {
-        public let entry: Int
-        let serial: UInt32
+    /// Identifies a cached section. Requests with an equal `Section` have the same fields, except for the
+    /// values of Content-Length and Idempotency-Key. So the caller may cache the sender's identity by it.
+    @frozen public struct Section: Equatable, Sendable, BitwiseCopyable {
+        @usableFromInline let index: UInt32
+        @usableFromInline let serial: UInt32
 
-        public static let none = Section(entry: 0, serial: 0)
+        @inlinable init(entry: Int, serial: UInt32) {
+            index = UInt32(truncatingIfNeeded: entry)
+            self.serial = serial
+        }
+
+        @inlinable public var entry: Int { Int(index) }
+
+        @inlinable public static var none: Section { Section(entry: 0, serial: 0) }
         public static let count = entryCount
     }
-
-    /// The section of the head that was looked up or stored last; nil if it is not cached.
-    public private(set) var section: Section?
-
-    /// Clears `section`, for a request whose body arrived later than its head.
-    public mutating func clearCurrentSection() { section = nil }
 
     public init() {
         unsafe entries = .allocate(byteCount: Self.entryCount * Self.entryBytes, alignment: 64)
@@ -69,30 +72,40 @@ public struct HTTPHeadCache: ~Copyable {
         unsafe serials.deallocate()
     }
 
-    /// Parses a GET or PUT of a plain path whose section is cached. False means a cache miss, and
+    /// Parses a GET, PUT or POST of a plain path whose section is cached. False means a cache miss, and
     /// the caller must run the parser.
     @inline(__always)
     public mutating func parseFromCache(
         _ bytes: RawSpan, connection: UInt32, limits: borrowing HTTPLimits,
         into head: inout HTTPRequestHead
     ) -> Bool {
-        section = nil
         guard bytes.byteCount >= 16 else { return false }
-        let word = bytes.uint64(at: 0) & 0xFF_FFFF_FFFF
-        // "GET /" and "PUT /".
-        guard word == 0x2F_2054_4547 || word == 0x2F_2054_5550 else { return false }
-        let start = 4
+        let method: HTTPMethod
+        if bytes.begins(with: "GET /") {
+            method = .get
+        } else if bytes.begins(with: "PUT /") {
+            method = .put
+        } else if bytes.begins(with: "POST /") {
+            method = .post
+        } else {
+            return false
+        }
+        let start = method == .post ? 5 : 4
         let end = min(bytes.byteCount, limits.headBytesMax)
         let stop = ByteScan.targetEnd(bytes, from: start, to: end)
         guard stop < end, bytes.byte(stop) == 0x20, stop &- start <= limits.targetBytesMax
         else { return false }
         let offset = stop &+ 1
-        guard let entry = findEntry(matching: bytes, from: offset, to: end, connection: connection)
-        else { return false }
-        section = unsafe Section(entry: entry, serial: serials[entry])
-        let known = unsafe self.headPointer(ofEntry: entry)
-        unsafe head.copyFields(from: known.pointee, at: UInt32(truncatingIfNeeded: offset))
-        head.method = word == 0x2F_2054_4547 ? .get : .put
+        if let entry = findEntry(matching: bytes, from: offset, to: end, connection: connection) {
+            copyFields(ofEntry: entry, at: offset, into: &head)
+        } else {
+            guard method != .get,
+                parseSimilarSection(
+                    bytes.extracting(first: end), from: offset, connection: connection,
+                    limits: limits, into: &head)
+            else { return false }
+        }
+        head.method = method
         head.target = .origin
         head.hasQuery = false
         head.query = ByteRange(start: 0, count: 0)
@@ -125,11 +138,12 @@ public struct HTTPHeadCache: ~Copyable {
 
     /// Caches the section of a head that was just parsed from these bytes.
     public mutating func store(
-        _ bytes: RawSpan, connection: UInt32, head: HTTPRequestHead
+        _ bytes: RawSpan, connection: UInt32, head: inout HTTPRequestHead
     ) {
         let offset = Int(head.fieldsBase)
         let count = Int(head.headByteCount) &- offset
-        guard head.target == .origin, head.method == .get || head.method == .put,
+        guard head.target == .origin,
+            head.method == .get || head.method == .put || head.method == .post,
             count <= Self.bytesMax
         else { return }
         misses &+= 1
@@ -139,7 +153,7 @@ public struct HTTPHeadCache: ~Copyable {
         last = entry
         let serials = unsafe serials
         unsafe serials[entry] &+= 1
-        section = unsafe Section(entry: entry, serial: serials[entry])
+        head.section = unsafe Section(entry: entry, serial: serials[entry])
         unsafe counts[entry] =
             UInt16(truncatingIfNeeded: count) | (head.fieldsArePlain ? Self.plainFlag : 0)
         unsafe self.headPointer(ofEntry: entry).initialize(to: head)
@@ -159,6 +173,64 @@ public struct HTTPHeadCache: ~Copyable {
             start: sectionPointer(ofEntry: cached.entry) + offset, count: Int(range.count))
     }
 
+    @inline(__always)
+    private func copyFields(ofEntry entry: Int, at offset: Int, into head: inout HTTPRequestHead) {
+        unsafe head.copyFields(
+            from: headPointer(ofEntry: entry).pointee, at: UInt32(truncatingIfNeeded: offset))
+        head.section = unsafe Section(entry: entry, serial: serials[entry])
+    }
+
+    /// Parses a section that differs from a cached one only in the values that change between writes.
+    @inline(never)
+    private mutating func parseSimilarSection(
+        _ bytes: RawSpan, from offset: Int, connection: UInt32, limits: borrowing HTTPLimits,
+        into head: inout HTTPRequestHead
+    ) -> Bool {
+        let rest = bytes.extracting(offset...)
+        var entry = last
+        var length = bodyLength(in: rest, ifSimilarTo: entry)
+        if length == nil {
+            entry = Int(connection) & (Self.entryCount &- 1)
+            length = bodyLength(in: rest, ifSimilarTo: entry)
+        }
+        guard let length, length <= limits.bodyBytesMax else { return false }
+        last = entry
+        countHit()
+        copyFields(ofEntry: entry, at: offset, into: &head)
+        head.body = .length(length)
+        return true
+    }
+
+    /// The Content-Length of the section with which `bytes` begin. nil: the parser would not find the
+    /// entry's fields in it.
+    private func bodyLength(in bytes: RawSpan, ifSimilarTo entry: Int) -> UInt64? {
+        let count = unsafe Int(counts[entry] & ~Self.plainFlag)
+        guard count > 0, count <= bytes.count else { return nil }
+        let known = unsafe headPointer(ofEntry: entry)
+        // Whether a client waits for `100 Continue` depends on the length.
+        guard let length = unsafe known.pointee.rangeInSection(of: .contentLength),
+            unsafe !known.pointee.has(.expect)
+        else { return nil }
+        let key = unsafe known.pointee.rangeInSection(of: .idempotencyKey) ?? count..<count
+        let (first, second) = length.lowerBound < key.lowerBound ? (length, key) : (key, length)
+        let section = unsafe RawSpan(
+            unsafeBuffer: .init(start: sectionPointer(ofEntry: entry), count: count))
+        @inline(always) func isSame(_ range: Range<Int>) -> Bool {
+            bytes.extracting(range).equals(section.extracting(range))
+        }
+        guard isSame(0..<first.lowerBound), isSame(first.upperBound..<second.lowerBound),
+            isSame(second.upperBound..<count),
+            // Such a value has no blank and no line end.
+            ByteScan.targetEnd(bytes, from: key.lowerBound, to: key.upperBound) == key.upperBound
+        else { return nil }
+        return HTTPFieldRules.contentLength(bytes, from: length.lowerBound, to: length.upperBound)
+    }
+
+    @inline(__always)
+    private mutating func countHit() {
+        if credit < Self.creditMax { credit &+= 1 }
+    }
+
     /// The entry whose section matches the bytes at `offset`.
     @inline(__always)
     private mutating func findEntry(
@@ -170,7 +242,7 @@ public struct HTTPHeadCache: ~Copyable {
             guard matches(entry: entry, bytes, from: offset, to: end) else { return nil }
             last = entry
         }
-        if credit < Self.creditMax { credit &+= 1 }
+        countHit()
         return entry
     }
 

@@ -33,6 +33,8 @@ public struct HTTPRequestHead: Sendable, BitwiseCopyable {
     /// Where the first field line begins.
     public internal(set) var fieldsStart: UInt32 = 0
     public internal(set) var body: HTTPBodyFraming = .none
+    /// Where `HTTPHeadCache` has these fields, or `none`.
+    public internal(set) var section = HTTPHeadCache.Section.none
 
     /// The base of the offsets in the slots: the position of the version, or the first byte if the
     /// target contains a host. So field offsets do not depend on the length of the path.
@@ -73,6 +75,7 @@ public struct HTTPRequestHead: Sendable, BitwiseCopyable {
         hasQuery = false
         query = ByteRange(start: 0, count: 0)
         body = .none
+        section = .none
         fieldsBase = 0
         present = 0
         repeated = 0
@@ -94,6 +97,11 @@ public struct HTTPRequestHead: Sendable, BitwiseCopyable {
         guard has(field) else { return nil }
         let slot = slots[Int(field.rawValue)]
         return ByteRange(start: fieldsBase &+ (slot & 0xFFFF), count: slot &>> 16)
+    }
+
+    /// The same, counted from the version of the request line.
+    func rangeInSection(of field: HTTPKnownField) -> Range<Int>? {
+        valueRange(of: field).map { Int($0.start &- fieldsBase)..<Int($0.end &- fieldsBase) }
     }
 
     /// Whether the field has more than one line. Use `HTTPFieldLines` to read them all.

@@ -32,7 +32,7 @@ public enum HTTPRequestParser {
         }
     }
 
-    /// Parses into an existing head, such as the one in a connection's slot. A head is 160 bytes,
+    /// Parses into an existing head, such as the one in a connection's slot. A head is over 160 bytes,
     /// and copying it costs a quarter of parsing a short request. The head is valid only if the
     /// verdict is `head`.
     public static func parse(
