@@ -112,8 +112,9 @@ public struct AppendOptions: Equatable, Sendable, BitwiseCopyable {
 }
 
 extension Request {
-    public func idempotencyKey() throws(RequestRefusal) -> [UInt8]? {
-        guard let field = copiedValue(of: .idempotencyKey) else { return nil }
+    @_lifetime(borrow self)
+    public func idempotencyKey() throws(RequestRefusal) -> RawSpan? {
+        guard let field = value(of: .idempotencyKey) else { return nil }
         guard (1...255).contains(field.count) else {
             throw .badRequest("Idempotency-Key must be 1 to 255 bytes")
         }

@@ -35,6 +35,14 @@ public struct Digest: Hashable, Sendable, BitwiseCopyable {
         for index in 0..<16 { hasher.combine(bytes[index]) }
     }
 
+    /// The first 16 bytes.
+    public var firstHalf: Identifier {
+        let stored = unsafe bytes.span.bytes
+        return Identifier(
+            high: UInt64(bigEndian: stored.integer(at: 0)),
+            low: UInt64(bigEndian: stored.integer(at: 8)))
+    }
+
     public func append(to output: inout [UInt8]) {
         unsafe withUnsafeBytes(of: bytes) { unsafe output += $0 }
     }

@@ -3,12 +3,14 @@ public import Identity
 import Journal
 public import Keyspace
 import Safety
+import Wire
 
 /// What the hidden record of an `Idempotency-Key` says about its append.
 public struct RememberedAppend {
     static let lifeMs: Int64 = 5 * 60_000
     /// The record's key has the kind, the tag and the digest before the log's table.
     static let tableAt = 5 + 16
+    static let keyBytesMax = tableAt + 8 + Tables.nameBytesMax
     static let valueBytes = 20
 
     /// Tells the log from a later one at the same key.
@@ -23,19 +25,18 @@ public struct RememberedAppend {
 }
 
 extension RememberedAppend {
-    fileprivate init(packed: [UInt8]) {
-        var unpacker = Unpacker(packed)
-        logCreated = unpacker.readStamp()
-        offset = LogOffset(stamp: unpacker.readStamp())
-        valueChecksum = unpacker.read(UInt32.self)
+    /// nil: the value is too short.
+    fileprivate init?(stored: RawSpan) {
+        guard stored.count >= Self.valueBytes else { return nil }
+        logCreated = Stamp(rawValue: stored.integer(at: 0))
+        offset = LogOffset(stamp: Stamp(rawValue: stored.integer(at: 8)))
+        valueChecksum = stored.integer(at: 16)
     }
 
-    fileprivate var packed: [UInt8] {
-        var packer = Packer(capacity: Self.valueBytes)
-        packer.put(logCreated)
-        packer.put(offset.stamp)
-        packer.put(valueChecksum)
-        return packer.bytes
+    fileprivate func write(into writer: inout ByteWriter) {
+        writer.write(integer: logCreated.rawValue)
+        writer.write(integer: offset.stamp.rawValue)
+        writer.write(integer: valueChecksum)
     }
 }
 
@@ -45,32 +46,28 @@ extension RememberedAppend {
 extension Store {
     /// Half of a SHA-256, which is the same on every node.
     public mutating func digest(
-        ofIdempotencyKey key: some Collection<UInt8>, for log: some Collection<UInt8>,
-        by writer: RecordOwner
+        ofIdempotencyKey key: RawSpan, for log: RawSpan, by writer: RecordOwner
     ) -> Identifier {
         let id = owners.identifier(of: writer.rawValue)
-        var packer = Packer(capacity: 17 + key.count + log.count)
-        packer.put(id.high)
-        packer.put(id.low)
-        packer.put(UInt8(key.count))
-        packer.bytes += key
-        packer.bytes += log
-        let text = packer.bytes
-        var digest: [UInt8] = []
-        Digest.sha256(text.bytes).append(to: &digest)
-        let integer = { (bytes: ArraySlice<UInt8>) in
-            bytes.reduce(UInt64(0)) { $0 << 8 | UInt64($1) }
+        return ByteWriter.withScratch(capacity: 17 + key.count + log.count) { text in
+            text.write(integer: id.high)
+            text.write(integer: id.low)
+            text.write(byte: UInt8(key.count))
+            text.write(key)
+            text.write(log)
+            return Digest.sha256(text.bytes()).firstHalf
         }
-        return Identifier(high: integer(digest[..<8]), low: integer(digest[8..<16]))
     }
 
     /// The earlier append with this idempotency key to the log, if there was one.
     public mutating func rememberedAppend(_ digest: Identifier, to log: Key) -> RememberedAppend? {
-        let name = unsafe idempotencyRecordKey(for: digest, log: log)
-        guard let record = unsafe keyspace.recordOrTombstone(forPart: name.bytes),
-            unsafe record.expiresAt > wallMs
+        let found = unsafe ByteWriter.withScratch(capacity: RememberedAppend.keyBytesMax) { name in
+            unsafe writeIdempotencyRecordKey(for: digest, log: log, into: &name)
+            return unsafe keyspace.recordOrTombstone(forPart: name.bytes())
+        }
+        guard let record = unsafe found, unsafe record.expiresAt > wallMs,
+            let first = unsafe RememberedAppend(stored: record.value.bytes)
         else { return nil }
-        let first = RememberedAppend(packed: unsafe Array(record.value))
         guard isInCluster, !isStrong(log.table), !hasStrongLogs(log.table) else { return first }
         // An eventual log may have lost the entry in a failover.
         guard let head = unsafe keyspace.get(log, at: wallMs), unsafe head.kind == .log,
@@ -86,10 +83,11 @@ extension Store {
     public mutating func writeLog(
         _ write: LogWrite, _ entry: UnwrittenLogEntry, remembering digest: Identifier
     ) -> LogReply {
+        unsafe ensureTableIsKnown(write.key.table)
         // Nothing can undo the append, so whatever could refuse the key is checked before it.
-        let name = unsafe idempotencyRecordKey(for: digest, log: write.key)
         let writer = keyspace.writer
-        let bytes = name.count + RememberedAppend.valueBytes + Quota.recordOverheadBytes
+        let keyBytes = unsafe RememberedAppend.tableAt + 8 + tableName(write.key.table).count
+        let bytes = keyBytes + RememberedAppend.valueBytes + Quota.recordOverheadBytes
         guard fitsQuota(keys: 0, bytes: bytes, caller: writer) else {
             return unsafe LogReply(.refused(.overQuota))
         }
@@ -106,7 +104,7 @@ extension Store {
             let append = unsafe RememberedAppend(
                 logCreated: head.created, offset: reply.end,
                 valueChecksum: checksum(of: entry.bytes.bytes))
-            storeIdempotencyRecord(append, as: name, for: writer.principal)
+            unsafe remember(append, as: digest, to: write.key, for: writer.principal)
         }
         endLogTransaction(hasBegun: began)
         if hasStrongTables, !isDrafting { unsafe holdRepliesIfStrong(write.key.table) }
@@ -115,40 +113,43 @@ extension Store {
     }
 
     /// A merge, because the memory limit does not refuse one.
-    private mutating func storeIdempotencyRecord(
-        _ append: RememberedAppend, as name: [UInt8], for owner: RecordOwner
+    private mutating func remember(
+        _ append: RememberedAppend, as digest: Identifier, to log: Key, for owner: RecordOwner
     ) {
-        unsafe name.withUnsafeBytes { name in
+        ByteWriter.withScratch(capacity: RememberedAppend.valueBytes + RememberedAppend.keyBytesMax)
+        { text in
+            append.write(into: &text)
+            unsafe writeIdempotencyRecordKey(for: digest, log: log, into: &text)
+            let value = unsafe text.bytes().extracting(first: RememberedAppend.valueBytes)
+                .unsafeBuffer
+            let name = unsafe text.bytes(from: RememberedAppend.valueBytes).unsafeBuffer
             let key = unsafe Key(LogParts.table, name, hasher: keyspace.hasher)
             guard unsafe addLogPartToDraft(key) else { return }
             var clock = keyspace.clock
             let stamp = clock.next(at: wallMs)
             let sharedCount = pendingChanges.changes.count
-            unsafe append.packed.withUnsafeBytes { value in
-                let incoming = unsafe IncomingRecord(
-                    key, Value(.bytes, value), version: 1, stamp: stamp, created: stamp,
-                    owner: owner,
-                    expiresAt: wallMs + RememberedAppend.lifeMs)
-                _ = unsafe keyspace.mergeRemote(incoming, at: wallMs)
-                dispatchChanges()
-            }
+            let incoming = unsafe IncomingRecord(
+                key, Value(.bytes, value), version: 1, stamp: stamp, created: stamp, owner: owner,
+                expiresAt: wallMs + RememberedAppend.lifeMs)
+            _ = unsafe keyspace.mergeRemote(incoming, at: wallMs)
+            dispatchChanges()
             replicateLastChangeFirst(ifCountExceeds: sharedCount)
         }
     }
 
-    private mutating func idempotencyRecordKey(for digest: Identifier, log: Key) -> [UInt8] {
+    private mutating func writeIdempotencyRecordKey(
+        for digest: Identifier, log: Key, into name: inout ByteWriter
+    ) {
         ensureTableIsKnown(log.table)
         let offset = tables[log.table].slotOffset &- tables[LogParts.table].slotOffset
         let tag = LogParts.tag(forCRC: unsafe Slot.forKey(log.bytes.bytes, offset: offset))
-        var packer = Packer(capacity: RememberedAppend.tableAt + 8 + Tables.nameBytesMax)
-        packer.put(LogParts.Kind.idempotencyKey.rawValue)
-        packer.put(UInt8(ascii: "{"))
-        packer.put(tag.bigEndian)
-        packer.put(UInt8(ascii: "}"))
-        packer.put(digest.high.bigEndian)
-        packer.put(digest.low.bigEndian)
-        packer.put(tables[log.table].space.rawValue)
-        unsafe packer.bytes += tableName(log.table)
-        return packer.bytes
+        name.write(byte: LogParts.Kind.idempotencyKey.rawValue)
+        name.write("{")
+        name.write(integer: tag.bigEndian)
+        name.write("}")
+        name.write(integer: digest.high.bigEndian)
+        name.write(integer: digest.low.bigEndian)
+        name.write(integer: tables[log.table].space.rawValue)
+        unsafe name.write(tableName(log.table))
     }
 }

@@ -1,3 +1,5 @@
+import Safety
+
 /// What a log keeps at most. 0 is no limit.
 public struct LogRetention: Equatable, Sendable, BitwiseCopyable {
     public var count: Int
@@ -58,6 +60,10 @@ struct LogState: BitwiseCopyable {
 
     static var wordCount: Int { 23 }
 
+    var words: InlineArray<23, UInt64> {
+        unsafe unsafeBitCast(self, to: InlineArray<23, UInt64>.self)
+    }
+
     var end: LogOffset {
         get { LogOffset(stamp: endStamp, ordinal: UInt32(truncatingIfNeeded: endOrdinal)) }
         set {
@@ -115,7 +121,7 @@ struct LogState: BitwiseCopyable {
 ///
 /// The tail holds the newest entries. Older ones are in pages; see `LogParts`.
 @unsafe public struct Log {
-    let value: UnsafeRawBufferPointer
+    @usableFromInline let value: UnsafeRawBufferPointer
 
     static var stateAt: Int { 12 }
     static var fixedBytes: Int { unsafe stateAt + 8 * LogState.wordCount }
@@ -123,10 +129,13 @@ struct LogState: BitwiseCopyable {
     public static var noteBytesMax: Int { 2048 }
 
     public init(_ value: UnsafeRawBufferPointer) { unsafe self.value = value }
-    public init(_ record: Record) { unsafe value = record.value }
+    @inline(always) public init(_ record: Record) { unsafe value = record.value }
 
-    @inline(__always) var state: LogState {
-        unsafe value.loadUnaligned(fromByteOffset: Self.stateAt, as: LogState.self)
+    /// It is inlined, so that a caller loads only the fields that it uses.
+    @inline(always) var state: LogState {
+        unsafe checkIndex(Self.fixedBytes - 1, count: value.count)
+        return unsafe value.baseAddress!.loadUnaligned(
+            fromByteOffset: Self.stateAt, as: LogState.self)
     }
 
     /// The number of entries, and the sum of their lengths.
@@ -184,12 +193,12 @@ struct LogState: BitwiseCopyable {
 
     var noteAt: Int { unsafe Self.fixedBytes + lengthField(at: 2) }
     var tailAt: Int { unsafe noteAt + lengthField(at: 4) }
-    var tailBytes: Int { Int(unsafe value.loadUnaligned(fromByteOffset: 8, as: UInt32.self)) }
+    var tailBytes: Int { Int(unsafe value.bytes.integer(at: 8, as: UInt32.self)) }
     var tail: UnsafeRawBufferPointer { unsafe slice(at: tailAt, count: tailBytes) }
     var usedBytes: Int { unsafe tailAt + tailBytes }
 
     private func lengthField(at offset: Int) -> Int {
-        Int(unsafe value.loadUnaligned(fromByteOffset: offset, as: UInt16.self))
+        Int(unsafe value.bytes.integer(at: offset, as: UInt16.self))
     }
 
     private func slice(at start: Int, count: Int) -> UnsafeRawBufferPointer {

@@ -1,4 +1,5 @@
 import Glibc
+import Safety
 
 /// A change to the head of a log, as the journal and the cluster carry it in a splice.
 ///
@@ -26,7 +27,7 @@ import Glibc
     @unsafe init?(_ splice: ListSplice, of log: Log) {
         self.splice = splice
         let bytes = unsafe splice.inserted
-        if bytes.count >= 4 { mask = unsafe bytes.loadUnaligned(as: UInt32.self) }
+        if bytes.count >= 4 { mask = unsafe bytes.bytes.integer(at: 0) }
         let noteAt = unsafe bytes.isEmpty ? 0 : 4 + 8 * mask.nonzeroBitCount
         let entriesAt = noteAt + max(0, splice.countChange - 1)
         guard entriesAt <= bytes.count, mask >> LogState.wordCount == 0,
@@ -45,17 +46,19 @@ import Glibc
         var pointer = unsafe end - (note?.count ?? 0)
         if let note = unsafe note { unsafe pointer.copyBytes(from: note) }
         var mask: UInt32 = 0
-        unsafe withUnsafeBytes(of: old) { old in
-            unsafe withUnsafeBytes(of: new) { new in
-                for word in (0..<LogState.wordCount).reversed() {
-                    let value = unsafe new.load(fromByteOffset: 8 * word, as: UInt64.self)
-                    guard unsafe value != old.load(fromByteOffset: 8 * word, as: UInt64.self)
-                    else { continue }
-                    mask |= 1 << UInt32(word)
-                    unsafe pointer -= 8
-                    unsafe pointer.storeBytes(of: value, as: UInt64.self)
-                }
-            }
+        let (oldCopy, newCopy) = (old.words, new.words)
+        // A subscript of the array itself would copy all of it.
+        let oldWords = oldCopy.span
+        let newWords = newCopy.span
+        for word in (0..<LogState.wordCount).reversed() {
+            mask = mask &<< 1 | (oldWords[word] == newWords[word] ? 0 : 1)
+        }
+        var left = mask
+        while left != 0 {
+            let word = UInt32.bitWidth - 1 - left.leadingZeroBitCount
+            unsafe pointer -= 8
+            unsafe pointer.storeBytes(of: newWords[word], as: UInt64.self)
+            left ^= 1 &<< UInt32(word)
         }
         unsafe (pointer - 4).storeBytes(of: mask, as: UInt32.self)
         return unsafe end - pointer + 4
@@ -68,8 +71,7 @@ import Glibc
     /// The length of all entries of the log, which is word 1 of its state.
     @unsafe func newEntryBytes(for log: Log) -> Int {
         guard mask & 2 != 0 else { return unsafe log.bytes }
-        return unsafe splice.inserted.loadUnaligned(
-            fromByteOffset: 4 + 8 * Int(mask & 1), as: Int.self)
+        return unsafe splice.inserted.bytes.integer(at: 4 + 8 * Int(mask & 1))
     }
 
     func newUsedBytes(for log: Log) -> Int {
@@ -104,7 +106,7 @@ import Glibc
         var position = 4
         while left != 0 {
             unsafe start.storeBytes(
-                of: splice.inserted.loadUnaligned(fromByteOffset: position, as: UInt64.self),
+                of: splice.inserted.bytes.integer(at: position, as: UInt64.self),
                 toByteOffset: Log.stateAt + 8 * left.trailingZeroBitCount, as: UInt64.self)
             left = left & (left - 1)
             position = position + 8

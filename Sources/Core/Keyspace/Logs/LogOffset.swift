@@ -45,23 +45,21 @@ public struct LogOffset: Comparable, Hashable, Sendable, BitwiseCopyable {
         ordinal = UInt32(low % Self.ordinals)
     }
 
-    /// Writes `textBytes` bytes.
-    public func write(to start: UnsafeMutableRawPointer) {
-        var high = stamp.rawValue >> 20
-        var low = (stamp.rawValue & 0xF_FFFF) * Self.ordinals + UInt64(ordinal)
-        let text = unsafe UnsafeMutableRawBufferPointer(start: start, count: Self.textBytes)
-        unsafe text[16] = UInt8(ascii: "_")
-        for digit in (0..<16).reversed() {
-            unsafe text[digit] = 0x30 + UInt8(high % 10)
-            unsafe text[17 + digit] = 0x30 + UInt8(low % 10)
-            high = high / 10
-            low = low / 10
-        }
+    /// The two numbers of the text.
+    public var textParts: (high: UInt64, low: UInt64) {
+        (stamp.rawValue >> 20, (stamp.rawValue & 0xF_FFFF) * Self.ordinals + UInt64(ordinal))
     }
 
     public var text: String {
-        unsafe String(unsafeUninitializedCapacity: Self.textBytes) {
-            unsafe write(to: UnsafeMutableRawPointer($0.baseAddress.unsafelyUnwrapped))
+        unsafe String(unsafeUninitializedCapacity: Self.textBytes) { text in
+            var (high, low) = textParts
+            unsafe text[16] = UInt8(ascii: "_")
+            for digit in (0..<16).reversed() {
+                unsafe text[digit] = 0x30 + UInt8(high % 10)
+                unsafe text[17 + digit] = 0x30 + UInt8(low % 10)
+                high /= 10
+                low /= 10
+            }
             return Self.textBytes
         }
     }

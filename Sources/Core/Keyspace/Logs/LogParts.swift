@@ -47,7 +47,11 @@ public struct LogParts: Hashable, Sendable, BitwiseCopyable {
         var tag: UInt16 = 0
         for high: UInt16 in 0..<4 {
             tag = slot & 16_383 | high << 14
-            for _ in 0..<16 { tag = tag & 1 == 0 ? tag >> 1 : (tag ^ 0x1021) >> 1 | 0x8000 }
+            // Four bits at a time. The shifts are the polynomial's terms.
+            for _ in 0..<4 {
+                let low = tag & 15
+                tag = (tag >> 4) ^ (low << 12) ^ (low << 8) ^ (low << 1)
+            }
             if tag >> 8 != 0x7D, tag & 0xFF != 0x7D { break }
         }
         return tag

@@ -58,7 +58,7 @@ enum AppendRoute {
         unsafe work.ifMatch = request.field(.ifMatch)
         if let field = try request.idempotencyKey() {
             options.idempotencyKey = unsafe shard.store.digest(
-                ofIdempotencyKey: field, for: work.key, by: work.caller.principal)
+                ofIdempotencyKey: field, for: work.key.bytes, by: work.caller.principal)
         }
         return options
     }

@@ -79,7 +79,11 @@ final class BatchAppend {
             case .malformed: throw .badRequest(.badTTL)
             }
             options = try AppendOptions(request)
-            idempotencyKey = try request.idempotencyKey()
+            if let key = try request.idempotencyKey() {
+                idempotencyKey = Array(key)
+            } else {
+                idempotencyKey = nil
+            }
         }
     }
 
@@ -268,7 +272,7 @@ final class BatchAppend {
         var options = parameters.options
         if let field = parameters.idempotencyKey {
             options.idempotencyKey = shard.store.digest(
-                ofIdempotencyKey: field, for: key, by: caller.principal)
+                ofIdempotencyKey: field.bytes, for: key.bytes, by: caller.principal)
         }
         let text = items.body
         let value = text.bytes.extracting(body.value)

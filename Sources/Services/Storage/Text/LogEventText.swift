@@ -132,11 +132,9 @@ extension LogEntry {
             }
             return
         }
-        let count = unsafe bytes.count
-        let line = unsafe UnsafeMutableRawBufferPointer(
-            start: writer.appendUninitialized(count), count: count)
-        unsafe line.copyMemory(from: bytes)
-        unsafe EventStream.replaceLineBreaks(in: line)
+        let start = writer.count
+        unsafe writer.write(bytes)
+        EventStream.replaceLineBreaks(in: &writer, from: start)
     }
 }
 
@@ -145,7 +143,9 @@ extension LogOffset {
 
     public func writeQuoted(into writer: inout ByteWriter) {
         writer.write(byte: 0x22)
-        unsafe write(to: writer.appendUninitialized(Self.textBytes))
+        writer.writeSixteenDigits(textParts.high)
+        writer.write("_")
+        writer.writeSixteenDigits(textParts.low)
         writer.write(byte: 0x22)
     }
 }
@@ -154,6 +154,7 @@ extension Log {
     /// Whether each entry that is not Redis' fields is valid JSON. A log that XADD has made has no
     /// content type, and takes JSON over HTTP.
     public var holdsJSON: Bool {
+        if unsafe contentType.bytes.equals("application/json") { return true }
         let type = unsafe UnsafeRawBufferPointer(
             rebasing: contentType.prefix { $0 != UInt8(ascii: ";") && $0 != 0x20 })
         return unsafe contentType.isEmpty || type.bytes.equalsIgnoringCase("application/json")
