@@ -26,6 +26,10 @@ public import Wire
     @inlinable public var target: HTTPRequestHead.TargetForm { unsafe head.pointee.target }
     @inlinable public var keepAlive: Bool { unsafe head.pointee.keepAlive }
     @inlinable public var expectsContinue: Bool { unsafe head.pointee.expectsContinue }
+    /// Where `HTTPHeadCache` has the header fields; nil: they are not cached.
+    @inlinable public var section: HTTPHeadCache.Section? {
+        unsafe head.pointee.section == .none ? nil : head.pointee.section
+    }
     /// What the reply needs to know about this request, if it is written later. `crossOrigin` is
     /// called for a request with an `Origin`.
     @inlinable @inline(__always)
@@ -39,7 +43,7 @@ public import Wire
 
     /// Adds the compression that the client accepts for a long reply to `format`. HTTP/1.0 gets
     /// none: it has no chunks, and the length of a compressed reply is known only at its end.
-    @inlinable
+    @inlinable @inline(__always)
     public func addingCompression(to format: ReplyFormat) -> ReplyFormat {
         guard method == .get || method == .head, !format.contains(.version10),
             let field = value(of: .acceptEncoding)
@@ -75,7 +79,7 @@ public import Wire
     /// All field lines, for fields that may appear more than once.
     @inlinable var fieldLines: HTTPFieldLines { unsafe head.pointee.fieldLines }
 
-    @inlinable
+    @inlinable @inline(__always)
     public var rawPath: UnsafeRawBufferPointer {
         let range = unsafe head.pointee.path
         return unsafe UnsafeRawBufferPointer(rebasing: bytes[Int(range.start)..<Int(range.end)])
@@ -100,11 +104,11 @@ public import Wire
 
     @inlinable
     public var path: RawSpan {
-        @_lifetime(borrow self) get { unsafe slice(head.pointee.path) }
+        @inline(__always) @_lifetime(borrow self) get { unsafe slice(head.pointee.path) }
     }
 
     @_lifetime(borrow self)
-    @inlinable
+    @inlinable @inline(__always)
     public func slice(_ range: ByteRange) -> RawSpan {
         span.slice(range)
     }

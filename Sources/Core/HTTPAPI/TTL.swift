@@ -80,7 +80,13 @@ extension TTL {
     }
 
     /// Reads the parameter `ttl` of a query.
+    @inlinable @inline(__always)
     public static func find(in items: QueryItems, _ bytes: RawSpan) -> Found {
+        items.isEmpty ? .absent : search(items, bytes)
+    }
+
+    @usableFromInline
+    static func search(_ items: QueryItems, _ bytes: RawSpan) -> Found {
         var items = items
         var found = Found.absent
         while let item = items.next(in: bytes) {

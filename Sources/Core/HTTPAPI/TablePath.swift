@@ -69,8 +69,7 @@ public struct TablePath: ~Escapable {
 
     // MARK: The plain case
 
-    /// `/{t}/key/{k}` or `/key/{k}` with nothing to decode and nothing wrong with it: nearly
-    /// every request.
+    /// A path to a key with nothing to decode and nothing wrong with it: nearly every request.
     @inlinable @inline(__always)
     @_lifetime(copy path)
     static func parsePlainKeyPath(_ path: RawSpan) -> TablePath? {
@@ -78,7 +77,7 @@ public struct TablePath: ~Escapable {
             return nil
         }
         let end = path.count
-        if path.integer(at: 1, as: UInt32.self) == keySegmentBits {
+        if path.begins(with: "/key/") {
             let key = path.extracting(droppingFirst: 5)
             guard key.count <= Key.bytesMax, needsNoDecoding(key) else { return nil }
             return TablePath(kind: .key, table: TableName.defaultName.bytes, key: key)
@@ -91,21 +90,25 @@ public struct TablePath: ~Escapable {
             tail = tail &<< 8 | UInt64(byte)
             at &+= 1
         }
-        let keyOffset = at &+ 5
-        guard at > 1, at &- 1 <= TableName.bytesMax, keyOffset < end,
-            end &- keyOffset <= Key.bytesMax, TableName.isValidFirstByte(path[1]),
-            path[at] == 0x2F,
-            path.integer(at: at &+ 1, as: UInt32.self) == keySegmentBits
+        guard at > 1, at &- 1 <= TableName.bytesMax, TableName.isValidFirstByte(path[1]),
+            let (kind, count) = plainKind(at: path.extracting(at..<end))
         else { return nil }
         let table = path.extracting(1..<at)
-        let key = path.extracting(keyOffset..<end)
-        guard needsNoDecoding(key), !TableName.isReserved(table, tail: tail) else { return nil }
-        return TablePath(kind: .key, table: table, key: key)
+        let key = path.extracting(at &+ count..<end)
+        guard key.count > 0, key.count <= Key.bytesMax, needsNoDecoding(key),
+            !TableName.isReserved(table, tail: tail)
+        else { return nil }
+        return TablePath(kind: kind, table: table, key: key)
     }
 
-    /// `key/` as a loaded integer.
+    /// What the text after a table's name asks for, and how many bytes come before the key.
     @inlinable @inline(__always)
-    static var keySegmentBits: UInt32 { UInt32(littleEndian: 0x2F79_656B) }
+    static func plainKind(at rest: RawSpan) -> (kind: Kind, count: Int)? {
+        if rest.begins(with: "/key/") { return (.key, 5) }
+        if rest.begins(with: "/append/") { return (.append, 8) }
+        if rest.begins(with: "/publish/") { return (.publish, 9) }
+        return nil
+    }
 
     /// Whether there is no `%` and nothing but ASCII.
     @inlinable @inline(__always)

@@ -21,6 +21,7 @@ public import Keyspace
         path: UnsafeRawBufferPointer, key: UnsafeRawBufferPointer, table: TableNumber
     ) {
         let count = path.count - key.count
+        if table == number, count == self.count { return }
         guard (8...Self.bytesMax).contains(count), let start = path.baseAddress,
             unsafe key.baseAddress == start + count
         else { return }

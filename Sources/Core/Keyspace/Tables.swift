@@ -99,6 +99,7 @@ public struct Tables: ~Copyable {
     @usableFromInline var names: Names
     private var infos: UnsafeMutablePointer<TableInfo>
     private var capacity = 16
+    private var lastFound: TableNumber = 0
 
     public init(seed: UInt64, inherited: TableRules = TableRules()) {
         self.inherited = inherited
@@ -114,6 +115,20 @@ public struct Tables: ~Copyable {
 
     public func number(of name: RawSpan, in space: Space) -> TableNumber? {
         Tables.withStoredName(space: space, name: name) { names.number(of: $0) }
+    }
+
+    /// The same for the shared space. Most requests name the table of the one before, so that is
+    /// compared before the name is hashed.
+    public mutating func numberOfSharedTable(named name: RawSpan) -> TableNumber? {
+        if let last = unsafe self.name(of: lastFound),
+            unsafe infos[Int(lastFound)].space == .shared,
+            unsafe name.equals(last.bytes)
+        {
+            return lastFound
+        }
+        guard let found = number(of: name, in: .shared) else { return nil }
+        lastFound = found
+        return found
     }
 
     /// Returns the table's number, and creates its entry if needed. Returns nil at `tablesMax`, or

@@ -73,51 +73,11 @@ enum Router {
         if shard.isLoading, path.kind != .none, request.method != .options {
             return connection.replyLoading(format, on: &shard)
         }
+        if let route = tableRoute(of: path) {
+            return serve(
+                route, for: connection, request: request, format: format, path: path, on: &shard)
+        }
         switch path.kind {
-        case .key:
-            serve(
-                .record, for: connection, request: request, format: format, path: path, on: &shard)
-        case .keys:
-            serve(.keys, for: connection, request: request, format: format, path: path, on: &shard)
-        case .store:
-            serve(
-                .records, for: connection, request: request, format: format, path: path, on: &shard)
-        case .count:
-            serve(.count, for: connection, request: request, format: format, path: path, on: &shard)
-        case .table:
-            serve(.table, for: connection, request: request, format: format, path: path, on: &shard)
-        case .root:
-            serve(.home, for: connection, request: request, format: format, path: path, on: &shard)
-        case .subscribe:
-            let route: Route = path.key.count > 0 ? .subscribeKey : .subscribeTable
-            serve(route, for: connection, request: request, format: format, path: path, on: &shard)
-        case .subscribers:
-            serve(
-                .subscribers, for: connection, request: request, format: format, path: path,
-                on: &shard)
-        case .append:
-            serve(
-                path.key.count > 0 ? .append : .batchAppend, for: connection, request: request,
-                format: format, path: path, on: &shard)
-        case .entries:
-            serve(
-                .entries, for: connection, request: request, format: format, path: path, on: &shard)
-        case .log:
-            serve(.log, for: connection, request: request, format: format, path: path, on: &shard)
-        case .privateRecord:
-            serve(
-                .privateRecord, for: connection, request: request, format: format, path: path,
-                on: &shard)
-        case .publish:
-            serve(
-                .publish, for: connection, request: request, format: format, path: path, on: &shard)
-        case .privateKeys:
-            serve(
-                .privateKeys, for: connection, request: request, format: format, path: path,
-                on: &shard)
-        case .privateStream:
-            let route: Route = path.key.count > 0 ? .privateStream : .privateStreams
-            serve(route, for: connection, request: request, format: format, path: path, on: &shard)
         case .badTable: connection.replyError(format, .badRequest, message: .badTable, on: &shard)
         case .badKey:
             connection.replyError(
@@ -126,8 +86,32 @@ enum Router {
             connection.refuseRequest(
                 .badRequest, .badEscape, toHead: format.contains(.headOnly), raw: request.span,
                 on: &shard)
-        case .none:
+        default:
             routeNonTablePath(connection, request: request, format: format, path: path, on: &shard)
+        }
+    }
+
+    /// nil: the path is malformed, or leads to no table.
+    @inline(__always)
+    private static func tableRoute(of path: TablePath) -> Route? {
+        let hasKey = path.key.count > 0
+        return switch path.kind {
+        case .key: .record
+        case .keys: .keys
+        case .store: .records
+        case .count: .count
+        case .table: .table
+        case .root: .home
+        case .subscribe: hasKey ? .subscribeKey : .subscribeTable
+        case .subscribers: .subscribers
+        case .append: hasKey ? .append : .batchAppend
+        case .entries: .entries
+        case .log: .log
+        case .publish: .publish
+        case .privateRecord: .privateRecord
+        case .privateKeys: .privateKeys
+        case .privateStream: hasKey ? .privateStream : .privateStreams
+        case .none, .badTable, .badKey, .badEncoding: nil
         }
     }
 
@@ -147,7 +131,6 @@ enum Router {
     }
 
     /// Calls the route's handler, if the route takes the method and the query.
-    @inline(__always)
     private static func serve(
         _ route: Route, for connection: Connection, request: borrowing Request, format: ReplyFormat,
         path: TablePath = .none, on shard: inout Shard
@@ -362,23 +345,7 @@ enum Router {
         {
             return true
         }
-        let route: Route? =
-            switch path.kind {
-            case .key: .record
-            case .append: .append
-            case .log: .log
-            case .keys: .keys
-            case .store: .records
-            case .publish: .publish
-            case .table: .table
-            case .root: .home
-            case .privateRecord: .privateRecord
-            case .none: Route.matchFixedPath(raw)
-            case .count, .entries, .subscribe, .subscribers, .privateKeys, .privateStream,
-                .badTable,
-                .badKey, .badEncoding:
-                nil
-            }
+        let route = path.kind == .none ? Route.matchFixedPath(raw) : tableRoute(of: path)
         return route?.row.operation(head.method).map { $0.body != .none } ?? false
     }
 

@@ -63,7 +63,7 @@ extension Store {
     /// from the registry.
     @inlinable
     public mutating func table(_ name: RawSpan, adding: Bool) -> TableNumber? {
-        if let known = tables.number(of: name, in: .shared), !tables[known].isAwaited {
+        if let known = tables.numberOfSharedTable(named: name), !tables[known].isAwaited {
             return known
         }
         return registry.number(of: name, adding: adding, updating: &tables)
@@ -76,7 +76,7 @@ extension Store {
         return registry.number(of: name, in: space, adding: true, updating: &tables)
     }
 
-    @inlinable
+    @inlinable @inline(__always)
     public mutating func tableName(_ table: TableNumber) -> UnsafeRawBufferPointer {
         unsafe tables.name(of: table) ?? UnsafeRawBufferPointer(start: nil, count: 0)
     }

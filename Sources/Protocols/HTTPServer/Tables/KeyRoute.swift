@@ -38,7 +38,7 @@ public enum KeyRoute {
                     on: &shard)
             }
             if shard.shardCount > 1 {
-                PlainReads.cacheCaller(Credential(), of: request, on: &shard)
+                Authorization.cacheAnonymousCaller(of: request, on: &shard)
             }
         }
         if shard.store.isInCluster, work.kind != .get { format.insert(.withToken) }
@@ -140,21 +140,16 @@ public enum KeyRoute {
     }
 
     /// Who sent the request. Nil: it has no valid credentials, so it may not write.
+    @inline(__always)
     public static func authenticatedCaller(of request: borrowing Request, on shard: inout Shard)
         -> Caller?
     {
-        switch Authorization.authenticate(of: request, on: &shard) {
-        case .nobody, .invalid: return nil
-        case let authentication:
-            if request.method == .get {
-                PlainReads.cacheCaller(
-                    shard.credential(of: authentication), of: request, on: &shard)
-            }
-            if let owner = shard.accounts.authenticator.takeNewOwner() {
-                shard.storeOwnerName(id: owner.id, name: owner.name)
-            }
-            return authentication.caller
+        if let section = request.section,
+            let known = Authorization.cachedCaller(of: section, on: &shard), known.isSignedIn
+        {
+            return known
         }
+        return Authorization.authenticateAndCache(request, on: &shard)
     }
 
     /// Completes a request's work once its table is known: the hash, and a local sender's rights.
@@ -169,7 +164,7 @@ public enum KeyRoute {
     }
 
     /// Checks the query and the body, which needs no record. Nil: both are valid.
-    @inline(__always)
+    @inline(always)
     private static func prepareWork(
         _ work: inout TableWork, from request: borrowing Request, on shard: inout Shard
     ) -> (status: HTTPStatus, message: ErrorText)? {
@@ -180,7 +175,7 @@ public enum KeyRoute {
         return unsafe prepareWrite(&work, from: request, on: &shard)
     }
 
-    @inline(__always)
+    @inline(always)
     static func prepareWrite(
         _ work: inout TableWork, from request: borrowing Request, on shard: inout Shard
     ) -> (status: HTTPStatus, message: ErrorText)? {
@@ -199,7 +194,7 @@ public enum KeyRoute {
         } else {
             switch BodyField.value.find(in: request.bodySpan) {
             case .found(let range):
-                unsafe work.value = request.bodySpan.extracting(range).unsafeBuffer
+                unsafe work.value = UnsafeRawBufferPointer(rebasing: request.body[range])
             case .refused(let fault):
                 return (.badRequest, BodyField.value.errorText(for: fault, in: request.bodySpan))
             }
@@ -261,7 +256,7 @@ public enum KeyRoute {
             connection, part: LongPart(long, of: CompressedReply(format.coding), endsReply: true))
     }
 
-    @unsafe @_lifetime(immortal)
+    @unsafe @inline(always) @_lifetime(immortal)
     static func writeReplyHead(
         _ connection: Connection, format: ReplyFormat, status: HTTPStatus,
         tag: (version: UInt64, stamp: Stamp)?, extras: ReplyExtras, count: Int,

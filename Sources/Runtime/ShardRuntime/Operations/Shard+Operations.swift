@@ -66,13 +66,18 @@ extension Shard {
 
     @inline(__always)
     mutating func publishCounters() {
+        copyStoreCounts()
+        metrics.published.publish(&metrics.counters)
+    }
+
+    @inline(__always)
+    private mutating func copyStoreCounts() {
         metrics.counters.keyspaceHits = store.counts.hits
         metrics.counters.keyspaceMisses = store.counts.misses
         metrics.counters.expired = store.counts.expired
         metrics.counters.evicted = store.counts.evicted
         metrics.counters.refusedForMemory = store.counts.refusedForMemory
         metrics.counters.memoryLimitReached = store.counts.memoryLimitReached
-        metrics.published.publish(&metrics.counters)
     }
 
     /// Counts the time that a turn has spent on a snapshot or a dump.
@@ -83,14 +88,14 @@ extension Shard {
     }
 
     /// Measures the keyspace before the replies to writes leave, so that clients find their own
-    /// writes counted. Not called every turn, because the compiler copies the keyspace's struct to
-    /// read it.
+    /// writes counted.
     mutating func updateKeyspaceMetrics() {
         var own = 0
         for table in 0..<ReservedTable.count { own += store.keyspace.recordCount(of: table) }
         metrics.counters.keys = UInt64(truncatingIfNeeded: store.keyspace.count - own)
         metrics.counters.privateKeys = UInt64(truncatingIfNeeded: store.ownSpaceKeys)
-        let bytes = UInt64(truncatingIfNeeded: store.keyspace.memoryBytes)
+        let memory = store.keyspace.measureMemory()
+        let bytes = UInt64(truncatingIfNeeded: memory.bytes)
         if bytes < metrics.counters.keyspaceBytes {
             metrics.published.recordPeak(bytes: metrics.counters.keyspaceBytes)
         }
@@ -103,12 +108,13 @@ extension Shard {
             own - users - store.keyspace.recordCount(of: ReservedTable.logs)
             - store.keyspace.recordCount(of: ReservedTable.holds) + store.tables.count
         metrics.counters.indexBytes = UInt64(
-            clamping: store.keyspace.heapBytes + userBytes + indexed
+            clamping: memory.heapBytes + userBytes + indexed
                 * MemoryCheck.Allowance.indexEntry)
         store.clearMemoryLimitIfRecovered()
         metrics.counters.changes = store.keyspace.position
         metrics.counters.tombstones = UInt64(truncatingIfNeeded: store.keyspace.tombstoneEntries)
-        publishCounters()
+        copyStoreCounts()
+        metrics.published.publish(&metrics.counters, words: ShardCounters.keyspaceWords)
     }
 }
 

@@ -91,6 +91,7 @@ public import Wire
     public static let outOfClientMemory: StaticString =
         "The node is out of client memory (--client-memory): try again"
 
+    @inline(always)
     static func record(_ status: HTTPStatus, _ record: Record) -> Outcome {
         unsafe Outcome(status: status, body: .record(record), tag: (record.version, record.stamp))
     }

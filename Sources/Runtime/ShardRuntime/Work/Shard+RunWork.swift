@@ -69,7 +69,10 @@ extension Shard {
             replyMemory.signalMemoryPressure()
             return .error(.serviceUnavailable, Outcome.outOfClientMemory)
         }
-        let record = unsafe store.keyspace.get(key, at: turn.wallMs)
+        let hasPrecondition = unsafe work.ifMatch != nil || work.ifNoneMatch != nil
+        // The keyspace checks the owner of a record that it replaces.
+        let needsRecord = work.kind != .put || hasPrecondition
+        let record = unsafe needsRecord ? store.keyspace.get(key, at: turn.wallMs) : nil
         let access = store.writeAccess(to: work.table, for: work.caller)
         if let refusal = unsafe writeAccessRefusal(work, record: record, access: access) {
             return refusal
@@ -77,9 +80,7 @@ extension Shard {
         if work.kind == .append, let repeated = unsafe outcomeOfRepeatedAppend(work) {
             return repeated
         }
-        if unsafe work.ifMatch != nil || work.ifNoneMatch != nil,
-            let refusal = unsafe preconditionRefusal(work, record: record)
-        {
+        if hasPrecondition, let refusal = unsafe preconditionRefusal(work, record: record) {
             return refusal
         }
         if store.isThrottled(work.caller), work.grows, !work.isDraft {
