@@ -6,9 +6,12 @@ import PackageDescription
 /// it stops. See docs/internals/decisions/0040-one-build-with-its-checks.md.
 let checked = SwiftSetting.unsafeFlags(["-assert-config", "Debug"], .when(configuration: .release))
 
+/// The tests run on the build that we ship, and import its modules with `@testable`.
+let testable = SwiftSetting.unsafeFlags(["-enable-testing"], .when(configuration: .release))
+
 /// What every module of ours is compiled with. The arrows between modules are listed in
 /// docs/internals/ARCHITECTURE.md; `Tests/TidyTests` reads the `import` lines and fails on another.
-let strict: [SwiftSetting] = [
+let common: [SwiftSetting] = [
     .swiftLanguageMode(.v6),
     .strictMemorySafety(),
     .treatAllWarnings(as: .error),
@@ -19,12 +22,19 @@ let strict: [SwiftSetting] = [
     checked,
 ]
 
+let strict = common + [testable]
+
+/// For modules that use classes for each event or command. The compiler leaves out the run-time checks of
+/// exclusive access only if no other module can reach a property. So their tests see only what is `package`.
+let sealed = common
+
 /// Tests talk to the kernel in plain words: no `unsafe` on every line.
 let testing: [SwiftSetting] = [
     .swiftLanguageMode(.v6),
     .treatAllWarnings(as: .error),
     .enableUpcomingFeature("ExistentialAny"),
     checked,
+    testable,
 ]
 
 /// For code that would take longer to optimise than it runs, such as tests. A separate job for the module's
@@ -98,9 +108,9 @@ let openSSL = ["ssl", "crypto"]
 
 /// The modules that plug into the runtime. Sources/Server/needletail/Features.swift lists them too.
 let features = [
-    module("Sources/Protocols/Live", ["ShardRuntime"]),
+    module("Sources/Protocols/Live", ["ShardRuntime"], sealed),
     module("Sources/Protocols/HTTPServer", ["Live"]),
-    module("Sources/Protocols/RedisServer", ["ShardRuntime", "RedisCommands"]),
+    module("Sources/Protocols/RedisServer", ["ShardRuntime", "RedisCommands"], sealed),
     module("Sources/Features/AdminAPI", ["HTTPServer", "CConsole"], cold),
     module("Sources/Features/DurableStreams", ["HTTPServer"]),
     module("Sources/Features/FileServer", ["HTTPServer", "Files"]),

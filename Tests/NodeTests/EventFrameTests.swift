@@ -1,7 +1,8 @@
 import Safety
+import Live
 import Testing
+import Wire
 
-@testable import Live
 @testable import ShardRuntime
 
 @Suite struct `Frames` {
@@ -9,7 +10,7 @@ import Testing
         let pool = Immortal(FramePool())
         var freed = 0
         for size in [100, 1000] {
-            let frames = (0..<300).map { _ in Frame(in: pool, capacity: size) { _ in } }
+            let frames = (0..<300).map { _ in Frame.make(in: pool, capacity: size) { _ in } }
             withExtendedLifetime(frames) {}
         }
         let none = pool.unsafeValue.freeUnusedFrames(limit: 1000, freed: &freed)
@@ -22,11 +23,27 @@ import Testing
         #expect(!rest && !more && freed > 530 && freed < 560)
     }
 
+    @Test func `a frame is used again only after its last reference has ended`() {
+        let pool = Immortal(FramePool())
+        var kept: Frame? = Frame.make(in: pool, capacity: 100) { $0.write("first") }
+        let identity = ObjectIdentifier(kept!)
+        Frame.recycle(kept!)
+        let second = Frame.make(in: pool, capacity: 100) { $0.write("second") }
+        #expect(second !== kept && kept?.count == 5)
+
+        let bytesOfTwo = pool.value.bytesInUse
+        Frame.recycle(kept.take()!)
+        let bytesOfOne = pool.value.bytesInUse
+        let third = Frame.make(in: pool, capacity: 100) { $0.write("the third") }
+        #expect(2 * bytesOfOne == bytesOfTwo)
+        #expect(ObjectIdentifier(third) == identity && third.count == 9 && second.count == 6)
+    }
+
     @Test func `frames that are needed again and again stay`() {
         let pool = Immortal(FramePool())
         var freed = 0
         for _ in 0..<10 {
-            var frames = (0..<100).map { _ in Frame(in: pool, capacity: 100) { _ in } }
+            var frames = (0..<100).map { _ in Frame.make(in: pool, capacity: 100) { _ in } }
             frames.removeAll()
             _ = pool.unsafeValue.freeUnusedFrames(limit: 1000, freed: &freed)
         }

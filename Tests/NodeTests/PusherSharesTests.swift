@@ -2,9 +2,10 @@ import Cluster
 import Keyspace
 import Pusher
 import Safety
+import Live
 import Testing
+import Wire
 
-@testable import Live
 @testable import ShardRuntime
 @testable import Storage
 
@@ -14,10 +15,12 @@ import Testing
         name: String, publisher: Principal
     ) {
         let event = ChannelEvent(name: Array(name.utf8), data: Array(#"{"event":"client-x"}"#.utf8))
-        let text = PublishedText.make(
-            TopicMessage(
-                table: Array("pusher".utf8), key: Array("private-a".utf8), value: event.value,
-                isJSON: true, timeMs: 0, ownerHigh: 0, ownerLow: 0, ownerName: []))
+        let message = TopicMessage(
+            table: Array("pusher".utf8), key: Array("private-a".utf8), value: event.value,
+            isJSON: true, timeMs: 0, ownerHigh: 0, ownerLow: 0, ownerName: [])
+        let text = message.withBorrowedMessage { message in
+            [UInt8](capacity: 1000) { PublishedText(message).write(into: &$0) }
+        }
         let found = MessageShares.publisher(of: text.bytes, owner: .pusher)
         #expect(found == publisher)
     }

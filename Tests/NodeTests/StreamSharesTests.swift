@@ -1,7 +1,7 @@
 import Pools
+import Live
 import Testing
 
-@testable import Live
 @testable import ShardRuntime
 
 @Suite("Streams share a late topic") struct StreamSharesTests {

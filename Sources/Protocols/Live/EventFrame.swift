@@ -13,33 +13,38 @@ final class EventFrame {
 
     /// The memory of this object and its key, besides the key's bytes.
     private static let ownBytes = 272
+    private static let spareKeyBytesMax = 48
 
     private let pool: Immortal<FramePool>
-    let change: RecentChanges.Entry
+    private(set) var change: RecentChanges.Entry
     /// The shard that published the change.
-    let shard: Int
-    let topic: Topic
+    private(set) var shard = 0
+    private(set) var key: [UInt8] = []
     /// Set if the event is about a log.
-    let logHead: LogEventHead?
-    let chunk: Chunk
-    let dataStart: Int
+    private(set) var logHead: LogEventHead?
+    /// nil only while the object waits to be used again.
+    private(set) var chunk: Chunk!
+    private var dataStart = 0
     /// The same event as a WebSocket message, made when it is first needed.
     var message: Frame?
     /// The same from a `StreamTranslator`, and the one client that does not get it.
     var translation: (message: Frame, except: UInt64)?
 
-    init(
+    private init(_ change: RecentChanges.Entry, in pool: Immortal<FramePool>) {
+        self.change = change
+        self.pool = pool
+    }
+
+    deinit { unsafe pool.unsafeValue.bytesInUse -= Self.ownBytes + key.capacity }
+
+    static func make(
         _ change: RecentChanges.Entry, key: RawSpan, text: RawSpan, from shard: Int, origin: UInt64,
         in pool: Immortal<FramePool>
-    ) {
-        self.change = change
-        self.shard = shard
-        topic = Topic(change.table, isKey: true, hash: change.hash, Array(key))
-        logHead = LogEventHead(in: text)
+    ) -> EventFrame {
         let dataCount = text.count + EventStream.dataOverhead
         var capacity = EventStream.idOverhead + EventID.bytesMax(positions: 1) + dataCount
         if change.skipped > 0 { capacity += EventStream.laggedBytesMax }
-        chunk = Chunk(in: pool, capacity: capacity) { writer in
+        let chunk = Chunk(in: pool, capacity: capacity) { writer in
             if change.skipped > 0 {
                 EventStream.writeLagged(skipped: UInt64(change.skipped), into: &writer)
             }
@@ -49,12 +54,35 @@ final class EventFrame {
             writer.write(byte: 0x0A)
             EventStream.writeData(text, into: &writer)
         }
-        dataStart = chunk.content.upperBound - dataCount
-        self.pool = pool
-        unsafe pool.unsafeValue.bytesInUse += Self.ownBytes + key.count
+        let frame = unsafe pool.unsafeValue.spareEvents.popLast() ?? EventFrame(change, in: pool)
+        var ownKey = exchange(&frame.key, with: [])
+        // A slow stream may keep this array, and pays only for the key's length.
+        if ownKey.capacity > key.count + spareKeyBytesMax { ownKey = [] }
+        unsafe ownKey.replaceSubrange(ownKey.indices, with: key.unsafeBuffer)
+        unsafe pool.unsafeValue.bytesInUse += ownBytes + ownKey.capacity
+        frame.key = ownKey
+        frame.change = change
+        frame.shard = shard
+        frame.logHead = LogEventHead(in: text)
+        frame.dataStart = chunk.content.upperBound - dataCount
+        frame.chunk = chunk
+        return frame
     }
 
-    deinit { unsafe pool.unsafeValue.bytesInUse -= Self.ownBytes + topic.key.count }
+    /// Drops a reference. If it is the last one, the object waits for the next `make`.
+    static func recycle(_ frame: consuming EventFrame) {
+        let pool = frame.pool
+        guard isKnownUniquelyReferenced(&frame),
+            pool.value.spareEvents.count < FramePool.spareObjectsMax
+        else { return }
+        if let bytes = frame.chunk.take()?.frame { Frame.recycle(bytes) }
+        if let message = frame.message.take() { Frame.recycle(message) }
+        frame.translation = nil
+        unsafe pool.unsafeValue.bytesInUse -= ownBytes + frame.key.capacity
+        unsafe pool.unsafeValue.spareEvents.append(frame)
+    }
+
+    var topic: Topic { Topic(change.table, isKey: true, hash: change.hash, key) }
 
     /// Where the data line and the empty line behind it lie in the chunk's frame.
     var data: Range<Int> { dataStart..<chunk.content.upperBound }
@@ -83,7 +111,7 @@ struct Chunk {
 
     init(in pool: Immortal<FramePool>, capacity: Int, _ write: (inout ByteWriter) -> Void) {
         var start = 0
-        frame = Frame(
+        frame = Frame.make(
             in: pool, capacity: capacity + Self.tailBytes, headCapacity: Self.headBytesMax
         ) { body in
             write(&body)

@@ -48,7 +48,7 @@ enum FanOut {
         _ change: RecentChanges.Entry, key: RawSpan, text: RawSpan, from sender: Int,
         on shard: inout Shard
     ) {
-        let frame = EventFrame(
+        let frame = EventFrame.make(
             change, key: key, text: text, from: sender, origin: shard[.subscribers].origin,
             in: shard[.subscribers].frames)
         shard[.subscribers].queue.append(.event(frame))
@@ -163,20 +163,22 @@ enum FanOut {
     }
 
     private static func appendToTopicQueues(_ frame: EventFrame, on shard: inout Shard) {
-        let key = frame.topic.key
-        let topics = shard[.subscribers].topics.matchingTopics(
-            in: frame.change.table, hash: frame.change.hash, key: key.bytes)
+        let key = frame.key
+        var topics = exchange(&shard[.subscribers].matchedTopics, with: [])
+        defer { shard[.subscribers].matchedTopics = topics }
+        shard[.subscribers].topics.addMatchingTopics(
+            in: frame.change.table, hash: frame.change.hash, key: key.bytes, to: &topics)
         guard !topics.isEmpty else { return }
-        for topic in topics {
+        let isShared = topics.count > 1
+        topics.reverse()
+        while let topic = topics.popLast() {
             let queue = shard[.subscribers].findOrAddQueue(of: topic)
             let isLost = frame.change.isMessage && mustDrop(frame, from: queue)
-            let event = TopicQueue.Event(
-                frame: frame, order: EventOrder(number: shard[.subscribers].order.number &+ 1),
-                queuedMs: shard.turn.nowMs, isShared: topics.count > 1, isLost: isLost)
-            queue.append(event)
-            if event.messageBytes > 0 {
-                Self.countMessageBytes(
-                    event.messageBytes, of: Self.publisher(of: frame), in: queue, on: &shard)
+            let messageBytes = queue.append(
+                frame, order: EventOrder(number: shard[.subscribers].order.number &+ 1),
+                atMs: shard.turn.nowMs, isShared: isShared, isLost: isLost)
+            if messageBytes > 0 {
+                countMessageBytes(messageBytes, of: publisher(of: frame), in: queue, on: &shard)
             }
             // Among thousands of topics, a turn comes too late to bound the memory.
             if queue.isBehind(roundBytes: 0, nowMs: shard.turn.nowMs), isOverFrameBudget(on: &shard)
@@ -218,7 +220,7 @@ enum FanOut {
     private static func countMessageBytes(
         _ bytes: Int, of publisher: RecordOwner, in queue: TopicQueue, on shard: inout Shard
     ) {
-        for change in queue.shares.addBytes(bytes, of: publisher) {
+        for change in queue.addMessageBytes(bytes, of: publisher) {
             let name = queue.name ?? TopicScope(shard[.subscribers].topic(of: queue))
             queue.name = name
             announceShareChange(change, in: name, on: &shard)
@@ -297,8 +299,8 @@ enum FanOut {
         let nowNs = Clock.monotonicNs()
         let shown = shard.metrics.published
         var totalNs: UInt64 = 0
-        queue.endRound { event in
-            let ns = nowNs &- event.frame.change.atNs
+        queue.endRound { atNs in
+            let ns = nowNs &- atNs
             shown.countPush(ns: ns)
             totalNs &+= ns
         }
@@ -307,11 +309,11 @@ enum FanOut {
         if shard.transport.isPaced { queue.pacing.endRound(isIdle: queue.count == 0) }
         if queue.messageBytes > 0 {
             // A stream may get only one send in a turn. More rounds would make the fastest reader lag.
-            shard.runLater(onShard: shard.shardIndex) { $0[.subscribers].schedule(queue) }
+            shard[.subscribers].resting.append(queue)
         } else if queue.count > 0 {
             shard[.subscribers].schedule(queue)
         } else {
-            shard[.subscribers].queues[queue.topic] = nil
+            shard[.subscribers].queues.remove(queue)
             if shard[.subscribers].spareQueues.count < spareQueuesMax, queue.events.capacity < 256 {
                 shard[.subscribers].spareQueues.append(queue)
             }
@@ -432,7 +434,7 @@ enum FanOut {
         _ events: Range<Int>, of queue: TopicQueue, to subscription: SubscriptionID,
         stream: SubscriberID, reader: BatchReader, on shard: inout Shard
     ) {
-        let batchIndex = queue.batches.firstIndex { $0.layout == reader.layout }
+        let batchIndex = queue.indexOfBatch(with: reader.layout)
         if let batchIndex, queue.batches[batchIndex].events == events {
             let isShared = shareBatch(
                 queue.batches[batchIndex], of: queue, with: stream, reader: reader, on: &shard)
@@ -448,7 +450,6 @@ enum FanOut {
             after.layout == reader.layout,
             let piece = coalescedPiece(of: stream, after: before, on: &shard)
         else { return }
-        if let batchIndex { queue.batches.remove(at: batchIndex) }
         let owner = queue.events[events.lowerBound].frame.change.owner
         let hasOneOwner = queue.events[events].allSatisfy { $0.frame.change.owner == owner }
         let batch = TopicQueue.Batch(
@@ -456,7 +457,7 @@ enum FanOut {
             logAfter: after.log?.offset, frame: piece.frame, bytes: piece.range,
             hasOnlyMessages: queue.events[events].allSatisfy { $0.messageBytes > 0 },
             needsOneCheck: queue.isOfKey && hasOneOwner)
-        queue.batches.append(batch)
+        queue.addBatch(batch, replacing: batchIndex)
     }
 
     /// Gives a stream the bytes that another has got. False: they are not what it must get.
@@ -615,7 +616,7 @@ enum FanOut {
         guard !shard[.subscribers][stream].flags.contains(.ended),
             shard.transport.connection(shard[.subscribers][stream].connection).state == .open
         else { return false }
-        let key = frame.topic.key
+        let key = frame.key
         let everybody = shard.store.readAccess(to: frame.change.table, for: .nobody)
         if unsafe everybody.permits(key.bytes, ownedBy: frame.change.owner) { return true }
         if shard[.subscribers][stream].isTranslated { return true }
@@ -689,7 +690,7 @@ enum FanOut {
             }
             return false
         }
-        let key = frame.topic.key
+        let key = frame.key
         if catchUp.missing == .stale {
             guard let serial = catchUp.stale[key] else { return true }
             if serial == 0 || frame.change.isMessage { skipEvent(event, for: stream, on: &shard) }

@@ -1,27 +1,27 @@
 import Buffers
-import Safety
-import Wire
+package import Safety
+package import Wire
 
 /// Bytes on their way to a shard's subscribers. All streams that send the same bytes share a frame.
-/// It never changes, and never leaves its shard.
+/// It never changes while it is in use, and never leaves its shard.
 ///
 /// It is safe because it keeps its memory until its last reference ends, and lends it only as a span.
-@safe final class Frame {
+@safe package final class Frame {
     /// The memory of the object itself.
     static let ownBytes = 80
 
-    private let content: UnsafeRawBufferPointer
-    private let block: UnsafeMutableRawBufferPointer
+    private var content: UnsafeRawBufferPointer
+    private var block: UnsafeMutableRawBufferPointer
     private let pool: Immortal<FramePool>
     /// Set if the bytes belong to a long event, which other shards may send too.
     let shared: SharedBytes?
 
     /// `head` comes before `body`, but is written after it, because it gets the body's length.
     @inline(__always)
-    init(
+    package static func make(
         in pool: Immortal<FramePool>, capacity: Int, headCapacity: Int = 0,
         body: (inout ByteWriter) -> Void, head: (Int, inout ByteWriter) -> Void = { _, _ in }
-    ) {
+    ) -> Frame {
         let block = unsafe pool.unsafeValue.acquireBlock(headCapacity + capacity)
         let start = unsafe block.baseAddress!.assumingMemoryBound(to: UInt8.self)
         var bodyWriter = unsafe ByteWriter(start + headCapacity, capacity: capacity)
@@ -30,9 +30,16 @@ import Wire
         head(bodyWriter.count, &headWriter)
         let first = unsafe start + headCapacity - headWriter.count
         unsafe first.update(from: start, count: headWriter.count)
-        unsafe content = UnsafeRawBufferPointer(
+        let frame = unsafe pool.unsafeValue.spareFrames.popLast() ?? Frame(in: pool)
+        unsafe frame.content = UnsafeRawBufferPointer(
             start: first, count: headWriter.count + bodyWriter.count)
-        unsafe self.block = block
+        unsafe frame.block = block
+        return frame
+    }
+
+    private init(in pool: Immortal<FramePool>) {
+        unsafe content = UnsafeRawBufferPointer(start: nil, count: 0)
+        unsafe block = UnsafeMutableRawBufferPointer(start: nil, count: 0)
         self.pool = pool
         shared = nil
     }
@@ -48,9 +55,19 @@ import Wire
 
     deinit { unsafe pool.unsafeValue.releaseBlock(block) }
 
-    var count: Int { unsafe content.count }
+    /// Drops a reference. If it is the last one, the object waits for the next `make`.
+    package static func recycle(_ frame: consuming Frame) {
+        guard isKnownUniquelyReferenced(&frame), frame.shared == nil else { return }
+        let pool = frame.pool
+        guard pool.value.spareFrames.count < FramePool.spareObjectsMax else { return }
+        unsafe pool.unsafeValue.releaseBlock(frame.block)
+        // The pool lives for ever, so `deinit` does not release this block again.
+        unsafe pool.unsafeValue.spareFrames.append(frame)
+    }
 
-    var bytes: RawSpan {
+    package var count: Int { unsafe content.count }
+
+    package var bytes: RawSpan {
         @_lifetime(borrow self) borrowing get { unsafe RawSpan(unsafeBuffer: content) }
     }
 
@@ -64,13 +81,15 @@ import Wire
 /// Memory for frames, in sizes of powers of two. A burst of events reuses it.
 ///
 /// It is safe because blocks enter and leave it only as unsafe pointers, in this file.
-@safe struct FramePool: ~Copyable {
+@safe package struct FramePool: ~Copyable {
     private static let classes = 10
     private static let smallestBits = 8
     /// Per size class: the most memory kept in free frames, and the amount kept even if it stays
     /// unused.
     private static let keptBytesMax = 512 << 10
     private static let warmBytesMax = 4 << 10
+    /// The most unused objects of one kind that are kept: more than a turn sends.
+    static let spareObjectsMax = 256
 
     private var free: InlineArray<10, UnsafeMutableRawPointer?> = unsafe .init(repeating: nil)
     private var freeCounts: InlineArray<10, Int> = .init(repeating: 0)
@@ -80,7 +99,12 @@ import Wire
     /// One bit for each size class whose free frames exceed `warmBytesMax`.
     private var warmClasses: UInt16 = 0
     /// The memory of all frames in use, and of the events that hold them.
-    var bytesInUse = 0
+    package internal(set) var bytesInUse = 0
+    /// Objects that nobody refers to, so that an event allocates none. They hold no block.
+    fileprivate var spareFrames: [Frame] = []
+    var spareEvents: [EventFrame] = []
+
+    package init() {}
 
     /// The smallest class for `total` bytes. From `classes` on, blocks are not kept.
     private static func sizeClass(_ total: Int) -> Int {
@@ -121,11 +145,11 @@ import Wire
     }
 
     /// Whether a burst of events has left surplus free frames.
-    var hasSurplusFrames: Bool { warmClasses != 0 }
+    package var hasSurplusFrames: Bool { warmClasses != 0 }
 
     /// Frees the frames that were not used since the last call, at most `limit` of them. `freed`
     /// counts them. True: there are more.
-    mutating func freeUnusedFrames(limit: Int, freed: inout Int) -> Bool {
+    package mutating func freeUnusedFrames(limit: Int, freed: inout Int) -> Bool {
         var left = limit
         for kind in 0..<Self.classes where warmClasses & 1 << UInt16(kind) != 0 {
             let warm = Self.warmFrameCount(inSizeClass: kind)

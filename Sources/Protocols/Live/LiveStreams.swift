@@ -68,6 +68,7 @@ enum LiveStreams: StreamServer {
 
     static func didCommit(on shard: inout Shard) {
         if shard.store.events.hasSubscribers { Publishing.deliverChanges(on: &shard) }
+        if !shard[.subscribers].resting.isEmpty { shard[.subscribers].scheduleRestingQueues() }
         guard FanOut.hasPendingEvents(on: &shard) else { return }
         let replies = shard.transport.dirty.count
         FanOut.deliverPendingEvents(on: &shard)
@@ -100,7 +101,7 @@ enum LiveStreams: StreamServer {
         }
         // Changes wait for space in a mailbox.
         if shard[.live].publisher.behindCount > 0 { shard.requestRetryTurn() }
-        return .max
+        return shard[.subscribers].resting.isEmpty ? .max : shard.turn.nowMs + 1
     }
 
     static func hasEventsToDeliver(on shard: inout Shard) -> Bool {
@@ -108,7 +109,7 @@ enum LiveStreams: StreamServer {
     }
 
     static func queuedEventCount(on shard: inout Shard) -> Int {
-        let sorted = shard[.subscribers].queues.values.reduce(0) { $0 + $1.count }
+        let sorted = shard[.subscribers].queues.all.reduce(0) { $0 + $1.count }
         return shard[.subscribers].queue.count + sorted
     }
 

@@ -125,9 +125,8 @@ enum Publishing {
         let entry = change.entry
         let isInline = entry.textCount <= ReplyMemory.inlineBytesMax
         let bodyCount = Int(entry.keyCount) + (isInline ? Int(entry.textCount) : 0)
-        guard shard.mail.backlogs[target].isEmpty,
-            shard.mailbox(to: target).hasCapacity(
-                for: Message.Event.messageBytes(bodyCount: bodyCount))
+        guard !shard.mail.hasBacklog(to: target),
+            shard.hasMailCapacity(for: Message.Event.messageBytes(bodyCount: bodyCount), to: target)
         else { return false }
         if isInline {
             shard.postMessage(Message.Event(change: entry), to: target, bodyCount: bodyCount) {

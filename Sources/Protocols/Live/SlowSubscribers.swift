@@ -87,7 +87,7 @@ enum SlowSubscribers {
             shard[.subscribers].topics[subscription].state = SubscriptionState(waitingFor: .stale)
             shard[.subscribers][stream].catchUpCount += 1
         }
-        let key = frame.topic.key
+        let key = frame.key
         guard catchUp.stale.updateValue(0, forKey: key) == nil else { return }
         let held = catchUp.held ?? StreamMemory.makeReservation(for: stream, on: &shard)
         catchUp.held = held

@@ -216,7 +216,7 @@ public enum StreamOutput {
     ) {
         let isChunk = shard[.subscribers][stream].format == .chunked
         let tailBytes = isChunk && chunkBeyond == 0 ? Chunk.tailBytes : 0
-        let frame = Frame(
+        let frame = Frame.make(
             in: shard[.subscribers].frames, capacity: capacity + Chunk.tailBytes,
             headCapacity: Chunk.headBytesMax
         ) { body in
@@ -381,21 +381,11 @@ public enum StreamOutput {
     static func writeID(
         of stream: SubscriberID, into writer: inout ByteWriter, on shard: inout Shard
     ) {
-        let logs = shard[.subscribers][stream].logsInID
-        defer { if logs > 0 { shard[.subscribers][stream].logs?.writeID(into: &writer) } }
-        guard shard[.subscribers][stream].hasPositionInID(besideLogs: logs) else { return }
-        EventID.write(origin: shard[.subscribers].origin, into: &writer)
-        guard shard[.subscribers][stream].spansShards else {
-            EventID.writePosition(
-                shard: Int(shard[.subscribers][stream].shard), seq: shard[.subscribers][stream].seq,
-                isFirst: true,
-                into: &writer)
-            return
+        let logCount = shard[.subscribers][stream].logsInID
+        if shard[.subscribers][stream].hasPositionInID(besideLogs: logCount) {
+            shard[.subscribers].writePositions(of: stream, into: &writer)
         }
-        for index in 0..<shard.shardCount {
-            let seq = shard[.subscribers].position(of: stream, on: index)
-            EventID.writePosition(shard: index, seq: seq, isFirst: index == 0, into: &writer)
-        }
+        if logCount > 0, let logs = shard[.subscribers][stream].logs { logs.writeID(into: &writer) }
     }
 
     // MARK: WebSocket
@@ -483,7 +473,7 @@ public enum StreamOutput {
         capacity: Int, beyond: Int = 0, on shard: inout Shard,
         _ write: (inout Shard, inout ByteWriter) -> Void
     ) -> Frame {
-        Frame(
+        Frame.make(
             in: shard[.subscribers].frames, capacity: capacity,
             headCapacity: WebSocketFrame.headBytesMax
         ) { body in
@@ -525,13 +515,13 @@ public enum StreamOutput {
         _ connection: Connection, stream: SubscriberID, on shard: inout Shard
     ) -> Bool {
         coalescePieces(of: stream, after: nil, on: &shard)
-        let piece = shard[.subscribers].pieces[shard[.subscribers][stream].firstPiece]
-        let count = min(piece.end - piece.start, sendBytesMax)
+        let piece = shard[.subscribers][stream].firstPiece
+        let count = min(UInt32(shard[.subscribers].pieces[piece].range.count), sendBytesMax)
         guard shard.admitSend(connection, count: count) else { return false }
         shard[.subscribers][stream].flags.insert(.sendingPiece)
         // The piece keeps its frame until `didSendPiece`, or until the driver has closed the
         // socket.
-        let start = unsafe piece.frame.address(at: Int(piece.start))
+        let start = unsafe shard[.subscribers].pieces[piece].address
         if unsafe shard.transport.sendBytes(connection, start, count: Int(connection.sendCount)) {
             didSendPiece(connection, stream: stream, on: &shard)
             return true
@@ -574,6 +564,7 @@ public enum StreamOutput {
         if piece.next != .null {
             shard[.subscribers].pieces[piece.next].last = piece.last
         }
+        piece.recycleFrame()
     }
 
     /// Combines the small parts that follow `before`, or those at the front, into one.
@@ -594,19 +585,20 @@ public enum StreamOutput {
         guard count > 1, total <= copiedWhenShortMax || !isMemoryShort(on: shard) else { return }
         let last = rest == .null ? first : lastPiece(of: stream, on: shard) ?? first
         var joinsNext = false
-        let frame = Frame(in: shard[.subscribers].frames, capacity: total) { writer in
+        let frame = Frame.make(in: shard[.subscribers].frames, capacity: total) { writer in
             var next = first
             while next != rest {
                 let piece =
                     next == first
                     ? shard[.subscribers].pieces[next] : shard[.subscribers].pieces.remove(next)
-                let source = piece.frame
-                writer.write(source.bytes.extracting(piece.range))
+                piece.write(into: &writer)
                 joinsNext = piece.joinsNext
                 next = piece.next
+                piece.recycleFrame()
             }
         }
-        shard[.subscribers].pieces[first] = Piece(frame, 0..<total, joinsNext: joinsNext)
+        let combined = Piece(frame, 0..<total, joinsNext: joinsNext)
+        exchange(&shard[.subscribers].pieces[first], with: combined).recycleFrame()
         shard[.subscribers].pieces[first].next = rest
         shard[.subscribers].pieces[shard[.subscribers][stream].firstPiece].last = last
     }

@@ -1,4 +1,4 @@
-import Pools
+package import Pools
 
 /// Decides which streams get a round's events while their topic is late.
 ///
@@ -6,8 +6,8 @@ import Pools
 /// In a late round, such a tenant gets the events on only a few streams. From its other streams
 /// they are *withheld*, as from a slow reader. That happens only while another tenant waits for the
 /// same events: on any shard, and through any topic.
-struct StreamShares {
-    enum Verdict {
+package struct StreamShares {
+    package enum Verdict {
         case deliver
         /// The client is within its share, and has waited so long that the node has a problem.
         case deliverOverdue
@@ -21,9 +21,9 @@ struct StreamShares {
     }
 
     /// A tenant's fair share of streams on the node. It allows several tabs on several devices.
-    static let streamsMax = 32
+    package static let streamsMax = 32
     /// On each shard, a late round serves this many streams of every tenant.
-    static let servedStreams = 4
+    package static let servedStreams = 4
 
     /// This is more than one event needs for 5,000 subscribers on 100 Mbit/s.
     private static let lateMs: UInt64 = 250
@@ -45,8 +45,10 @@ struct StreamShares {
     private var isFlooded = false
     private var floodEndedMs: UInt64 = 0
 
+    package init() {}
+
     /// Whether the rule applies to a topic whose oldest event has waited so long.
-    static func isLate(waitedMs: UInt64, slowsPublisher: Bool) -> Bool {
+    package static func isLate(waitedMs: UInt64, slowsPublisher: Bool) -> Bool {
         waitedMs >= lateForPublisherMs && (slowsPublisher || waitedMs >= lateMs)
     }
 
@@ -54,7 +56,7 @@ struct StreamShares {
 
     /// Decides about the next stream of a late round, whose oldest event has waited since
     /// `queuedMs`.
-    mutating func verdict(
+    package mutating func verdict(
         forStreamOf tenant: Tenant, queuedMs: UInt64, nowMs: UInt64, countStreams: () -> Int
     ) -> Verdict {
         var tally = tallies[tenant, default: Tally()]
@@ -75,20 +77,20 @@ struct StreamShares {
         return isBlameless ? .deliverOverdue : .deliver
     }
 
-    mutating func endRound() { tallies = [:] }
+    package mutating func endRound() { tallies = [:] }
 
     // MARK: The audience
 
     /// True: the caller looks for a second tenant of the events, and calls `recordOtherTenant` if
     /// it finds one.
-    mutating func beginTenantSearchIfDue(atMs nowMs: UInt64) -> Bool {
+    package mutating func beginTenantSearchIfDue(atMs nowMs: UInt64) -> Bool {
         guard needsSearch, nowMs >= nextSearchMs else { return false }
         needsSearch = false
         nextSearchMs = nowMs + Self.reviewPauseMs
         return true
     }
 
-    mutating func recordOtherTenant(atMs nowMs: UInt64) {
+    package mutating func recordOtherTenant(atMs nowMs: UInt64) {
         hasOthersUntilMs = nowMs + Self.othersValidMs
     }
 
@@ -97,7 +99,7 @@ struct StreamShares {
     func isBacklogReviewDue(atMs nowMs: UInt64) -> Bool { nowMs >= nextBacklogReviewMs }
 
     /// Time behind one user's flood makes no event overdue, or any user could cause a problem.
-    mutating func recordBacklog(bytesByWriter: [Tenant: Int], atMs nowMs: UInt64) {
+    package mutating func recordBacklog(bytesByWriter: [Tenant: Int], atMs nowMs: UInt64) {
         nextBacklogReviewMs = nowMs + Self.reviewPauseMs
         if isFlooded { floodEndedMs = nowMs }
         let totalBytes = bytesByWriter.values.reduce(0, +)

@@ -6,6 +6,7 @@ import Keyspace
 import Pools
 import Safety
 import ShardRuntime
+import Wire
 
 /// A connection that subscribes: its topics, the last change it has received, and what is still to
 /// be sent to it. An idle stream holds nothing else.
@@ -277,4 +278,14 @@ struct Piece {
     }
 
     var range: Range<Int> { Int(start)..<Int(end) }
+
+    /// Where the unsent bytes begin.
+    var address: UnsafePointer<UInt8> { unsafe frame.address(at: Int(start)) }
+
+    func write(into writer: inout ByteWriter) {
+        let source = frame
+        writer.write(source.bytes.extracting(range))
+    }
+
+    consuming func recycleFrame() { Frame.recycle((consume self).frame) }
 }

@@ -29,7 +29,11 @@ package struct Subscribers: ~Copyable {
     var queue = FanOutQueue()
     /// The last event that has left `queue` for the queues of its topics.
     var order = EventOrder()
-    var queues: [TopicID: TopicQueue] = [:]
+    /// It is empty between two events, and keeps its memory.
+    var matchedTopics: [TopicID] = []
+    var queues = TopicQueues()
+    /// The queues whose next round must wait for the next turn.
+    var resting: [TopicQueue] = []
     var spareQueues: [TopicQueue] = []
     var paused = PausedTopics()
     /// The queues that wait for their turn.
@@ -101,6 +105,20 @@ package struct Subscribers: ~Copyable {
         return self[stream].spansShards ? positions[Int(seq) + shard] : seq
     }
 
+    /// Writes the part of an event's id that says how far the stream has come on each of its shards.
+    func writePositions(of stream: SubscriberID, into writer: inout ByteWriter) {
+        let seq = self[stream].seq
+        let shard = Int(self[stream].shard)
+        EventID.write(origin: origin, into: &writer)
+        guard self[stream].spansShards else {
+            return EventID.writePosition(shard: shard, seq: seq, isFirst: true, into: &writer)
+        }
+        for index in 0..<shardCount {
+            EventID.writePosition(
+                shard: index, seq: positions[Int(seq) + index], isFirst: index == 0, into: &writer)
+        }
+    }
+
     /// Records that a stream has received a shard's changes up to `seq`. False: it had them already.
     @discardableResult
     mutating func advancePosition(of stream: SubscriberID, to seq: UInt64, on shard: Int) -> Bool {
@@ -134,7 +152,7 @@ package struct Subscribers: ~Copyable {
         let queue = spareQueues.popLast() ?? TopicQueue()
         (queue.topic, queue.seen) = (topic, order)
         queue.isOfKey = topics.isSingleKey(topics.firstSubscription(ofTopic: topic))
-        queues[topic] = queue
+        queues.add(queue)
         schedule(queue)
         return queue
     }
@@ -147,13 +165,18 @@ package struct Subscribers: ~Copyable {
     mutating func abandon(_ queue: TopicQueue) {
         queue.isAbandoned = true
         queue.nextSubscription = .null
-        queues[queue.topic] = nil
+        queues.remove(queue)
     }
 
     mutating func schedule(_ queue: TopicQueue) {
         if let lastScheduled { lastScheduled.nextScheduled = queue } else { firstScheduled = queue }
         lastScheduled = queue
         scheduledCount += 1
+    }
+
+    mutating func scheduleRestingQueues() {
+        for index in resting.indices { schedule(resting[index]) }
+        resting.removeAll(keepingCapacity: resting.count < 256)
     }
 
     mutating func popScheduledQueue() -> TopicQueue? {

@@ -78,7 +78,7 @@ final class TopicQueue {
     var pacing = Pacing()
     /// What is left of its present turn on the link.
     var turnBytes = 0
-    var shares = MessageShares(shareBytes: TopicQueue.shareBytes)
+    private(set) var shares = MessageShares(shareBytes: TopicQueue.shareBytes)
     /// Set once a publisher has waited for this queue, which may outlive its topic.
     var name: TopicScope?
     /// Set once the topic has been late, until it is idle.
@@ -100,7 +100,9 @@ final class TopicQueue {
     var visitedCount = 0
     /// So many of these visits have withheld their events.
     var withheldCount = 0
-    var batches: [Batch] = []
+    private(set) var batches: [Batch] = []
+    /// Reading it costs less than reading `batches`.
+    private var hasBatches = false
     /// The last result of `uniformMessageCount` in this round.
     private var uniformMessages: (events: Range<Int>, count: UInt32?)?
 
@@ -109,19 +111,53 @@ final class TopicQueue {
     var messageBytes: Int { waitingMessageBytes }
     var firstOwner: RecordOwner? { count == 0 ? nil : events[first].frame.change.owner }
 
-    var waitingEvents: ArraySlice<Event> { events[first...] }
+    var waitingEvents: ArraySlice<Event> { copyEvents()[first...] }
     /// When the oldest event came. The queue must have one.
-    var oldestMs: UInt64 { events[first].queuedMs }
+    var oldestMs: UInt64 { copyEvents()[first].queuedMs }
 
     var endsWithEntry: Bool {
         count > 0 && events[events.count - 1].frame.logHead != nil
     }
 
-    func append(_ event: Event) {
+    /// Returns the `messageBytes` of the new event.
+    func append(
+        _ frame: EventFrame, order: EventOrder, atMs nowMs: UInt64, isShared: Bool, isLost: Bool
+    ) -> Int {
+        let event = Event(
+            frame: frame, order: order, queuedMs: nowMs, isShared: isShared, isLost: isLost)
+        let messageBytes = event.messageBytes
         laterBytes += event.bytes
         unconflatedCount += 1
-        waitingMessageBytes += event.messageBytes
-        events.append(event)
+        waitingMessageBytes += messageBytes
+        changeEvents { $0.append(event) }
+        return messageBytes
+    }
+
+    func addMessageBytes(_ count: Int, of publisher: Principal) -> [MessageShares.Change] {
+        shares.addBytes(count, of: publisher)
+    }
+
+    func indexOfBatch(with layout: BatchReader.Layout) -> Int? {
+        batches.firstIndex { $0.layout == layout }
+    }
+
+    func addBatch(_ batch: Batch, replacing index: Int?) {
+        if let index { batches.remove(at: index) }
+        batches.append(batch)
+        hasBatches = true
+    }
+
+    // A call during any access to `events` makes the compiler check the exclusivity of every access.
+    // So the next two functions take the array out of the object first.
+
+    @inline(never)
+    private func copyEvents() -> [Event] { events }
+
+    @inline(always)
+    private func changeEvents(_ change: (inout [Event]) -> Void) {
+        var changed = exchange(&events, with: [])
+        change(&changed)
+        events = changed
     }
 
     func chargeWireBytes(_ wireBytes: Int) {
@@ -155,6 +191,7 @@ final class TopicQueue {
     /// all messages of one key and one owner, so each needs its own checks.
     func uniformMessageCount(of range: Range<Int>) -> UInt32? {
         if let uniformMessages, uniformMessages.events == range { return uniformMessages.count }
+        let events = copyEvents()
         let owner = events[range.lowerBound].frame.change.owner
         let isUniform =
             isOfKey
@@ -170,7 +207,7 @@ final class TopicQueue {
     func fillRound(bytesMax: Int, nowMs: UInt64) {
         let begins = visitedCount == 0
         defer { if begins { done = roundEnd } }
-        guard begins || first < roundEnd && nowMs &- events[first].queuedMs < Self.behindMs else {
+        guard begins || first < roundEnd && nowMs &- oldestMs < Self.behindMs else {
             return
         }
         while roundEnd < events.count {
@@ -187,38 +224,40 @@ final class TopicQueue {
     }
 
     /// What `endRound` will remove.
-    var endingEvents: ArraySlice<Event> { events[first..<(isAbandoned ? events.count : done)] }
+    var endingEvents: ArraySlice<Event> {
+        copyEvents()[first..<(isAbandoned ? events.count : done)]
+    }
 
-    /// Removes the events that every subscriber has, or all if the queue is abandoned.
-    func endRound(delivered: (Event) -> Void) {
+    /// Removes the events that every subscriber has, or all if the queue is abandoned. `delivered` gets
+    /// the time of each delivered change.
+    func endRound(delivered: (_ atNs: UInt64) -> Void) {
         let end = isAbandoned ? events.count : done
-        let ended = first..<end
-        for index in ended {
-            let event = events[index]
-            bytesInRound -= event.bytes
-            waitingMessageBytes -= event.messageBytes
-            if !isAbandoned { delivered(event) }
-        }
-        batches.removeAll(keepingCapacity: true)
-        first = end
-        visitedCount = 0
-        if streamShares != nil { endLateRound() }
-        if 2 * first >= events.count {
+        if exchange(&hasBatches, with: false) { batches.removeAll(keepingCapacity: true) }
+        changeEvents { events in
+            for index in first..<end {
+                bytesInRound -= events[index].bytes
+                waitingMessageBytes -= events[index].messageBytes
+                if !isAbandoned { delivered(events[index].frame.change.atNs) }
+                if let frame = events[index].frame.take() { EventFrame.recycle(frame) }
+            }
+            first = end
+            // Removing moves all later events, so it is put off until half of them have ended.
+            guard 2 * first >= events.count else { return }
             events.removeFirst(first)
             roundEnd = max(0, roundEnd - first)
             first = 0
-        } else {
-            // Removing moves all later events, so it is put off. But the frames are released now.
-            for index in ended { events[index].frame = nil }
         }
+        visitedCount = 0
+        if streamShares != nil { endLateRound() }
     }
 
     @inline(never)
     private func endLateRound() {
         withheldCount = 0
         uniformMessages = nil
-        streamShares?.endRound()
-        if count == 0 { streamShares = nil }
+        var shares = streamShares.take()
+        shares?.endRound()
+        if count > 0 { streamShares = shares }
     }
 
     // MARK: Conflation
@@ -235,13 +274,17 @@ final class TopicQueue {
     func conflate(beyond bytes: Int = 0) {
         guard laterBytes > bytes, 2 * unconflatedCount >= events.count - roundEnd else { return }
         unconflatedCount = 0
+        changeEvents { keepNewestOfEachKey(in: &$0) }
+    }
+
+    private func keepNewestOfEachKey(in events: inout [Event]) {
         var newest: [UInt64: Int] = [:]
         var kept = events.count
         for index in (roundEnd..<events.count).reversed() {
             let event = events[index]
             if event.messageBytes == 0 {
                 let key = event.frame.change.hash ^ (event.isLost ? 1 : 0)
-                if let later = newest[key], tryConflating(event, intoEventAt: later) {
+                if let later = newest[key], tryConflating(event, into: &events[later]) {
                     laterBytes -= event.bytes
                     continue
                 }
@@ -253,11 +296,11 @@ final class TopicQueue {
         events.removeSubrange(roundEnd..<kept)
     }
 
-    private func tryConflating(_ event: Event, intoEventAt later: Int) -> Bool {
+    private func tryConflating(_ event: Event, into later: inout Event) -> Bool {
         let old: EventFrame = event.frame
-        let new: EventFrame = events[later].frame
+        let new: EventFrame = later.frame
         let logHead = old.logHead
-        guard old.topic.key == new.topic.key,
+        guard old.key == new.key,
             (logHead == nil) == (new.logHead == nil),
             // Who may see the earlier event may not see the later one.
             old.change.owner == new.change.owner
@@ -266,10 +309,10 @@ final class TopicQueue {
             // Readers take the entries from the log instead. The reader of a prefix keeps no offset,
             // so it would read an entry again that it has got in another way.
             guard isOfKey || !event.isShared && event.order.isAfter(seen) else { return false }
-            events[later].logFrom = event.logFrom ?? logHead.before
+            later.logFrom = event.logFrom ?? logHead.before
         }
-        events[later].skipped &+= event.changeCount
-        events[later].queuedMs = event.queuedMs
+        later.skipped &+= event.changeCount
+        later.queuedMs = event.queuedMs
         return true
     }
 }

@@ -69,14 +69,14 @@ public enum Translation {
                 return
             }
         }
-        translator.receiveEvent(Array(frame.text), of: frame.topic.key, in: &shard)
+        translator.receiveEvent(Array(frame.text), of: frame.key, in: &shard)
     }
 
     private static func translation(
         of frame: EventFrame, by translator: any StreamTranslator, on shard: inout Shard
     ) -> (message: Frame, except: UInt64)? {
         if let known = frame.translation { return known }
-        guard let (text, except) = translator.translateEvent(Array(frame.text), of: frame.topic.key)
+        guard let (text, except) = translator.translateEvent(Array(frame.text), of: frame.key)
         else { return nil }
         let message = StreamOutput.makeWebSocketMessage(capacity: text.count, on: &shard) {
             _, writer in

@@ -2,9 +2,9 @@
 ///
 /// `lagged` costs as much as a short event, and a request for the newest state costs more. So a
 /// stream is not woken in each round, but once for all that it has missed in a while.
-struct WithheldStreams {
+package struct WithheldStreams {
     /// How long a connection waits for its wake-up.
-    static let pauseMs: UInt64 = 500
+    package static let pauseMs: UInt64 = 500
     /// Each wake-up is a send, and a turn must have time for others.
     private static let batchCountMax = 32
 
@@ -12,15 +12,17 @@ struct WithheldStreams {
     private var due: [UInt32] = []
     private var hasTimer = false
 
+    package init() {}
+
     /// True: the caller calls `takeBatch` after `pauseMs`.
-    mutating func addAndCheckIfTimerIsNeeded(_ connection: UInt32) -> Bool {
+    package mutating func addAndCheckIfTimerIsNeeded(_ connection: UInt32) -> Bool {
         waiting.insert(connection)
         defer { hasTimer = true }
         return !hasTimer
     }
 
     /// The connections to wake now, and when to call again; nil if none are left.
-    mutating func takeBatch() -> (connections: [UInt32], againAfterMs: UInt64?) {
+    package mutating func takeBatch() -> (connections: [UInt32], againAfterMs: UInt64?) {
         if due.isEmpty {
             due = Array(waiting)
             waiting = []

@@ -102,12 +102,12 @@ extension Store {
     @unsafe @inline(__always)
     mutating func journalRecord(of change: Change) -> JournalRecord {
         ensureTableIsKnown(change.table)
-        let info = tables[change.table]
+        let (slotOffset, space) = (tables[change.table].slotOffset, tables[change.table].space)
         let owner = unsafe owners.identifier(of: change.record.owner.rawValue)
         let empty = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         return unsafe JournalRecord(
-            change, slot: Slot.forKey(change.record.key.bytes, offset: info.slotOffset),
-            owner: OwnerID(high: owner.high, low: owner.low), space: info.space,
+            change, slot: Slot.forKey(change.record.key.bytes, offset: slotOffset),
+            owner: OwnerID(high: owner.high, low: owner.low), space: space,
             table: tables.name(of: change.table) ?? empty,
             contentType: contentTypes.storedText(of: change.record))
     }

@@ -153,10 +153,18 @@ public struct TopicIndex: ~Copyable {
     /// All topics that match a key: the key's own topic, then prefixes, shortest first.
     public func matchingTopics(in table: TableNumber, hash: UInt64, key: RawSpan) -> [TopicID] {
         var found: [TopicID] = []
+        addMatchingTopics(in: table, hash: hash, key: key, to: &found)
+        return found
+    }
+
+    /// The same into an array whose memory the caller keeps.
+    public func addMatchingTopics(
+        in table: TableNumber, hash: UInt64, key: RawSpan, to found: inout [TopicID]
+    ) {
         if let own = find(hash: hash, table: table, mark: Topic.keyMark, key: key) {
             found.append(own)
         }
-        guard prefixes.hasPrefixes(in: table) else { return found }
+        guard prefixes.hasPrefixes(in: table) else { return }
         var prefix = PrefixHash(hasher, table)
         var hashedBytes = 0
         var length = 0
@@ -173,7 +181,6 @@ public struct TopicIndex: ~Copyable {
             }
             length = next + 1
         }
-        return found
     }
 
     public func firstSubscription(ofTopic id: TopicID) -> SubscriptionID { entries[id].first }

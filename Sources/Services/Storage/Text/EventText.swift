@@ -119,10 +119,7 @@ public import Wire
             writer.write(decimal: version)
         }
         writer.write(byte: 0x7D)
-        let written = unsafe UnsafeMutableRawBufferPointer(
-            mutating: UnsafeRawBufferPointer(writer.written))
-        unsafe EventStream.replaceLineBreaks(
-            in: UnsafeMutableRawBufferPointer(rebasing: written[start...]))
+        EventStream.replaceLineBreaks(in: &writer, from: start)
     }
 }
 

@@ -28,7 +28,7 @@ public struct BorrowedMessage: ~Escapable {
 }
 
 extension TopicMessage {
-    fileprivate func withBorrowedMessage<Value>(_ use: (BorrowedMessage) -> Value) -> Value {
+    func withBorrowedMessage<Value>(_ use: (BorrowedMessage) -> Value) -> Value {
         use(
             BorrowedMessage(
                 table: table.bytes, key: key.bytes, value: value.bytes, ownerName: ownerName.bytes,
@@ -38,55 +38,59 @@ extension TopicMessage {
 
 /// A message that is not stored, as subscribers receive it:
 /// `{"event":"Published","table":"t","key":"k","value":{"value":V,"timestamp":ms,"owner":"alice"}}`.
-enum PublishedText {
-    /// More than the names of the fields, the punctuation and the timestamp take.
-    private static let fixedBytesMax = 160
+struct PublishedText: ~Escapable {
+    private static let tableName: StaticString = "{\"event\":\"Published\",\"table\":"
+    private static let keyName: StaticString = ",\"key\":"
+    private static let valueName: StaticString = ",\"value\":{\"value\":"
+    private static let noOwner: StaticString = "null"
+    private static let end: StaticString = "}}"
 
-    static func make(_ message: TopicMessage) -> [UInt8] {
-        message.withBorrowedMessage { make($0) }
+    private let message: BorrowedMessage
+
+    @_lifetime(copy message)
+    init(_ message: BorrowedMessage) { self.message = message }
+
+    /// Exactly how many bytes `write` writes.
+    var byteCount: Int {
+        let namesCount =
+            Self.tableName.utf8CodeUnitCount + Self.keyName.utf8CodeUnitCount
+            + Self.valueName.utf8CodeUnitCount + RecordText.timestampName.utf8CodeUnitCount
+            + RecordText.ownerName.utf8CodeUnitCount + Self.end.utf8CodeUnitCount
+        let valueCount =
+            message.isJSON ? message.value.count : RecordText.encodedByteCount(message.value)
+        let ownerCount =
+            message.ownerName.isEmpty
+            ? Self.noOwner.utf8CodeUnitCount : LossyJSONString.encodedCount(message.ownerName)
+        return namesCount + LossyJSONString.encodedCount(message.table)
+            + LossyJSONString.encodedCount(message.key) + valueCount
+            + RecordText.decimalByteCount(of: message.timeMs) + ownerCount
     }
 
-    static func make(_ message: BorrowedMessage) -> [UInt8] {
-        let isText = UTF8Text.isValid(message.value)
-        let valueCount =
-            if message.isJSON {
-                message.value.count
-            } else if isText {
-                LossyJSONString.encodedCount(message.value)
-            } else {
-                Base64.encodedCount(message.value.count, .standard)
-            }
-        let namesCount =
-            LossyJSONString.encodedCount(message.table) + LossyJSONString.encodedCount(message.key)
-            + LossyJSONString.encodedCount(message.ownerName)
-        var text = [UInt8](capacity: fixedBytesMax + namesCount + valueCount) { writer in
-            writer.write("{\"event\":\"Published\",\"table\":")
-            LossyJSONString.write(message.table, into: &writer)
-            writer.write(",\"key\":")
-            LossyJSONString.write(message.key, into: &writer)
-            writer.write(",\"value\":{\"value\":")
-            if message.isJSON {
-                writer.write(message.value)
-            } else if isText {
-                LossyJSONString.write(message.value, into: &writer)
-            } else {
-                writer.write("\"")
-                Base64.write(message.value, .standard, into: &writer)
-                writer.write("\"")
-            }
-            writer.write(",\"timestamp\":")
-            writer.write(decimal: Int(message.timeMs))
-            writer.write(",\"owner\":")
-            if message.ownerName.isEmpty {
-                writer.write("null")
-            } else {
-                LossyJSONString.write(message.ownerName, into: &writer)
-            }
-            if !isText { writer.write(",\"encoding\":\"base64\"") }
-            writer.write("}}")
+    /// Writes the event as one line.
+    func write(into writer: inout ByteWriter) {
+        writer.write(Self.tableName)
+        LossyJSONString.write(message.table, into: &writer)
+        writer.write(Self.keyName)
+        LossyJSONString.write(message.key, into: &writer)
+        writer.write(Self.valueName)
+        var isBase64 = false
+        if message.isJSON {
+            let start = writer.count
+            writer.write(message.value)
+            EventStream.replaceLineBreaks(in: &writer, from: start)
+        } else {
+            isBase64 = RecordText.writeAsTextOrBase64(message.value, into: &writer)
         }
-        unsafe text.withUnsafeMutableBytes { unsafe EventStream.replaceLineBreaks(in: $0) }
-        return text
+        writer.write(RecordText.timestampName)
+        writer.write(decimal: Int(message.timeMs))
+        writer.write(RecordText.ownerName)
+        if message.ownerName.isEmpty {
+            writer.write(Self.noOwner)
+        } else {
+            LossyJSONString.write(message.ownerName, into: &writer)
+        }
+        if isBase64 { writer.write(RecordText.encoding) }
+        writer.write(Self.end)
     }
 }
 
@@ -121,15 +125,16 @@ extension Store {
         guard interest.hasSubscribers || !shards.isEmpty else { return }
         var targets = interest.shards
         targets.formUnion(shards)
-        let text = isLost ? [] : PublishedText.make(message)
+        let text = PublishedText(message)
+        let textCount = isLost ? 0 : text.byteCount
         var entry = RecentChanges.Entry(
             .updated, stamp: Stamp(rawValue: 0), position: 0, hash: hash, table: table,
             owner: owner, interest: targets, atNs: turnStartNs, keyCount: key.count,
-            textCount: text.count)
+            textCount: textCount)
         entry.isMessage = true
         let memory = unsafe events.recent.append(entry)
-        var writer = unsafe ByteWriter(over: .init(start: memory, count: key.count + text.count))
+        var writer = unsafe ByteWriter(over: .init(start: memory, count: key.count + textCount))
         writer.write(key)
-        writer.write(text.bytes)
+        if !isLost { text.write(into: &writer) }
     }
 }

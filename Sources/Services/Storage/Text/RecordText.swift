@@ -278,7 +278,7 @@ public enum RecordText {
         return !isText
     }
 
-    private static func decimalByteCount(of number: Int64) -> Int {
+    static func decimalByteCount(of number: Int64) -> Int {
         (number < 0 ? 1 : 0) + ByteWriter.decimalDigitCount(of: number.magnitude)
     }
 }
