@@ -79,9 +79,9 @@ extension Call {
         guard store.hasJournalCapacity(changes: 2, valueBytes: arguments[3].count * 2) else {
             return refuseWrite(.unwritable)
         }
-        // Add the member to the target first, so that it is not lost if memory runs out. The edit
-        // searches a paged set itself.
-        if unsafe target.isPaged || !target.contains(arguments[3]) {
+        let exists = unsafe target.contains(arguments[3])
+        // Add the member to the target first, so that it is not lost if memory runs out.
+        if !exists {
             var addition = unsafe MemberEdits(in: editsBuffer(from: 3))
             addition.put(arguments[3])
             guard applyEdits(to: arguments[2], kind: .set, edits: addition, event: .sadd) != nil
