@@ -43,6 +43,13 @@ def test_functions_cost_no_more_instructions(run_program):
 
 
 @pytest.mark.measure
+@pytest.mark.timeout(1800)
+@pytest.mark.needs("micromamba")
+def test_no_redis_command_takes_twice_valkeys_time(run_program):
+    run_program("bench-scripts/cliffs.py")
+
+
+@pytest.mark.measure
 def test_a_busy_topic_delays_nobody_on_a_slow_link(run_program):
     run_program("bench-scripts/link.sh")
 
