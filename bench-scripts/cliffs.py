@@ -10,8 +10,9 @@ and prints the node's processor time as a multiple of Valkey's. Both servers syn
   COUNT         runs of a command                            (20000)
   BATCH         commands in one script, and in one MULTI     (1000)
 
-A command that removes something begins with a full value. One that copies a value runs a hundredth as often, on
-1,000 elements. Exits with 3 if a command takes more than twice Valkey's time, unless performance.md names it.
+A command that removes something begins with a full value. One that copies a value, such as ZUNIONSTORE, runs a
+hundredth as often, on 1,000 elements.
+Exits with 3 if a command takes more than twice Valkey's time, unless performance.md names it.
 """
 
 import os
@@ -30,9 +31,17 @@ from harness.node import Node, Server
 from harness.ports import free_port
 from harness.resp import Redis, encoded
 
-BINARY = os.environ.get("NEEDLETAIL", ".build/release/needletail")
-COUNT = int(os.environ.get("COUNT", 20_000))
-BATCH = int(os.environ.get("BATCH", 1000))
+
+def count_from_environment(name, default):
+    text = os.environ.get(name, str(default))
+    if not text.isdecimal() or int(text) == 0:
+        sys.exit(f"cliffs.py: {name} is {text}, but must be a whole number above 0")
+    return int(text)
+
+
+BINARY = os.environ.get("NEEDLETAIL", os.path.join(TOP, ".build/release/needletail"))
+COUNT = count_from_environment("COUNT", default=20_000)
+BATCH = count_from_environment("BATCH", default=1000)
 RATIO_MAX = 2
 #: A ratio above this one is measured again, and the best time of each server counts.
 RATIO_SUSPECT = 1.6
@@ -222,7 +231,7 @@ def in_transactions(commands):
     return [command for batch in in_batches(commands) for command in [["MULTI"], *batch, ["EXEC"]]]
 
 
-MODES: dict[str, Callable] = {"alone": list, "in a script": in_scripts, "in MULTI": in_transactions}
+MODES: dict[str, Callable] = {"in a pipeline": list, "in a script": in_scripts, "in MULTI": in_transactions}
 
 
 class Contender:
@@ -272,7 +281,9 @@ def compare(node, valkey, preparation, pipeline):
 
 def find_valkey():
     installed = pathlib.Path(TOP, ".build/peers/valkey-server")
-    path = os.environ.get("VALKEY") or shutil.which("valkey-server") or installed / "bin/valkey-server"
+    if named := os.environ.get("VALKEY"):
+        return shutil.which(named) or sys.exit(f"cliffs.py: VALKEY is {named}, which is no program")
+    path = shutil.which("valkey-server") or installed / "bin/valkey-server"
     if not os.access(path, os.X_OK):
         if not shutil.which("micromamba"):
             sys.exit("cliffs.py: valkey-server is missing: name it in VALKEY, or install micromamba")
@@ -304,16 +315,21 @@ def check_that_all_have_a_case(client):
 def explained_commands():
     """The commands in the first column of the page's table."""
     page = pathlib.Path(TOP, "docs/reference/performance.md").read_text()
-    section = page.partition("## Commands that take over twice Valkey's time")[2].partition("\n## ")[0]
+    section = page.partition("## Slower Redis commands")[2].partition("\n## ")[0]
     return {
         name for cell in re.findall(r"^\|([^|]*)\|", section, re.MULTILINE) for name in re.findall("[A-Z]{3,}", cell)
     }
 
 
 def main():
+    if {"-h", "--help"} & set(sys.argv):
+        print(__doc__)
+        return
+    if not os.access(BINARY, os.X_OK):
+        sys.exit(f"cliffs.py: {BINARY} is missing: ./dev build")
     chosen = [name.upper() for name in sys.argv[1:]]
     if unknown := set(chosen) - set(map(name_of, CASES)):
-        sys.exit(f"cliffs.py: there is no case for {', '.join(sorted(unknown))}")
+        sys.exit(f"cliffs.py: it measures write commands, and has no case for {', '.join(sorted(unknown))}")
     cliffs = set()
     with (
         tempfile.TemporaryDirectory() as folder,
@@ -323,7 +339,7 @@ def main():
         node, valkey = Contender(ours.wait_ready()), Contender(theirs.wait_listening())
         check_that_all_have_a_case(node.client)
         forbidden_in_scripts = {row[0].upper() for row in node.client("COMMAND") if "noscript" in row[2]}
-        print("| command | " + " | ".join(f"{mode} | µs, ours and Valkey's" for mode in MODES) + " |")
+        print("| command | " + " | ".join(f"ratio {mode} | µs, ours and Valkey's" for mode in MODES) + " |")
         print("|---|" + "--:|--:|" * len(MODES))
         for case in CASES:
             if chosen and name_of(case) not in chosen:

@@ -1,8 +1,12 @@
 """Checks that are programs of their own. Each also runs by hand, from the project's root."""
 
+import os
+import subprocess
 import sys
 
 import pytest
+
+from harness import TOP
 
 
 @pytest.mark.parametrize(
@@ -21,6 +25,14 @@ def test_the_code_has_our_style(run_program, command_line):
 
 def test_the_benchmark_tries_every_promise(run_program):
     run_program(".build/release/needletail-bench verify --smoke")
+
+
+@pytest.mark.parametrize("name, value", [("VALKEY", "/nothing"), ("NEEDLETAIL", "/nothing"), ("COUNT", "0")])
+def test_the_search_for_cliffs_names_a_wrong_setting(name, value):
+    command = [sys.executable, "bench-scripts/cliffs.py", "sadd"]
+    result = subprocess.run(command, cwd=TOP, env=os.environ | {name: value}, capture_output=True, text=True)
+    assert result.returncode == 1
+    assert result.stderr.startswith("cliffs.py: ") and value in result.stderr
 
 
 def test_the_page_of_counts_is_current(run_program):
