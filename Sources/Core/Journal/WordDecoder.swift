@@ -26,7 +26,7 @@ struct WordDecoder {
     }
 
     private static let pieceBytes = 16
-    /// The size of the output is checked once for so many coded bytes.
+    /// `decode` checks the output's size once for each group of coded bytes.
     private static let groupBytes = 4
 
     private static let firstShortCode = 0x80
