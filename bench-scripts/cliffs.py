@@ -43,9 +43,10 @@ BINARY = os.environ.get("NEEDLETAIL", os.path.join(TOP, ".build/release/needleta
 COUNT = count_from_environment("COUNT", default=20_000)
 BATCH = count_from_environment("BATCH", default=1000)
 RATIO_MAX = 2
-#: A ratio above this one is measured again, and the best time of each server counts.
+#: A first ratio between these two is measured in more rounds.
 RATIO_SUSPECT = 1.6
-ROUNDS_MAX = 5
+RATIO_CERTAIN = 10
+ROUNDS = 7
 COPIED_ELEMENTS = 1000
 MISSED_BAR = 3
 #: Runs the commands in ARGV, which all have as many arguments as ARGV[1] says.
@@ -269,14 +270,18 @@ def packed(commands):
 
 
 def compare(node, valkey, preparation, pipeline):
-    """The times of both."""
-    ours, theirs = [], []
-    while len(ours) < ROUNDS_MAX and (not ours or min(ours) > RATIO_SUSPECT * min(theirs)):
-        ours.append(node.time_ns(preparation, pipeline))
-        theirs.append(valkey.time_ns(preparation, pipeline))
-        if min(ours) > 5 * RATIO_MAX * min(theirs):
-            break
-    return min(ours), min(theirs)
+    """The times of both, in the round with the median ratio. The host's speed changes between rounds."""
+
+    def measure():
+        return node.time_ns(preparation, pipeline), valkey.time_ns(preparation, pipeline)
+
+    def ratio(times):
+        return times[0] / times[1]
+
+    rounds = [measure()]
+    if RATIO_SUSPECT < ratio(rounds[0]) < RATIO_CERTAIN:
+        rounds += [measure() for _ in range(ROUNDS - 1)]
+    return sorted(rounds, key=ratio)[len(rounds) // 2]
 
 
 def find_valkey():
