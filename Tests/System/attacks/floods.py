@@ -1,6 +1,7 @@
 """Sends a flood of requests, and measures how long a bystander waits beside it.
 
 A wait is the time that a shard has computed between a question and its reply. So a busy machine does not lengthen it.
+The gate converts that time to a reference processor's, so a slow machine does not lengthen it either.
 A step of the bystander is a generator. It yields the link on which it waits, and returns its wait.
 """
 
@@ -20,9 +21,10 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from typing import NamedTuple
 
-from harness import until
+from harness import MEASURING, until
 from harness.http1 import Connection, Origin, encode_request
 from harness.http2 import DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, RST_STREAM, frame, head, literal, preface
+from harness.machine import processor_slowness
 from harness.subscribers import make_token
 
 #: The README's promise.
@@ -99,6 +101,11 @@ class Shards:
         assert len(self.tasks) == len(SHARDS)
         self.schedstats = [open(task / "schedstat", "rb") for task in self.tasks]
         self.stats = [open(task / "stat", "rb") for task in self.tasks]
+        self.calibrate()
+
+    def calibrate(self):
+        """The speed of a shared machine changes within minutes. Times from before and after this call don't compare."""
+        self.slowness = 1 if MEASURING else processor_slowness()
 
     def share_one_processor(self):
         """Otherwise a busy machine could stop the shard that has the bystander's request, while the other one computes."""
@@ -108,7 +115,7 @@ class Shards:
             os.sched_setaffinity(int(task.name), [chosen])
 
     def processor_s(self):
-        return [int(os.pread(file.fileno(), 100, 0).split()[0]) / 1e9 for file in self.schedstats]
+        return [int(os.pread(file.fileno(), 100, 0).split()[0]) / 1e9 / self.slowness for file in self.schedstats]
 
     def total_s(self):
         return sum(self.processor_s())

@@ -4,7 +4,8 @@ For each command of COMMAND DOCS and each route of /openapi.json, the forms of f
 sends the dearest on many connections at once, against large values on both shards. Where a route needs no login, an
 anonymous address sends it. Meanwhile another user reads, and a backend's appends must reach a subscriber.
 
-The gate judges a wait by the processor time of the shards. NEEDLETAIL_MEASURE=1 also judges it by the clock.
+The gate judges a wait by the processor time of the shards, and allows for a slow processor.
+NEEDLETAIL_MEASURE=1 makes no such allowance, and also judges the wait by the clock.
 `-k sort` or `-k patch` chooses cases. The bound is for a release build.
 """
 
@@ -384,6 +385,7 @@ class Arena:
         self.judge(what, partial(play, connections))
 
     def waits_beside(self, what, play):
+        self.shards.calibrate()
         try:
             waits = play()
         except AssertionError as failure:
