@@ -49,7 +49,8 @@ import Testing
         var deaf: [Client] = []
         // These need far more than the memory, so the node has to close many, and not just one.
         for _ in 0..<220 {
-            let client = try server.connect(receiveBuffer: 4096)
+            // With short segments, the kernel takes only a small part of the replies.
+            let client = try Client(port: server.port, receiveBuffer: 4096, segmentBytes: 1400)
             _ = try client.sendWhatFits(requests)
             deaf.append(client)
         }

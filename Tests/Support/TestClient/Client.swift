@@ -30,11 +30,13 @@ public final class Client: @unchecked Sendable {
 
     /// - Parameter receiveBuffer: A small one makes the server feel back-pressure early. It has
     ///   to be set before connecting, since the window is agreed on then.
+    ///   - segmentBytes: The longest TCP segment. The kernel sizes the server's send buffer by it,
+    ///     so the long segments of loopback let that buffer grow to megabytes.
     ///   - tls: Speaks TLS, of this version if one is given.
     ///   - host: Connects from 127.0.0.`host`, which the server takes for another client.
     public init(
-        port: UInt16, receiveBuffer: Int32? = nil, tls: TLSOptions? = .suiteDefault,
-        from host: UInt32? = nil
+        port: UInt16, receiveBuffer: Int32? = nil, segmentBytes: Int32? = nil,
+        tls: TLSOptions? = .suiteDefault, from host: UInt32? = nil
     ) throws(ClientError) {
         self.port = port
         node = NodeProcess.listening(on: port)
@@ -44,6 +46,9 @@ public final class Client: @unchecked Sendable {
         guard fd >= 0 else { throw .system("socket", errno) }
         if var size = receiveBuffer {
             setsockopt(fd, SOL_SOCKET, SO_RCVBUF, &size, 4)
+        }
+        if var size = segmentBytes {
+            setsockopt(fd, Int32(IPPROTO_TCP), TCP_MAXSEG, &size, 4)
         }
         var on: Int32 = 1
         setsockopt(fd, Int32(IPPROTO_TCP), TCP_NODELAY, &on, 4)
