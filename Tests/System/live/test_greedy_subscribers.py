@@ -235,6 +235,25 @@ def test_keys_that_slow_subscribers_have_missed_are_counted(home):
         until(lambda: s.used() - before > 100 * 500 * 80, "the keys are not counted")
 
 
+def test_a_short_key_that_a_slow_subscriber_has_missed_does_not_keep_the_memory_of_a_long_one(home):
+    """Events reuse the array that holds their key. A subscriber that keeps the array pays only for the key's length."""
+    with start(home, "--stream-buffer", "16KiB", "--test-routes", shards=1) as s:
+        s.listen_over_http2(["/default/subscribe?initial=false"])
+        s.wait_subscribers("k", 1)
+        writer, keys = s.redis("alice"), [f"k{n}" for n in range(500)]
+        # This also brings the node's own buffers to their full size.
+        writer.pipeline(*[("SET", long_key("long"), "v" * 1000)] * 10_000)
+        until(lambda: s.metrics()["streams"]["conflated"] > 0, "it is not behind")
+        with s.bystander.pause:
+            before = s.node.test_counts()["heap_bytes"]
+            for key in keys:
+                writer("SET", long_key("long"), "")
+                writer("SET", key, "")
+            grown = s.node.test_counts()["heap_bytes"] - before
+        assert s.metrics()["streams"]["conflated"] > 2 * len(keys)
+        assert grown < len(keys) * 500
+
+
 def test_prefixes_of_many_tables_take_little_memory(home):
     with start(home) as s:
         before = s.anonymous_bytes()
