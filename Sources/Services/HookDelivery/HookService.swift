@@ -428,8 +428,8 @@ public final class HookService {
         {
             return false
         }
-        // Skip a record that the hook's creator may not read. Otherwise it would count in `owed`,
-        // and could displace another record.
+        // A push hook queues only records that its creator may read. Other records would show in its
+        // count of pending pushes, and could push a readable record out of the queue.
         guard hook.isPush, let caller = creatorIdentity(of: hook, in: &store) else { return true }
         return store.withTableAndKey(trigger.subject) { store, table, key in
             guard let table else { return false }
