@@ -45,7 +45,7 @@ import Storage
     /// The other shards ring it when they have published messages for this one.
     let doorbell: Doorbell
     /// It includes each shard for which there is an unpublished message.
-    @usableFromInline var unsentTargets = ShardMask()
+    @usableFromInline var unpublishedTargets = ShardMask()
     /// It includes each shard whose mailbox has no capacity for a request.
     @usableFromInline var maybeFullTargets = ShardMask()
     /// In this turn a request waits for a slot, or for space in the mailbox of its key's shard.

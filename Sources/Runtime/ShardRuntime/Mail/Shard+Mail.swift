@@ -20,7 +20,7 @@ extension Shard {
     /// The mailbox to another shard. Write to it at once: only this call makes the turn publish it.
     @inlinable @inline(always)
     package mutating func mailbox(to target: Int) -> Mailbox.Writer {
-        mail.unsentTargets.insert(target)
+        mail.unpublishedTargets.insert(target)
         mail.maybeFullTargets.insert(target)
         return writer(to: target)
     }
@@ -271,10 +271,10 @@ extension Shard {
     /// Publishes this turn's messages to the other shards, and wakes those that sleep.
     @inline(__always)
     mutating func publishMailboxes() {
-        if !mail.unsentTargets.isEmpty || hasUnsentMail() { publishUnsentMail() }
+        if !mail.unpublishedTargets.isEmpty || hasMailBacklog() { publishMailAndBacklogs() }
     }
 
-    private mutating func publishUnsentMail() {
+    private mutating func publishMailAndBacklogs() {
         // A published reply belongs to its reader, and one from a backlog is freed.
         if unsafe !mail.revealingReplies.isEmpty {
             unsafe mail.revealingReplies.removeAll(keepingCapacity: true)
@@ -282,7 +282,7 @@ extension Shard {
         for target in mail.backloggedTargets.take().shards(of: shardCount) {
             drainMailBacklog(to: target)
         }
-        for target in mail.unsentTargets.take().shards(of: shardCount) {
+        for target in mail.unpublishedTargets.take().shards(of: shardCount) {
             let writer = writer(to: target)
             guard writer.hasUnpublished else { continue }
             writer.publish()
@@ -301,7 +301,7 @@ extension Shard {
     /// flushing requests the next pages of a list, or serves a request that had waited for
     /// capacity.
     mutating func hasUnpublishedMail() -> Bool {
-        for target in mail.unsentTargets.shards(of: shardCount)
+        for target in mail.unpublishedTargets.shards(of: shardCount)
         where writer(to: target).hasUnpublished {
             return true
         }
@@ -310,7 +310,7 @@ extension Shard {
 
     /// Whether a message waits for space in a mailbox.
     @inline(__always)
-    mutating func hasUnsentMail() -> Bool { !mail.backloggedTargets.isEmpty }
+    mutating func hasMailBacklog() -> Bool { !mail.backloggedTargets.isEmpty }
 
     private mutating func drainMailBacklog(to target: Int) {
         var sent = 0

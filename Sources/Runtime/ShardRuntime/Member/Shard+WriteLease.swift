@@ -305,7 +305,7 @@ extension Shard {
             publishMailboxes()
             if isCommon, peers.leaseWaiters.pinCount > 0 { return false }
             let end = store.mapView == nil ? peers.groupWaiters.round : round
-            return !peers.groupWaiters.hasOpenTransactions(upToRound: end) && !hasUnsentMail()
+            return !peers.groupWaiters.hasOpenTransactions(upToRound: end) && !hasMailBacklog()
         case .mailRun(let end, let groups):
             guard scheduling.mail.hasRunAllMessages(below: end) else { return false }
             let waitingEnd = transactions.locks.waitingNumbers.upperBound

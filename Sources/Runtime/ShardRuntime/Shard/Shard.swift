@@ -261,7 +261,7 @@ public import Wire
         var wakeMs = earlier(transportDueMs, store.nextDueMs)
         if !mail.postponed.isEmpty { wakeMs = earlier(wakeMs, turn.nowMs + Self.postponedMs) }
         wakeMs = earlier(wakeMs, clusterDueMs)
-        if hasUnsentMail() || mail.awaitsMailCapacity { requestRetryTurn() }
+        if hasMailBacklog() || mail.awaitsMailCapacity { requestRetryTurn() }
         if mail.waits.hasRetries { detectRetryEvents() }
         let stepMs = min(serverMs, mail.waits.dueMs)
         if stepMs != .max { wakeMs = earlier(wakeMs, stepMs) }
