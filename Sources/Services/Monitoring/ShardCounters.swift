@@ -54,6 +54,8 @@ public struct ShardCounters: BitwiseCopyable, Sendable {
     /// Steps of commands that are too long for one turn.
     public var longSteps: UInt64 = 0
 
+    // `keyspaceWords` needs the counters from here to `tombstones` to stay together.
+
     /// Journaled changes since the start, and records that expired or were evicted.
     public var changes: UInt64 = 0
     public var expired: UInt64 = 0
@@ -113,8 +115,9 @@ public struct ShardCounters: BitwiseCopyable, Sendable {
 
     /// The words that describe the records: from `changes` to `tombstones`.
     @inlinable public static var keyspaceWords: Range<Int> {
-        MemoryLayout<Self>.offset(of: \.changes)! / 8..<MemoryLayout<Self>.offset(of: \.tombstones)!
-            / 8 + 1
+        let first = MemoryLayout<Self>.offset(of: \.changes)! / 8
+        let last = MemoryLayout<Self>.offset(of: \.tombstones)! / 8
+        return first..<last + 1
     }
 
     /// Requests over HTTP and RESP.
