@@ -10,8 +10,11 @@ public struct RememberedAppend {
     static let lifeMs: Int64 = 5 * 60_000
     /// The record's key has the kind, the tag and the digest before the log's table.
     static let tableAt = 5 + 16
-    static let keyBytesMax = tableAt + 8 + Tables.nameBytesMax
+    static var keyBytesMax: Int { keyBytes(tableNameBytes: Tables.nameBytesMax) }
     static let valueBytes = 20
+
+    /// The record's key ends with the table's space and name.
+    static func keyBytes(tableNameBytes: Int) -> Int { tableAt + 8 + tableNameBytes }
 
     /// Tells the log from a later one at the same key.
     let logCreated: Stamp
@@ -86,7 +89,8 @@ extension Store {
         unsafe ensureTableIsKnown(write.key.table)
         // Nothing can undo the append, so whatever could refuse the key is checked before it.
         let writer = keyspace.writer
-        let keyBytes = unsafe RememberedAppend.tableAt + 8 + tableName(write.key.table).count
+        let keyBytes = unsafe RememberedAppend.keyBytes(
+            tableNameBytes: tableName(write.key.table).count)
         let bytes = keyBytes + RememberedAppend.valueBytes + Quota.recordOverheadBytes
         guard fitsQuota(keys: 0, bytes: bytes, caller: writer) else {
             return unsafe LogReply(.refused(.overQuota))
