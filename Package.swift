@@ -209,7 +209,9 @@ let package = Package(
             path: "Sources/Server/needletail"),
 
         // The other two programs.
-        module("Sources/Tools/CLI", ["Wire", "NodeAccess", "COpenSSL"], cold, links: openSSL),
+        module(
+            "Sources/Tools/CLI", ["Wire", "NodeAccess", "Options", "COpenSSL"], cold, links: openSSL
+        ),
         shipped("needletail-cli", ["CLI", "CGlibc"], path: "Sources/Tools/needletail-cli"),
         module(
             "Sources/Tools/Bench",

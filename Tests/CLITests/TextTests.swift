@@ -152,7 +152,7 @@ import Wire
     @Test(arguments: [
         (["-p", "0"], "not a port"), (["-p"], "needs a value"),
         (["-n", "x"], "not a database number"),
-        (["-u", "http://a"], "is not redis://"),
+        (["-u", "http://a:secret@b"], "-u: the URL is not redis://"),
         (["--wrong"], "no such option"), (["-i", "-1"], "not a number of seconds"),
     ])
     func `what can't be meant is refused by name`(_ arguments: [String], _ reason: String) {
@@ -169,6 +169,7 @@ import Wire
     @Test func `passwords are not kept in the history`() {
         for line in [
             "AUTH secret", "hello 3 AUTH a b", "config set requirepass x", "acl setuser a >b",
+            "2 AUTH secret", "auth\tsecret",
         ] { #expect(History.mayContainPassword(line)) }
         for line in ["get auth", "hello 3", "config get requirepass", "set a b"] {
             #expect(!History.mayContainPassword(line))

@@ -116,7 +116,7 @@ private let arrows: [String: Set<String>] = [
         "Sockets", "DurableStreams", "FileServer",
         "OutboxRunner",
     ],
-    "CLI": ["Wire", "NodeAccess", "COpenSSL", "Glibc"],
+    "CLI": ["Wire", "NodeAccess", "Options", "COpenSSL", "Glibc"],
     "needletail-cli": ["CLI", "Glibc"],
     "Bench": [
         "Machine", "NodeAccess", "Options", "COpenSSL", "CMachine", "Glibc", "Synchronization",

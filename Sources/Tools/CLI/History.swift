@@ -29,7 +29,9 @@ struct History {
 
     /// Whether the line may contain a password. Such lines are not saved in the history.
     static func mayContainPassword(_ line: String) -> Bool {
-        let arguments = line.lowercased().split(separator: " ")
+        var arguments = line.lowercased().split(whereSeparator: \.isWhitespace)
+        // A line may begin with a repeat count.
+        if let first = arguments.first, Int(first) != nil { arguments.removeFirst() }
         switch arguments.first {
         case "auth": return true
         case "hello", "migrate": return arguments.contains("auth") || arguments.contains("auth2")

@@ -1,4 +1,5 @@
 import NodeAccess
+import Options
 
 /// What the command line asks for.
 struct Settings: Equatable, Sendable {
@@ -37,7 +38,7 @@ struct Settings: Equatable, Sendable {
         case refused(String)
     }
 
-    static let version = "needletail-cli 0.1"
+    static let version = "needletail-cli \(OptionsText.versionNumber)"
 
     static let help = """
         needletail-cli [options] [command [argument …]]
@@ -156,7 +157,8 @@ struct Settings: Equatable, Sendable {
             port = number
         case "-u":
             guard applyURL(value) else {
-                return "-u: \(value) is not redis://[user:password@]host[:port][/database]"
+                // The URL may contain a password, so the message does not repeat it.
+                return "-u: the URL is not redis://[user:password@]host[:port][/database]"
             }
         case "-a", "--pass":
             password = value
