@@ -52,6 +52,9 @@ static const unsigned char docs_js[] = {
 static const unsigned char markdown_js[] = {
 #embed "files/markdown.js"
 };
+static const unsigned char highlight_js[] = {
+#embed "files/highlight.js"
+};
 static const unsigned char console_downloads_js[] = {
 #embed "files/console/downloads.js"
 };
@@ -334,6 +337,9 @@ static const unsigned char vps_md[] = {
 static const unsigned char counts_md[] = {
 #embed "../../docs/reference/counts.md"
 };
+static const unsigned char outside_tests_md[] = {
+#embed "../../docs/reference/outside-tests.md"
+};
 static const unsigned char bench_md[] = {
 #embed "../../docs/reference/bench.md"
 };
@@ -363,6 +369,7 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/client.js", SCRIPT, client_js),
     FILE("/assets/docs.js", SCRIPT, docs_js),
     FILE("/assets/markdown.js", SCRIPT, markdown_js),
+    FILE("/assets/highlight.js", SCRIPT, highlight_js),
     FILE("/assets/console/downloads.js", SCRIPT, console_downloads_js),
     FILE("/assets/console/uploads.js", SCRIPT, console_uploads_js),
     FILE("/assets/console/api.js", SCRIPT, console_api_js),
@@ -457,6 +464,7 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/docs/dependencies.md", MARKDOWN, dependencies_md),
     FILE("/assets/docs/vps.md", MARKDOWN, vps_md),
     FILE("/assets/docs/counts.md", MARKDOWN, counts_md),
+    FILE("/assets/docs/outside-tests.md", MARKDOWN, outside_tests_md),
     FILE("/assets/docs/bench.md", MARKDOWN, bench_md),
 };
 
@@ -481,4 +489,4 @@ const struct ConsoleFile *console_file(const void *path, size_t pathCount) {
     return find("", path, pathCount, "");
 }
 
-const struct ConsoleFile *console_home(void) { return &files[0]; }
+const struct ConsoleFile *console_home(bool isLocal) { return find(isLocal ? "/" : "/login", "", 0, ""); }

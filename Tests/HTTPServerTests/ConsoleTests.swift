@@ -28,6 +28,18 @@ import Testing
         #expect(try client.request("GET", "/assets/none").status == 404)
     }
 
+    @Test func `only the user of a node in local mode sees the landing page`() throws {
+        let local = try Server.start()
+        let production = try Server.start(environment: ["ADMIN_PASSWORD=a long password"])
+        defer { withExtendedLifetime((local, production)) {} }
+        let signIn = try production.connect().request("GET", "/login").text
+
+        #expect(try local.connect().request("GET", "/").text.contains("landing.js"))
+        let proxied = try local.connect().request("GET", "/", "X-Forwarded-For: 203.0.113.7\r\n")
+        #expect(proxied.text == signIn)
+        #expect(try production.connect().request("GET", "/").text == signIn)
+    }
+
     /// What a page or script loads, or leads to.
     private func references(in text: String, at target: String) -> [String] {
         let isScript = target.hasSuffix(".js")

@@ -1,7 +1,8 @@
 // Shows the pages of the project's `docs` folder, which are in the binary as they are: so they are always
 // those of the version that runs. Markdown becomes elements, never markup.
-import { element, one, copyable, wholeWords } from './page.js'
-import { anchor, blocks, inline } from './markdown.js'
+import { all, element, one, copyable, wholeWords } from './page.js'
+import { highlight } from './highlight.js'
+import { anchor, blocks, inline, transcriptSteps } from './markdown.js'
 import { offerSearch } from './search.js'
 
 const languages = { sh: 'curl', js: 'JavaScript', python: 'Python' }
@@ -16,10 +17,30 @@ function link(target) {
   return /^(https?:|#|\/)/.test(target) ? target : null
 }
 
-function code(text) {
-  const shown = element('div', 'cmd', element('code', '', ...wholeWords(text)))
+function code(text, language) {
+  const shown = element('div', 'cmd', element('code', '', ...highlight(text, language)))
   shown.append(copyable(element('button', '', 'Copy')))
   return shown
+}
+
+const output = (text) => element('pre', 'out', ...wholeWords(text))
+
+// Each command has its own Copy button, which leaves out the `$` and the output.
+function transcript(text) {
+  const container = element('div', 'stack tight transcript')
+  for (const step of transcriptSteps(text)) {
+    container.append(code(step.command, 'sh'))
+    const printed = step.output.join('\n').trimEnd()
+    if (printed) container.append(output(printed))
+  }
+  return container
+}
+
+// Output and replies are to be read, all else to be copied.
+function codeBlock({ text, language }) {
+  if (text.startsWith('$ ')) return transcript(text)
+  if (language === 'json') return element('pre', 'out json', ...highlight(text, language))
+  return ['', 'text'].includes(language) ? output(text) : code(text, language)
 }
 
 // The same call in several languages: one is shown, and the choice holds for all pages.
@@ -31,7 +52,7 @@ function samples(group) {
     button.dataset.language = language
     button.addEventListener('click', () => choose(language))
     choice.append(button)
-    const shown = code(text)
+    const shown = code(text, language)
     shown.dataset.language = language
     container.append(shown)
   }
@@ -55,7 +76,7 @@ function draw(markdown) {
   let group = []
   const endGroup = () => {
     if (group.length > 1) drawn.push(samples(group))
-    else for (const { text } of group) drawn.push(code(text))
+    else drawn.push(...group.map(codeBlock))
     group = []
   }
   for (const block of blocks(markdown)) {
@@ -84,10 +105,7 @@ function shape(block) {
       heading.id = anchor(heading.textContent)
       return heading
     }
-    // Transcripts and replies are to be read, all else to be copied.
-    case 'code':
-      if (block.language === 'json') return element('pre', 'out', block.text)
-      return /^(|console|text)$/.test(block.language) ? element('pre', 'out', ...wholeWords(block.text)) : code(block.text)
+    case 'code': return codeBlock(block)
     case 'table': {
       const [head, ...rows] = block.rows
       const line = (cells, tag) => element('tr', '', ...cells.map((cell) => rich(tag, cell)))
@@ -101,17 +119,25 @@ function shape(block) {
   }
 }
 
+// The names of the index's pages. Those under "More" are folded away, unless one of them is open.
+function drawIndex(markdown) {
+  const more = element('details', '', element('summary', '', 'More'))
+  let section = one('#index')
+  for (const block of blocks(markdown)) {
+    if (block.kind === 'heading' && block.text === 'More') section = section.appendChild(more)
+    else if (block.kind === 'heading' && block.level > 1) section.append(rich('h2', block.text))
+    else if (block.kind === 'table') section.append(element('ul', '', ...block.rows.slice(1).map(([name]) => rich('li', name))))
+  }
+  const current = all('#index a').find((link) => link.pathname === location.pathname)
+  if (current) current.ariaCurrent = 'page'
+  more.open = more.contains(current ?? null)
+}
+
 const [index, page] = await Promise.all([fetchPage('README'), fetchPage(name)])
 one('#text').replaceChildren(...draw(page))
 const title = one('#text h1')?.textContent || 'Docs'
 document.title = `${title} · Needletail`
-for (const block of blocks(index)) {
-  if (block.kind === 'heading' && block.level === 2) one('#index').append(rich('h2', block.text))
-  // Of the index, only the names of its pages.
-  const items = block.kind === 'table' ? block.rows.slice(1).map((row) => row[0]) : []
-  if (items.length) one('#index').append(element('ul', '', ...items.map((item) => rich('li', item))))
-}
-for (const one of document.querySelectorAll('#index a')) if (one.pathname === location.pathname) one.ariaCurrent = 'page'
+drawIndex(index)
 offerSearch([...new Set([...document.querySelectorAll('#index a')].map((a) => a.pathname.split('/')[2]))], fetchPage)
 choose(localStorage.getItem('language') || 'sh')
 // The anchor that the address names was not there yet when the browser looked for it.

@@ -37,6 +37,18 @@ export function* blocks(text) {
   }
 }
 
+// The commands of a transcript, without their `$`. Each comes with the lines that it prints.
+export function transcriptSteps(text) {
+  const steps = []
+  for (const line of text.split('\n')) {
+    const last = steps.at(-1)
+    if (line.startsWith('$ ')) steps.push({ command: line.slice(2), output: [] })
+    else if (!last.output.length && /(\\|\||&&)$/.test(last.command)) last.command += `\n${line}`
+    else last.output.push(line)
+  }
+  return steps
+}
+
 // Text with `code`, **weight** and [links](address), as elements. `link` says where an address leads; a link
 // that leads nowhere is its text.
 export function* inline(text, link) {

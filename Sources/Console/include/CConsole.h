@@ -1,6 +1,7 @@
 #ifndef CCONSOLE_H
 #define CCONSOLE_H
 
+#include <stdbool.h>
 #include <stddef.h>
 
 /// A file that the node serves as it is: a page, a script, a style, a picture.
@@ -15,7 +16,7 @@ struct ConsoleFile {
 /// The file at a path; null where there is none.
 const struct ConsoleFile *_Nullable console_file(const void *_Nonnull path, size_t pathCount);
 
-/// The page at `/`.
-const struct ConsoleFile *_Nonnull console_home(void);
+/// The page at `/`: the landing page for a local request, and the sign-in page for any other.
+const struct ConsoleFile *_Nonnull console_home(bool isLocal);
 
 #endif

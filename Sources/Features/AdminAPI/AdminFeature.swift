@@ -22,9 +22,7 @@ public struct AdminFeature: Feature {
             SnapshotRoute.serve(connection, format, on: &shard)
         }
 
-        shard[.routes].register(.home) { connection, _, format, shard in
-            ConsoleFiles.replyHome(connection, format, on: &shard)
-        }
+        shard[.routes].register(.home, handler: ConsoleFiles.replyHome)
         shard[.routes].register(.page) { connection, request, format, shard in
             ConsoleFiles.replyPage(connection, path: request.path, format: format, on: &shard)
         }

@@ -34,8 +34,15 @@ enum ConsoleFiles {
         unsafe replyFile(connection, format: format, file: file.pointee, on: &shard)
     }
 
-    static func replyHome(_ connection: Connection, _ format: ReplyFormat, on shard: inout Shard) {
-        unsafe replyFile(connection, format: format, file: console_home().pointee, on: &shard)
+    /// The landing page is for a person who tries a node on their own machine. Strangers get the
+    /// sign-in page instead.
+    static func replyHome(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        on shard: inout Shard
+    ) {
+        let isLocal = Authorization.isLocalRequest(connection, request, on: &shard)
+        unsafe replyFile(
+            connection, format: format, file: console_home(isLocal).pointee, on: &shard)
     }
 
     private static func replyFile(

@@ -320,7 +320,8 @@ extension Paths {
         operations: [
             page(
                 "/", "getHome", "Open the landing page",
-                "For people, with a browser. [The documentation](../README.md) is at `/docs`."),
+                "Only a [local request](access.md#the-admin-on-your-own-machine) gets it. All others get the sign-in page. [The documentation](../README.md) is at `/docs`."
+            ),
             Operation(
                 method: "POST", name: "putDefaultRecords",
                 title: "Write several records of the table `default`",

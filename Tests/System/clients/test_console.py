@@ -929,6 +929,28 @@ async def test_the_search_of_the_docs_leads_to_a_section_and_a_phone_breaks_no_c
         await console.shoot("docs")
 
 
+async def test_the_docs_lead_through_five_pages_and_copy_a_command_without_its_output(browser, node):
+    shown_links = "[...document.querySelectorAll('#index a')].filter((link) => link.checkVisibility())"
+    async with visit(browser, node, "/docs/notifications") as console:
+        await console.sees("Send your first notification", "h1")
+        assert await console.run(f"{shown_links}.length") == 5
+        await console.shoot("docs-first-guide")
+        copied = await console.run("""(() => {
+            const reply = [...document.querySelectorAll('.transcript .out')].find((out) => out.textContent.includes('offset'))
+            reply.previousElementSibling.querySelector('button').click()
+            return String(getSelection())
+        })()""")
+        assert copied.startswith("curl --json ") and copied.endswith("keep_for=30d'"), copied
+        colours = await console.run("""['code', '.keyword', '.string', '.comment'].map(
+            (part) => getComputedStyle(document.querySelector(`.cmd ${part}`)).color)""")
+        assert len(set(colours)) == 4, colours
+
+        await console.run("document.querySelector('#index summary').click()")
+        await console.click("Send webhooks")
+        await console.sees("Send webhooks to your backend", "h1")
+        assert await console.run(f"{shown_links}.some((link) => link.ariaCurrent === 'page')")
+
+
 async def test_the_search_answers_an_operator_within_three_hits(browser, node):
     answers = {
         "sign out": "/docs/your-own-tokens#sign-a-user-out",
