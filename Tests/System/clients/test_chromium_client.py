@@ -1,6 +1,7 @@
 """Headless Chromium against a node: what pages do with EventSource and WebSocket, unchanged."""
 
 import asyncio
+import os
 import signal
 import statistics
 import subprocess
@@ -9,9 +10,13 @@ import time
 import pytest
 
 from clients.node import Node
+from documentation import pages
 from harness.browser import ROOT
+from harness.node import binary
 
 pytestmark = [pytest.mark.all, pytest.mark.needs("chromium")]
+
+SECRET = "0123456789abcdef" * 2
 
 
 @pytest.fixture(scope="module")
@@ -126,8 +131,10 @@ async def test_chromium_watches_a_key_on_the_page_in_the_binary(browser, node, a
 
 
 async def test_chromium_plays_the_demo_of_the_landing_page(browser, node):
-    resting = await browser.open(f"http://{node.address}/")
-    await resting.until("document.querySelector('#about').textContent.includes('is paused until you sign in')")
+    production = await browser.open(f"http://{node.address}/")
+    await production.until(
+        "document.querySelector('h1')?.textContent === 'Sign in' && !document.querySelector('button').disabled"
+    )
     with await asyncio.to_thread(Node, ADMIN_PASSWORD=None) as local:
         page = await browser.open(f"http://{local.address}/")
         await page.until("!document.querySelector('#gates').disabled")
@@ -179,6 +186,28 @@ async def test_chromium_shows_the_status_board_in_two_windows(browser, node):
     await ann.until(shows("ben", "busy", "reading <i>mail</i>"))
     await ben.run("document.getElementById('leave').click()")
     await ann.until("document.querySelectorAll('#board li').length === 1")
+
+
+@pytest.mark.needs("curl")
+async def test_chromium_shows_the_private_notification_of_the_readme(browser, tmp_path):
+    # The first block builds the server.
+    _, *blocks = pages.blocks((ROOT / "README.md").read_text())
+    commands = []
+    for language, text, _, _ in blocks:
+        commands += [command for command, _ in pages.steps(text)] if language == "console" else [text]
+    with await asyncio.to_thread(Node, ADMIN_PASSWORD=None, JWT_SECRET=SECRET) as node:
+
+        def run(commands):
+            script = "\n".join(commands).replace("127.0.0.1:6660", node.address)
+            environment = {"PATH": f"{os.path.dirname(binary())}:{os.environ['PATH']}", "JWT_SECRET": SECRET}
+            subprocess.run(["bash", "-ec", script], cwd=tmp_path, env=environment, check=True)
+
+        run(command for command in commands if not command.startswith("curl -N"))
+        page = await browser.open((tmp_path / "inbox.html").as_uri())
+        await page.until("document.body.innerText.trim() === 'Your order has shipped.'")
+        run(command for command in commands if "BACKEND" in command)
+        await page.until("document.body.innerText.trim() === 'Your order has shipped. Your order has shipped.'")
+        assert node.request("GET", "/inbox/entries/17")[0] == 401
 
 
 @pytest.mark.needs("redis-cli")

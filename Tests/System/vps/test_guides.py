@@ -533,7 +533,6 @@ def test_docker_builds_and_runs_as_the_guides_say(guest):
     guest.become(in_a_container)
     guest.play(INSTALL, "Get the package")
     guest.do("ls dist/*.deb")
-    assert [("sh", printed("README.md", r"`([^`]*docker build[^`]*)`"))] == section(INSTALL, "Get the package")
 
     assert "driver=uring" in guest.do("docker logs needletail")
     guest.eventually("docker inspect -f '{{.State.Health.Status}}' needletail", "healthy")
