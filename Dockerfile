@@ -1,6 +1,6 @@
 # The image, and with `--target packages` the .deb and the tarball. docs/guides/install.md has the commands.
 #
-# Each step is a script of this repository; deploy/test-image runs them without Docker.
+# Each step is a script of this repository; `./dev soak` builds both targets with buildah.
 
 FROM swift:6.3-bookworm AS build
 WORKDIR /source
