@@ -28,7 +28,7 @@ class Sandbox(ExitStack):
         commands = os.path.join(self.folder, ".commands")
         os.mkdir(commands)
         program = os.path.realpath(binary())
-        for name in ["needletail", "needletail-cli"]:
+        for name in ["needletail", "needletail-cli", "needletail-bench"]:
             os.symlink(os.path.join(os.path.dirname(program), name), os.path.join(commands, name))
         # On a terminal curl shows no progress; here it would.
         with open(os.path.join(self.folder, ".curlrc"), "w") as settings_of_curl:
