@@ -345,6 +345,8 @@ enum StrongCommands {
         case .unconfirmed: "-UNCONFIRMED \(Shard.unconfirmed)\r\n"
         case .notHere: Shard.notHereReply
         case .missingHead: "-TRYAGAIN A part of the stream has not reached this node yet\r\n"
+        case .logRuleChanged:
+            "-TRYAGAIN The table rule \"logs\" is changing: nothing was changed\r\n"
         case .outOfMemory: "-OOM command not allowed when used memory > 'maxmemory'.\r\n"
         case .tooSlow:
             "-ERR a script on a strong table is limited to 256 commands and 64 ms: nothing was changed\r\n"

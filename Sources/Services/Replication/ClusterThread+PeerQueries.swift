@@ -8,7 +8,7 @@ public struct PeerQuery: Sendable {
         case writes(upTo: Stamp)
         /// Waits until this node has all writes that the living members have made so far.
         case allWrites
-        /// The same, once their rules `logs` have this digest.
+        /// The same, once their rules `logs`, and those of all shards here, have this digest.
         case logRules([UInt8])
         /// Adds up the subscribers of a key in the shared space.
         case subscribers(table: [UInt8], key: [UInt8])
@@ -92,7 +92,9 @@ extension ClusterThread {
                 // A member that has just joined has written nothing, and may not listen yet.
                 let writers = living.filter { replica?.marks[$0]?.epoch ?? 0 > 0 }
                 silent = writers.filter { query.marks[$0] == nil }
-                result = hasAllWrites(of: writers, for: query) ? 0 : nil
+                // Another shard of this node may still have strong writes under the former rules.
+                let hasChangedHere = exchange.allShardsHave(logRules: digest)
+                result = hasChangedHere && hasAllWrites(of: writers, for: query) ? 0 : nil
             case .spread(let table, let rule):
                 request = .requestEnd(id: id)
                 result = replica?.map?.isSpread(.shared, table: table) ?? rule == rule ? 0 : nil

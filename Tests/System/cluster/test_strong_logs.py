@@ -333,6 +333,26 @@ def test_the_rule_changes_under_appends_to_all_nodes(cluster):
             writers.await_more()
 
 
+@pytest.mark.parametrize("table", ["backlog1", "backlog2", "backlog3"])
+def test_a_log_becomes_eventual_while_its_node_has_a_backlog_of_strong_appends(cluster, table):
+    node, topic = cluster.nodes[2], f"{table}/log"
+    values = [f"{number:010000}" for number in range(150)]
+    # Each append of these writers has a new connection, so they come through all shards of the node.
+    with cluster.appending(topic, [node] * 6), closing(Connection(node, LONG_TIMEOUT_S)) as http:
+        http.send(
+            b"".join(
+                encode_request("POST", f"/{table}/append/log", {"value": value}, cluster.admin) for value in values
+            )
+        )
+        cluster.set_rule(table, "eventual")
+        parallel_map(lambda number: cluster.append(node, topic, f"late{number}"), range(6))
+        statuses = [http.read().status for _ in values]
+    assert set(statuses) <= {201, 503}
+    found = set(cluster.entries(node, topic))
+    assert [value in found for value in values] == [status == 201 for status in statuses]
+    assert {f"late{number}" for number in range(6)} <= found
+
+
 def test_a_cut_off_node_changes_no_log_and_calls_no_offset_gone(cluster):
     one, _, alone = cluster.nodes
     redis = cluster.redis(alone, "inbox")

@@ -47,7 +47,19 @@ extension Shard {
         guard request.role != .plain else { return addToConsensusRound(request) }
         let hashes = request.names.map { store.hash(of: $0) }
         peers.logOrder.add(request, keyHashes: hashes)
-        afterLogRulesChange { $0.addToConsensusRound(request) }
+        if contradictsLogRules(request) {
+            // The shard that has sent the request may be the one with the newer rules.
+            store.updateTables()
+            updateStrongLogRules()
+        }
+        beginLogRulesChangeIfNeeded()
+        afterLogRulesChange { shard in
+            guard shard.contradictsLogRules(request) else {
+                return shard.addToConsensusRound(request)
+            }
+            shard.removeFromLogOrder(request)
+            request.fail(&shard, .logRuleChanged)
+        }
     }
 
     private mutating func addToConsensusRound(_ request: StrongRequest) {

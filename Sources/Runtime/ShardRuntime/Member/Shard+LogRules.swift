@@ -70,16 +70,30 @@ extension Shard {
         for step in peers.logRules.waiting.take() ?? [] { step(&self) }
     }
 
+    /// The shard's copy of the tables can get a new rule in the middle of a turn. The change must
+    /// then begin before a write runs by that rule.
+    mutating func beginLogRulesChangeIfNeeded() {
+        if store.registry.generation != store.registryGeneration { updateStrongLogRules() }
+    }
+
     /// Whether an eventual write to a log of this table has to wait for the end of a change.
     public mutating func mustWaitForLogRulesChange(in table: TableNumber) -> Bool {
-        guard peers.logRules.waiting != nil else { return false }
         store.ensureTableIsKnown(table)
+        beginLogRulesChangeIfNeeded()
+        guard peers.logRules.waiting != nil else { return false }
         // The logs of such a database were never strong.
         return !(store.tables[table].isDatabase && store.tables[table].logs == .inherited)
     }
 
     mutating func mustWaitForLogRulesChange(_ work: TableWork) -> Bool {
         unsafe work.writesLog && mustWaitForLogRulesChange(in: work.table)
+    }
+
+    /// Whether the request would write a log by consensus, although this shard has the rule
+    /// `eventual` for it. Its result would replace the appends of the write leader.
+    mutating func contradictsLogRules(_ request: StrongRequest) -> Bool {
+        guard request.writes, !request.names.isEmpty else { return false }
+        return !request.names.contains { store.hasStrongLogs($0.table) || store.isStrong($0.table) }
     }
 
     /// Calls `step` at once, unless the rules are changing.

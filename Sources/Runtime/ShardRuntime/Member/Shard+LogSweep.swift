@@ -26,6 +26,7 @@ extension Shard {
     @inline(never)
     mutating func sweepLogs() {
         store.keyspace.sweepDueMs = turn.wallMs + LogSweep.roundPauseMs
+        beginLogRulesChangeIfNeeded()
         guard !peers.logCleanup.isWaiting, !acceptsNoMoreRequests, peers.logRules.waiting == nil
         else {
             return

@@ -154,6 +154,8 @@ extension Shard {
         case .unconfirmed: .error(.serviceUnavailable, unconfirmed)
         case .notHere: .refused(.moved)
         case .missingHead: incompleteLog
+        case .logRuleChanged:
+            .error(.serviceUnavailable, "The table rule \"logs\" is changing: nothing was changed")
         case .outOfMemory: .outOfMemory
         case .tooSlow: .error(.serviceUnavailable, "The request took too long: nothing was changed")
         case .tooLarge: .error(.contentTooLarge, "A value in a cluster must be at most 14 MiB")

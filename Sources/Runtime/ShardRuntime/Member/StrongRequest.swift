@@ -17,6 +17,8 @@ package final class StrongRequest {
         case notHere
         /// This node waits for the present head of a log. The request has no effect.
         case missingHead
+        /// The log has become eventual since the request was sent. The request has no effect.
+        case logRuleChanged
         case outOfMemory
         /// The request's records do not fit in one proposal.
         case tooLarge
