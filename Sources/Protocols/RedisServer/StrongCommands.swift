@@ -228,7 +228,9 @@ enum StrongCommands {
         let target = Slot.shard(ofGroup: Slot.group(of: slots.first ?? 0), shards: shard.shardCount)
         // A diverted command has this tenant too, so the two keep their order.
         let tenant = isOfLogs ? Tenant(context.caller) : shard.tenant(of: connection)
-        shard.proposeStrongRequest(request, bytes: queue.bytes, for: tenant, on: target)
+        shard.proposeStrongRequest(
+            request, bytes: queue.bytes, for: tenant, on: target,
+            behindMailOf: isOfLogs ? tenant : nil)
         return .handled
     }
 

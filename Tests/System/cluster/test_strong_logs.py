@@ -195,6 +195,26 @@ def test_pipelines_that_mix_logs_and_plain_writes_keep_their_order(cluster):
             assert replies == ["1-1", "1-2", 2, 1, 4_000_000_000, 1, 0, "1-1", "OK", "plain"]
 
 
+def test_an_append_does_not_overtake_a_delete_that_waits_on_a_busy_shard(cluster):
+    def compute(*_):
+        return node.request("GET", "/_test/compute?ms=10", None, cluster.admin).status == 200
+
+    node = cluster.nodes[2]
+    redis = cluster.redis(node, "busy")
+    # The admin's other requests use up its turns on the shards.
+    with closing(Connection(node, LONG_TIMEOUT_S)) as http, Writers(range(3), compute, interval_s=0):
+        for key in KEYS * 3:
+            cluster.append(node, f"busy/{key}", "old")
+            http.send(
+                encode_request("DELETE", f"/busy/key/{key}", None, cluster.admin)
+                + encode_request("POST", f"/busy/append/{key}", {"value": "new"}, cluster.admin)
+            )
+            assert [http.read().status, http.read().status] == [200, 201]
+            assert cluster.entries(node, f"busy/{key}") == ["new"]
+            assert redis.pipeline(("DEL", key), ("XADD", key, "*", "data", 1), ("XLEN", key))[-1] == 1
+            redis("DEL", key)
+
+
 def test_refused_appends_to_a_counter_lose_none_of_its_increments(cluster):
     def count(node):
         redis = cluster.redis(node, "counters")

@@ -23,15 +23,17 @@ extension Shard {
 
     // MARK: Waiting
 
-    /// Hands a request to the shard of its keys, behind the connection's earlier requests.
+    /// Hands a request to the shard of its keys. A busy shard lets eventual requests wait for their
+    /// tenant's turn, and this one overtakes them unless `sender` names that tenant.
     package mutating func proposeStrongRequest(
-        _ request: StrongRequest, bytes: Int, for tenant: Tenant, on target: Int
+        _ request: StrongRequest, bytes: Int, for tenant: Tenant, on target: Int,
+        behindMailOf sender: Tenant? = nil
     ) {
         request.tenant = tenant
         request.held = HeldBytes(countedIn: clientMemory, for: tenant)
         _ = request.held?.tryGrow(by: bytes, isNeeded: true)
         guard target != shardIndex else { return enqueueStrongRequest(request) }
-        run(onShard: target) { $0.enqueueStrongRequest(request) }
+        run(onShard: target, for: sender) { $0.enqueueStrongRequest(request) }
     }
 
     /// Calls `step` once all shards have every strong write that was acknowledged before this call,

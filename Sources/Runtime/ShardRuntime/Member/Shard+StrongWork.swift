@@ -2,7 +2,7 @@ import Buffers
 import Cluster
 package import HTTPAPI
 public import Keyspace
-import Pools
+package import Pools
 import Replication
 import Safety
 import Storage
@@ -51,7 +51,9 @@ extension Shard {
             // A later eventual request could overtake this strong one.
             if !store.isStrong(work.table) { pauseRequests(of: connection, until: ticket) }
         }
-        unsafe proposeWork(work, ticket: ticket)
+        // A strong table has no eventual writes that this work could overtake.
+        let sender = store.isStrong(work.table) ? nil : tenant(of: connection)
+        unsafe proposeWork(work, ticket: ticket, behindMailOf: sender)
     }
 
     /// Proposes work on a table that this node does not know. A strong write on another node may
@@ -85,7 +87,10 @@ extension Shard {
     }
 
     /// `divertedFrom`: the shard that has the ticket, for work that was sent as eventual.
-    package mutating func proposeWork(_ work: TableWork, ticket: UInt64, divertedFrom: Int? = nil) {
+    package mutating func proposeWork(
+        _ work: TableWork, ticket: UInt64, divertedFrom: Int? = nil,
+        behindMailOf sender: Tenant? = nil
+    ) {
         let owned = unsafe OwnedWork(work)
         let caller = divertedFrom ?? shardIndex
         let request = StrongRequest(
@@ -109,7 +114,7 @@ extension Shard {
         }
         proposeStrongRequest(
             request, bytes: owned.byteCount, for: Tenant(work.caller),
-            on: unsafe store.shard(of: work.key.bytes, in: work.table))
+            on: unsafe store.shard(of: work.key.bytes, in: work.table), behindMailOf: sender)
     }
 
     private mutating func runWorkInDraft(
