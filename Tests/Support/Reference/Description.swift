@@ -72,6 +72,8 @@ public struct Reply: Sendable {
     public var headers: [(name: String, text: String)] = []
     /// A parameter makes the reply a stream of events instead.
     public var mayBeEvents = false
+    /// The reply may have any other type too, as a stored file does.
+    public var mayBeAnyType = false
 }
 
 /// An example call that was run, for display in each client's syntax.

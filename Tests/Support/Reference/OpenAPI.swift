@@ -137,6 +137,7 @@ public enum OpenAPI {
         if reply.mayBeEvents {
             types.append(("text/event-stream", .object([("schema", .raw(#"{"type":"string"}"#))])))
         }
+        if reply.mayBeAnyType { types.append(("*/*", .raw("{}"))) }
         members.append(("content", .object(types)))
         return .object(members)
     }

@@ -1,7 +1,9 @@
 extension Paths {
     private static let filePath = Parameter(
         name: "path", location: .path, text: "`USER/name`. A trailing slash means a folder.",
-        schema: #"{"type":"string","minLength":1,"maxLength":1024}"#, isRequired: true)
+        schema:
+            #"{"type":"string","maxLength":1024,"pattern":"^((?![.]{1,2}(/|$))[^/\\\\\\x00-\\x1f\\x7f]{1,255}(/|$))+$"}"#,
+        isRequired: true)
     private static let bytesSchema = #"{"type":"string","format":"binary"}"#
     private static let fileRefusals: [Reply] = [
         .badRequest, .error(401, "No token, or one that has expired."),
@@ -86,11 +88,11 @@ extension Paths {
                 ],
                 replies: [
                     Reply(
-                        status: 200, text: "The bytes.", schema: bytesSchema,
-                        type: "application/octet-stream"),
+                        status: 200, text: "The bytes in the file's type, or a folder as JSON.",
+                        schema: bytesSchema, type: "application/octet-stream", mayBeAnyType: true),
                     Reply(
                         status: 206, text: "The range.", schema: bytesSchema,
-                        type: "application/octet-stream"),
+                        type: "application/octet-stream", mayBeAnyType: true),
                     Reply(status: 304, text: "The file has not changed."), .notFound,
                     .error(416, "The range begins beyond the end."),
                 ] + fileRefusals,

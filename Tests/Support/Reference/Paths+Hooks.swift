@@ -17,7 +17,7 @@ extension Paths {
             schema: #"{"type":"integer","minimum":1,"maximum":1000}"#),
         Parameter(
             name: "cursor", location: .query, text: "The `next` value from the previous page.",
-            schema: #"{"type":"string","maxLength":100}"#),
+            schema: #"{"type":"string","pattern":"^[A-Za-z0-9._-]{0,100}$"}"#),
     ]
     private static let noHook = Reply.error(404, "There is no such hook.")
     private static let pushIsOff = Reply.error(501, "Web Push needs `--push-contact`.")
@@ -51,7 +51,7 @@ extension Paths {
                 body: Body(
                     text: "`topics`, and either `url` or `push`, a browser's `PushSubscription`.",
                     schema:
-                        #"{"type":"object","required":["topics"],"properties":{"topics":{"type":"array","minItems":1,"maxItems":64,"items":{"type":"string"}},"url":{"type":["string","null"]},"push":{"type":["object","null"]},"wait":{"type":["string","integer","null"]},"unless":{"type":["string","null"]},"parallel":{"type":["integer","null"],"minimum":1,"maximum":64}},"additionalProperties":false}"#
+                        #"{"type":"object","required":["topics"],"properties":{"topics":{"type":"array","minItems":1,"maxItems":64,"items":\#(Schemas.topic)},"url":{"type":["string","null"]},"push":{"type":["object","null"]},"wait":{"type":["string","integer","null"]},"unless":{"type":["string","null"]},"parallel":{"type":["integer","null"],"minimum":1,"maximum":64}},"additionalProperties":false}"#
                 ),
                 replies: [
                     Reply(
@@ -88,7 +88,7 @@ extension Paths {
                 body: Body(
                     text: "The log as `table/key`, and the offset of the last entry seen.",
                     schema:
-                        #"{"type":"object","required":["seen","offset"],"properties":{"seen":{"type":"string"},"offset":{"type":"string","pattern":"^[0-9]{16}_[0-9]{16}$"}},"additionalProperties":false}"#
+                        #"{"type":"object","required":["seen","offset"],"properties":{"seen":\#(Schemas.topic),"offset":{"type":"string","pattern":"^[0-9]{16}_[0-9]{16}$"}},"additionalProperties":false}"#
                 ),
                 replies: [
                     Reply(status: 204, text: "Done."), .badRequest, .noToken, noHook,

@@ -26,7 +26,7 @@ extension Parameter {
         text:
             "Created by its first record. 1 to 128 letters, digits, dots, dashes and underscores.",
         schema:
-            ##"{"type":"string","pattern":"^(?!(key|auth|signup|login|logout|token|apikeys|usage|v1|subscribe|ws|client|membership|health|ready|metrics|stats|admin|dashboard|cluster|store|docs|password|file|hooks|push-key|needletail.js|openapi.json|assets|favicon.ico|robots.txt)$)[A-Za-z0-9-][A-Za-z0-9._-]{0,127}$"}"##,
+            Schemas.tableName,
         isRequired: true)
     static let key = Parameter(
         name: "key", location: .path,

@@ -2,6 +2,15 @@
 enum Schemas {
     static let userName = #"{"type":"string","pattern":"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$"}"#
     static let offset = #"{"type":"string","pattern":"^[0-9]{16}_[0-9]{16}$"}"#
+    static let tableName =
+        #"{"type":"string","pattern":"^(?!(\#(reservedNames))$)\#(namePattern)$"}"#
+    /// `table/key`, or `table/prefix*`.
+    static let topic =
+        #"{"type":"string","pattern":"^(?!(\#(reservedNames))/)\#(namePattern)/.+$"}"#
+
+    private static let namePattern = "[A-Za-z0-9-][A-Za-z0-9._-]{0,127}"
+    private static let reservedNames =
+        "key|auth|signup|login|logout|token|apikeys|usage|v1|subscribe|ws|client|membership|health|ready|metrics|stats|admin|dashboard|cluster|store|docs|password|file|hooks|push-key|needletail.js|openapi.json|assets|favicon.ico|robots.txt"
 
     static func reference(_ name: String) -> String {
         ##"{"$ref":"#/components/schemas/\##(name)"}"##
