@@ -22,6 +22,7 @@ import re
 import shutil
 import signal
 import subprocess
+from contextlib import suppress
 
 import pytest
 
@@ -179,8 +180,9 @@ def sources(pytestconfig):
     # Tests of the command line look for the programs in `src`.
     os.makedirs(folder + "/src", exist_ok=True)
     for tool in "redis-cli", "redis-benchmark":
-        if shutil.which(tool) and not os.path.exists(f"{folder}/src/{tool}"):
-            os.symlink(shutil.which(tool), f"{folder}/src/{tool}")
+        if shutil.which(tool):
+            with suppress(FileExistsError):
+                os.symlink(shutil.which(tool), f"{folder}/src/{tool}")
     return folder
 
 
