@@ -166,10 +166,15 @@ import Wire
         #expect(message.contains(reason) && message.hasPrefix(arguments[0]))
     }
 
+    @Test func `an unknown option is refused without its value`() {
+        let parsed = Settings.parse([Array("--pass=secret".utf8)], environment: { _ in nil })
+        #expect(parsed == .refused("--pass=…: no such option; see needletail-cli --help"))
+    }
+
     @Test func `passwords are not kept in the history`() {
         for line in [
             "AUTH secret", "hello 3 AUTH a b", "config set requirepass x", "acl setuser a >b",
-            "2 AUTH secret", "auth\tsecret",
+            "2 AUTH secret", "auth\tsecret", #""AUTH" secret"#, #"AUTH "sec"ret"#,
         ] { #expect(History.mayContainPassword(line)) }
         for line in ["get auth", "hello 3", "config get requirepass", "set a b"] {
             #expect(!History.mayContainPassword(line))

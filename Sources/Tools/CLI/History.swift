@@ -20,8 +20,9 @@ struct History {
 
     /// Appends each line to the file at once, so that concurrent prompts share one history.
     mutating func add(_ line: String) {
+        guard !Self.mayContainPassword(line) else { return }
         let line = line.split(separator: "\n").joined(separator: "\\n")
-        guard !line.isEmpty, line != lines.last, !Self.mayContainPassword(line) else { return }
+        guard !line.isEmpty, line != lines.last else { return }
         lines.append(line)
         if lines.count > Self.linesMax { lines.removeFirst() }
         if let path { FileIO.append(to: path, Array((line + "\n").utf8)) }
@@ -29,7 +30,11 @@ struct History {
 
     /// Whether the line may contain a password. Such lines are not saved in the history.
     static func mayContainPassword(_ line: String) -> Bool {
-        var arguments = line.lowercased().split(whereSeparator: \.isWhitespace)
+        // A line that can't be parsed may be a mistyped AUTH.
+        guard case .arguments(let parsed) = CommandTokenizer.split(Array(line.utf8)) else {
+            return true
+        }
+        var arguments = parsed.map { String(decoding: $0, as: UTF8.self).lowercased() }
         // A line may begin with a repeat count.
         if let first = arguments.first, Int(first) != nil { arguments.removeFirst() }
         switch arguments.first {

@@ -122,7 +122,9 @@ struct Settings: Equatable, Sendable {
             case "-c": break
             default:
                 guard optionsWithValue.contains(flag) else {
-                    return .refused("\(flag): no such option; see needletail-cli --help")
+                    // What follows `=` may be a password.
+                    let name = flag.firstIndex(of: "=").map { flag[...$0] + "…" } ?? flag[...]
+                    return .refused("\(name): no such option; see needletail-cli --help")
                 }
                 guard let value = rest.popFirst() else {
                     return .refused("\(flag): needs a value; see needletail-cli --help")
