@@ -81,7 +81,7 @@ try {
       })
     }
   }
-  one('#about').textContent = 'This is a real record on this node. Each time is the full round trip: from this page to the node, and back to a subscriber in this page.'
+  one('#about').textContent = 'This is a real record on this node. The milliseconds show how long the update took, from this page to the node and back.'
   if (!matchMedia('(prefers-reduced-motion: reduce)').matches) {
     pause.hidden = false
     pause.addEventListener('click', () => { pause.ariaPressed = pause.ariaPressed !== 'true' })

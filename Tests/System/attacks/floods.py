@@ -27,7 +27,7 @@ from harness.http2 import DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, RST_ST
 from harness.machine import processor_slowness
 from harness.subscribers import make_token
 
-#: The README's promise.
+#: The promise of SECURITY.md.
 WAIT_S_MAX = 0.1
 SHARDS = (0, 1)
 #: How often a wait is sampled. The kernel adds to a running thread's time only every few milliseconds.
