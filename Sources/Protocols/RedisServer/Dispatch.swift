@@ -53,8 +53,8 @@ enum Dispatch {
             return true
         }
         if shard.isLoading, !metadata.flags.contains(.loading) {
-            shard[.redis].out.writeError("LOADING Redis is loading the dataset in memory")
-            return true
+            return refuse(
+                with: "LOADING Redis is loading the dataset in memory", in: session, on: &shard)
         }
         if shard.turn.mayRefuseRequests,
             refuseIfUnavailable(connection, session, metadata: metadata, on: &shard)

@@ -17,9 +17,9 @@ from harness.faults import HANG, Faults
 from harness.http1 import Connection, Link, Origin, encode_request
 from harness.machine import engine
 from harness.members import ADMIN, ENVIRONMENT, eventually
-from harness.node import binary
+from harness.node import Node, binary
 from harness.ports import free_port
-from harness.resp import encoded
+from harness.resp import Redis, Refusal, encoded
 from harness.systemd import Service
 
 
@@ -181,6 +181,24 @@ def test_clients_wait_while_the_node_loads_and_get_no_error(scene):
         until(lambda: queued_clients(node) == 0, "the kernel's queue fills up", node)
     assert http.read().json["value"] == "kept"
     assert [redis.line(), redis.line()] == [b"+OK", b"+OK"]
+
+
+def test_a_transaction_with_a_command_refused_during_loading_is_not_committed(scene):
+    node = scene.enter_context(Node(binary(), scene.work + "/node", env=scene.faults.environment, port=free_port()))
+    node.wait_ready().drain()
+    scene.faults.arm("sync", HANG)
+    node.start()
+    until(lambda: scene.faults.hits("sync"), "the node does not load", node)
+    redis = Redis(node)
+    assert redis("MULTI") == "OK"
+    with pytest.raises(Refusal, match="^LOADING"):
+        redis("SET", "debit", 1)
+    scene.faults.disarm("sync")
+    node.wait_ready()
+    assert redis("SET", "credit", 1) == "QUEUED"
+    with pytest.raises(Refusal, match="^EXECABORT"):
+        redis("EXEC")
+    assert redis("GET", "credit") is None
 
 
 def test_a_flood_of_connections_drops_no_waiting_client(scene):
