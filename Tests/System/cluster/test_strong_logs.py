@@ -70,9 +70,9 @@ class Cluster(ExitStack):
                 lambda: self.entries(node, topic) == expected, f"{topic} on {node.name} is not {expected!r:.200}"
             )
 
-    def set_rule(self, table, rule):
+    def set_rule(self, table, rule, through=0):
         eventually(
-            lambda: self.nodes[0].request("PUT", "/" + table, {"logs": rule}, self.admin).status == 200,
+            lambda: self.nodes[through].request("PUT", "/" + table, {"logs": rule}, self.admin).status == 200,
             "the rule is refused",
         )
 
@@ -351,6 +351,12 @@ def test_the_rule_changes_under_appends_to_all_nodes(cluster):
         for rule in ["eventual", "strong"] * 3:
             cluster.set_rule("changing", rule)
             writers.await_more()
+
+
+def test_the_rule_changes_back_and_forth_without_a_pause(cluster):
+    with cluster.appending("flipping/log", cluster.nodes * 3):
+        for number, rule in enumerate(["eventual", "strong"] * 30):
+            cluster.set_rule("flipping", rule, through=number % 3)
 
 
 @pytest.mark.parametrize("table", ["backlog1", "backlog2", "backlog3"])

@@ -277,7 +277,7 @@ public enum TableRoutes {
                     format, .serviceUnavailable, message: ErrorText(Shard.unconfirmed), on: &shard)
             }
         }
-        shard.afterReplicaAcks { shard, receipts in
+        let confirm = { (shard: inout Shard, receipts: Receipts) in
             let isConfirmed =
                 settings.consistency == .strong || makesLogsStrong
                 ? receipts.count == receipts.others : receipts.isMajority
@@ -287,5 +287,9 @@ public enum TableRoutes {
             let name = unsafe Array(shard.store.tableName(table))
             shard.queryPeers(.spread(table: name, spread)) { reply(&$0, $1 != nil) }
         }
+        guard settings.logs != nil else { return shard.afterReplicaAcks(confirm) }
+        // The admin's next change must not overlap this one. If it restored the former rule, a
+        // shard that has seen neither change would seem to have seen both.
+        shard.afterLogRulesChange { $0.afterReplicaAcks(confirm) }
     }
 }

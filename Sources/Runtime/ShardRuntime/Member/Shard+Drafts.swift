@@ -54,7 +54,6 @@ extension Shard {
             store.updateTables()
             updateStrongLogRules()
         }
-        beginLogRulesChangeIfNeeded()
         afterLogRulesChange { shard in
             guard shard.contradictsLogRules(request) else {
                 return shard.addToConsensusRound(request)

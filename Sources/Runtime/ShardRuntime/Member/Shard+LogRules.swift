@@ -97,7 +97,8 @@ extension Shard {
     }
 
     /// Calls `step` at once, unless the rules are changing.
-    mutating func afterLogRulesChange(_ step: @escaping (inout Shard) -> Void) {
+    public mutating func afterLogRulesChange(_ step: @escaping (inout Shard) -> Void) {
+        beginLogRulesChangeIfNeeded()
         guard peers.logRules.waiting != nil else { return step(&self) }
         peers.logRules.waiting?.append(step)
     }
