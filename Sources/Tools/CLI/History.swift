@@ -42,7 +42,7 @@ struct History {
         case "hello", "migrate": return arguments.contains("auth") || arguments.contains("auth2")
         case "config":
             return arguments.count > 2 && arguments[1] == "set"
-                && ["requirepass", "masterauth", "masteruser"].contains(arguments[2])
+                && arguments.contains(where: ["requirepass", "masterauth", "masteruser"].contains)
         case "acl": return arguments.count > 1 && arguments[1] == "setuser"
         default: return false
         }
