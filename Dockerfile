@@ -5,14 +5,12 @@
 FROM swift:6.3-bookworm AS build
 WORKDIR /source
 COPY . .
-RUN ./dev build needletail needletail-cli needletail-bench && ./dev engine
+# One step compiles for both targets. A second `./dev` on a stored layer would compile everything again.
+RUN ./dev package
 RUN deploy/build-image-root /image
 
-FROM build AS package
-RUN ./dev package
-
 FROM scratch AS packages
-COPY --from=package /source/.build/packages/ /
+COPY --from=build /source/.build/packages/ /
 
 # The same Debian as the build stage, so that the shared libraries are the ones it was linked with.
 FROM debian:bookworm-slim
