@@ -259,12 +259,12 @@ def test_guide_leads_to_a_benchmark_report(guest):
     keys = f"""curl -sSf {SITE}/stats | grep -oE '"total_keys": ?[0-9]+'"""
     before = guest.do(keys)
     _, command = section("docs/guides/vps.md", "Measure this machine")[0]
-    # Under emulation, the promises of latency fail.
-    said = guest.do(f"{command} 2>progress || [ $? = 1 ]; [ -O report.html ] || {{ cat progress; false; }}")
+    # Under emulation, the promises of latency fail (1), or the generator is too slow for a verdict (2).
+    said = guest.do(f"{command} 2>progress || [ $? -le 2 ]; [ -O report.html ] || {{ cat progress; false; }}")
     (KEPT / "report.html").write_text(guest.do("cat report.html"))
     print(textwrap.indent(f"{said}\nthe report is in {KEPT}/report.html", "   "), flush=True)
     verdict, *lines = filter(None, said.splitlines())
-    assert verdict[:4] in ("PASS", "FAIL")
+    assert verdict.startswith(("PASS", "FAIL", "NO VERDICT"))
     assert "refused" not in verdict
     assert [line.split()[0] for line in lines[:6]] == ["machine", "node", "delays", "push", "GET", "memory"]
     assert len(re.findall(r"^(?:push|GET) p99 +[\d,.]+ m?s", said, re.M)) == 2
