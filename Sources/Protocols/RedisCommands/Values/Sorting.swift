@@ -11,14 +11,22 @@ extension Call {
         guard let options = parseSortOptions(), let found = lookUpSortableElements(of: arguments[1])
         else { return }
         var budget = sortBudget
-        let order = SortOrder(options, count: found.elements.count, isSet: found.kind == .set)
+        let elements = found.elements
+        let order = SortOrder(options, count: elements.count, isSet: found.kind == .set)
         guard
-            let sorted = order.keepsOrder
-                ? order.sliceWithoutSorting(found.elements)
-                : self.sorted(found.elements, options: options, order: order, budget: &budget)
+            let indices = order.keepsOrder
+                ? order.indicesWithoutSorting(elements)
+                : sortedIndices(elements, options: options, order: order, budget: &budget)
         else { return }
+        if options.gets.isEmpty, options.target == nil {
+            out.beginArray(indices.count)
+            let buffer = elements.buffer
+            for index in indices { out.writeBulk(buffer.bytes.extracting(elements.ranges[index])) }
+            return
+        }
         var results: [[UInt8]?] = []
-        for element in sorted {
+        for index in indices {
+            let element = elements[index]
             if options.gets.isEmpty { results.append(element) }
             for pattern in options.gets {
                 guard let value = lookUpPattern(pattern, element: element, budget: &budget) else {
@@ -44,22 +52,22 @@ extension Call {
     private var sortBudget: SortBudget { SortBudget(valueBytesMax: store.limits.valueBytesMax) }
 
     /// The elements of a key that can be sorted; nil when the error has been written.
-    private func lookUpSortableElements(of key: RawSpan) -> (elements: [[UInt8]], kind: ValueKind)?
+    private func lookUpSortableElements(of key: RawSpan) -> (elements: SortTexts, kind: ValueKind)?
     {
         if let block = unsafe scratch.lent?.recordBlock(of: key) {
-            guard block.count > 0 else { return ([], .list) }
+            guard block.count > 0 else { return (SortTexts(), .list) }
             let (value, _) = unsafe RecordBlock.read(block)
             return unsafe decodeSortableElements(value.kind, value.bytes)
         }
         switch lookUp(key) {
         case .refused: return nil
-        case .missing: return ([], .list)
+        case .missing: return (SortTexts(), .list)
         case .record(let record): return unsafe decodeSortableElements(record.kind, record.value)
         }
     }
 
     private func decodeSortableElements(_ kind: ValueKind, _ value: UnsafeRawBufferPointer) -> (
-        elements: [[UInt8]], kind: ValueKind
+        elements: SortTexts, kind: ValueKind
     )? {
         guard
             let elements = unsafe SortOrder.decodeElements(
@@ -96,57 +104,39 @@ extension Call {
 
     // MARK: Sorting
 
-    private struct SortItem {
-        var element: [UInt8]
-        var number = 0.0
-        var text: [UInt8]? = nil
-    }
-
-    /// Sorts the elements. nil: the error has been written.
-    private func sorted(
-        _ elements: [[UInt8]], options: SortOptions, order: SortOrder, budget: inout SortBudget
-    ) -> [[UInt8]]? {
-        var all: [SortItem] = []
-        all.reserveCapacity(elements.count)
-        let pattern = order.by
-        for element in elements {
-            var one = SortItem(element: element)
-            var weight: [UInt8]? = element
-            if let pattern {
-                guard let value = lookUpPattern(pattern, element: element, budget: &budget) else {
-                    return nil
-                }
-                weight = value.bytes
+    /// The indices of the elements to return, in their order. nil: the error has been written.
+    private func sortedIndices(
+        _ elements: SortTexts, options: SortOptions, order: SortOrder, budget: inout SortBudget
+    ) -> [Int]? {
+        // The values of BY follow the elements. A missing value has no range.
+        var texts = elements
+        var weights: [SortWeight] = []
+        weights.reserveCapacity(elements.count)
+        for index in elements.indices {
+            var range: Range<Int>? = elements.ranges[index]
+            if let pattern = order.by {
+                guard let value = lookUpPattern(pattern, element: elements[index], budget: &budget)
+                else { return nil }
+                range = value.bytes.map { texts.append($0.bytes) }
             }
             if order.isText {
-                one.text = options.target == nil ? weight.map(SortOrder.prefixBeforeNUL) : weight
-            } else if let weight {
-                guard let number = RESPNumber.parseDouble(weight.bytes) else {
-                    // C parses an empty string as 0.
-                    guard weight.isEmpty else {
-                        out.writeError("ERR One or more scores can't be converted into double")
-                        return nil
-                    }
-                    all.append(one)
-                    continue
-                }
-                one.number = number
+                let text = options.target == nil ? range.map { texts.prefixBeforeNUL($0) } : range
+                weights.append(SortWeight(index: index, number: 0, text: text))
+            } else if let number = texts.number(in: range ?? 0..<0) {
+                let tieBreaker = elements.ranges[index]
+                weights.append(SortWeight(index: index, number: number, text: tieBreaker))
+            } else {
+                out.writeError("ERR One or more scores can't be converted into double")
+                return nil
             }
-            all.append(one)
         }
-        let isText = order.isText
-        func precedes(_ one: SortItem, _ other: SortItem) -> Bool {
-            if isText {
-                guard let left = one.text, let right = other.text else {
-                    return one.text == nil && other.text != nil
-                }
-                return SortOrder.precedes(left, right)
-            }
-            if one.number != other.number { return one.number < other.number }
-            return SortOrder.precedes(one.element, other.element)
+        let buffer = texts.buffer
+        if options.isDescending {
+            weights.sort { $1.precedes($0, in: buffer.bytes) }
+        } else {
+            weights.sort { $0.precedes($1, in: buffer.bytes) }
         }
-        if options.isDescending { all.sort { precedes($1, $0) } } else { all.sort(by: precedes) }
-        return all[order.range].map(\.element)
+        return weights[order.range].map(\.index)
     }
 
     private func lookUpPattern(_ pattern: SortPattern, element: [UInt8], budget: inout SortBudget)
@@ -229,7 +219,54 @@ extension Call {
         }
         return options
     }
+}
 
+/// Many texts in one array. With an array for each, allocating and freeing takes longer than
+/// sorting.
+public struct SortTexts: RandomAccessCollection {
+    private(set) var buffer: [UInt8] = []
+    private(set) var ranges: [Range<Int>] = []
+
+    public var startIndex: Int { 0 }
+    public var endIndex: Int { ranges.count }
+    public subscript(index: Int) -> [UInt8] { Array(buffer[ranges[index]]) }
+
+    mutating func reserveCapacity(bytes: Int) { buffer.reserveCapacity(bytes) }
+
+    /// Returns where the text lies in `buffer`.
+    @discardableResult mutating func append(_ text: RawSpan) -> Range<Int> {
+        let range = buffer.count..<buffer.count + text.count
+        buffer.append(bytes: text)
+        ranges.append(range)
+        return range
+    }
+
+    /// nil: the text is not a number. C parses an empty string as 0.
+    func number(in range: Range<Int>) -> Double? {
+        let buffer = buffer
+        return range.isEmpty ? 0 : RESPNumber.parseDouble(buffer.bytes.extracting(range))
+    }
+
+    /// The text before its first zero byte. Without STORE, Redis compares with `strcoll`, which
+    /// stops there.
+    func prefixBeforeNUL(_ range: Range<Int>) -> Range<Int> {
+        range.lowerBound..<(buffer[range].firstIndex(of: 0) ?? range.upperBound)
+    }
+}
+
+/// What an element is sorted by: a number, and then a text. A missing text comes first.
+private struct SortWeight {
+    let index: Int
+    let number: Double
+    let text: Range<Int>?
+
+    func precedes(_ other: SortWeight, in texts: RawSpan) -> Bool {
+        if number != other.number { return number < other.number }
+        guard let left = text, let right = other.text else {
+            return text == nil && other.text != nil
+        }
+        return texts.extracting(left).compare(texts.extracting(right)) < 0
+    }
 }
 
 /// The remaining lookups and copied bytes of one SORT. The command runs in one turn, while other
@@ -331,49 +368,37 @@ public struct SortOrder {
         range = Int(start)..<Int(max(start, end))
     }
 
-    func sliceWithoutSorting(_ elements: [[UInt8]]) -> [[UInt8]] {
-        isDescending && !isSet ? Array(elements.reversed()[range]) : Array(elements[range])
+    func indicesWithoutSorting(_ elements: SortTexts) -> [Int] {
+        isDescending && !isSet ? range.map { elements.count - 1 - $0 } : Array(range)
     }
 
     /// The elements of a collection; nil: it is of another kind, or too long.
     public static func decodeElements(
         kind: ValueKind, value: UnsafeRawBufferPointer, budget: SortBudget
-    )
-        -> [[UInt8]]?
-    {
-        var all: [[UInt8]] = []
-        var bytesLeft = budget.bytes
-        func add(_ element: RawSpan) {
-            bytesLeft -= element.count
-            if bytesLeft >= 0 { all.append(Array(element)) }
-        }
-        switch kind {
-        case .list:
-            let list = unsafe ListEncoding(value)
-            guard list.count <= SortBudget.countMax else { return nil }
-            var at = 0
-            for _ in 0..<list.count {
-                let (bytes, next) = unsafe list.element(at: at)
-                unsafe add(bytes.bytes)
-                at = next
+    ) -> SortTexts? {
+        func forEachElement(_ body: (RawSpan) -> Void) -> Bool {
+            switch kind {
+            case .list:
+                let list = unsafe ListEncoding(value)
+                guard list.count <= SortBudget.countMax else { return false }
+                var at = 0
+                for _ in 0..<list.count {
+                    let (bytes, next) = unsafe list.element(at: at)
+                    unsafe body(bytes.bytes)
+                    at = next
+                }
+            case .set, .sortedSet:
+                let members = unsafe Members(value)
+                guard members.count <= SortBudget.countMax else { return false }
+                unsafe members.forEach(0..<members.count) { body($0.name) }
+            default: return false
             }
-        case .set, .sortedSet:
-            let members = unsafe Members(value)
-            guard members.count <= SortBudget.countMax else { return nil }
-            unsafe members.forEach(0..<members.count) { add($0.name) }
-        default: return nil
+            return true
         }
-        return bytesLeft >= 0 ? all : nil
-    }
-
-    /// Whether `one` comes first, byte by byte.
-    static func precedes(_ one: [UInt8], _ other: [UInt8]) -> Bool {
-        one.bytes.compare(other.bytes) < 0
-    }
-
-    /// The text before its first zero byte. Without STORE, Redis compares with `strcoll`, which
-    /// stops there.
-    static func prefixBeforeNUL(_ text: [UInt8]) -> [UInt8] {
-        text.firstIndex(of: 0).map { Array(text[..<$0]) } ?? text
+        var bytes = 0
+        guard forEachElement({ bytes += $0.count }), bytes <= budget.bytes else { return nil }
+        var elements = SortTexts()
+        elements.reserveCapacity(bytes: bytes)
+        return forEachElement { elements.append($0) } ? elements : nil
     }
 }
