@@ -31,4 +31,14 @@ import Wire
         #expect(one.addingFields(of: .emptyObject) == one)
         #expect(JSONText.emptyObject.addingFields(of: one) == one)
     }
+
+    @Test(arguments: [
+        #"{"a":1, "\u0062":"two"}"#, #"{"a":1,"b":2,"a":3}"#, #"{"a":1,"b":"#, "[1]",
+        JSONText(fields: (1...20).map { (Array("f\($0)".utf8), .null) }).description,
+    ])
+    func `an index changes no answer`(json: String) {
+        let text = JSONText(unchecked: json)
+        #expect(text.indexed == text)
+        for name in ["a", "b", "f20", "missing"] { #expect(text.indexed[name] == text[name]) }
+    }
 }

@@ -51,7 +51,7 @@ public struct APICall: Sendable {
             $0 == 1 ? "_" : String(decoding: $1, as: UTF8.self)
         }
         switch (request.isPost, pattern) {
-        case (true, ["events"]): try parseTrigger(Self.parseJSON(body), app: app)
+        case (true, ["events"]): try parseTrigger(Self.parseJSON(body).indexed, app: app)
         case (true, ["batch_events"]): try parseBatch(Self.parseJSON(body), app: app)
         case (true, ["users", "_", "terminate_connections"]):
             guard (1...PusherLimits.userIDBytes).contains(segments[1].count) else {
@@ -152,7 +152,7 @@ public struct APICall: Sendable {
             throw APIRefusal("Batch too large: it may have at most \(Self.batchMax) events")
         }
         var events: [(channel: ChannelName, info: Info)] = []
-        for event in batch {
+        for event in batch.map(\.indexed) {
             let channel = try Self.parseChannelName(event["channel"]?.string)
             try addEvent(event, to: [channel], app: app)
             let text = event["info"]?.string.map { String(decoding: $0, as: UTF8.self) }

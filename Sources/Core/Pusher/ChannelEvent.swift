@@ -20,7 +20,7 @@ public struct ChannelEvent: Equatable, Sendable {
     /// protocol's own, becomes the data of the event `message`.
     public init(value: JSONText) {
         // A message from Redis is a string.
-        let object = value.unwrapped
+        let object = value.unwrapped.indexed
         guard let name = object["event"]?.string, !Self.isReserved(name) else {
             self.init(name: Array("message".utf8), data: value.text)
             return

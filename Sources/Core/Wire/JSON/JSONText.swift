@@ -93,6 +93,9 @@ public struct JSONText: Equatable, Sendable, CustomStringConvertible {
 
     public static func == (one: JSONText, other: JSONText) -> Bool { one.bytes == other.bytes }
 
+    /// The same value. If it is an object with few fields, looking them up no longer reads it again.
+    public var indexed: JSONText { JSONText(object: bytes, membersMax: 16) ?? self }
+
     /// Nil unless this is an object that has the field exactly once.
     public subscript(name: String) -> JSONText? {
         let text = bytes
