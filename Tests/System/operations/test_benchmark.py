@@ -250,6 +250,16 @@ def test_with_one_connection_the_generator_gives_no_verdict(distance, home):
     result.expect(result.json["holds"] is not True, "the promises hold without a verdict")
 
 
+@pytest.mark.gate
+def test_a_backlog_that_is_never_sent_blames_too_few_connections(home):
+    """The warm-up alone needs the connection for 12 s. The run ends first, with a reply between two timers."""
+    with started_node(home) as node, link_to(node, NEAR) as link:
+        link.wait_listening()
+        times = ["--warmup", "1s", "--duration", "500ms", "--drain", "530ms"]
+        result = Result("get", url(link) + "/health", *times, "--rate", "500", "--connections", "1")
+    result.expect_bottleneck("--connections")
+
+
 def test_other_commands_blame_too_few_connections(home):
     with started_node(home) as node, link_to(node, FAR) as link:
         link.wait_listening()

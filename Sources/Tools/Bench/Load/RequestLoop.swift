@@ -241,10 +241,12 @@ struct RequestLoop: ~Copyable {
             stats.unfinished += UInt64(slots[index].pendingCount)
             abandonPending(on: index, at: nowNs)
         }
+        // A reply in the last turn frees a connection, for which the backlog has still waited.
+        let readyNs = idleCount == 0 ? nowNs : freeSinceNs
         while plan.rate != nil, arrivals.nextNs < untilNs, !hasReachedRequestLimit {
             if arrivals.nextNs >= fromNs {
                 stats.reads.record(nowNs - arrivals.nextNs)
-                if idleCount == 0 { stats.connectionWait.record(nowNs - arrivals.nextNs) }
+                stats.connectionWait.record(max(readyNs, arrivals.nextNs) - arrivals.nextNs)
                 stats.unfinished += 1
                 stats.intended += 1
             }
