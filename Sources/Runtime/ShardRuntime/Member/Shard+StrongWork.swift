@@ -160,7 +160,9 @@ extension Shard {
         case .notHere: .refused(.moved)
         case .missingHead: incompleteLog
         case .logRuleChanged:
-            .error(.serviceUnavailable, "The table rule \"logs\" is changing: nothing was changed")
+            .error(
+                .serviceUnavailable,
+                "The table rule \"logs\" is changing, so nothing was changed: try again")
         case .outOfMemory: .outOfMemory
         case .tooSlow: .error(.serviceUnavailable, "The request took too long: nothing was changed")
         case .tooLarge: .error(.contentTooLarge, "A value in a cluster must be at most 14 MiB")
