@@ -3,7 +3,7 @@
 #
 # The link is a veth pair between two network namespaces, with a token bucket on the server's side. The namespaces
 # have no names, so runs can't collide, and the kernel removes them with their last process. It needs root, and
-# takes about eight minutes.
+# takes about seven minutes.
 #
 #   bench-scripts/link.sh
 #   SERVERS=paced FLOOD_SECONDS=5 bench-scripts/link.sh busy busy-tls
@@ -13,7 +13,7 @@
 #   broadcast     all listeners have one key, which is written once a second
 #   busy          a flood of messages on one topic, beside GETs and a quiet topic
 #   busy-shards   the same with two shards, without Nchan; the second shard shares the client's CPU
-#   busy-tls      the same over TLS
+#   busy-tls      the same over TLS, without Nchan, which may answer no handshake during the flood
 #
 #   SERVERS             of paced (with --bandwidth), unpaced and nchan; only paced is judged      (all)
 #   NEEDLETAIL_BINARY   the server                                           (.build/release/needletail)
@@ -229,7 +229,7 @@ for name in $chosen; do
     [[ $name != push ]] || rounds=$ROUNDS
     for round in $(seq "$rounds"); do
         for server in $SERVERS; do
-            [[ $name.$server != busy-shards.nchan ]] || continue
+            [[ $name.$server != busy-*.nchan ]] || continue
             echo "$script: $name, $server" >&2
             begin "$name" "$server"
             case $name in
