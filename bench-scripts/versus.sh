@@ -164,7 +164,7 @@ work_push() {
     }
     for _ in $(rounds); do
         push "Push of $rate writes a second to $LISTENERS keys" --keys "$LISTENERS" --rate $rate
-        push "One write to $LISTENERS listeners" --keys 1 --rate 2 --arrivals even
+        push "One write to $LISTENERS subscribers" --keys 1 --rate 2 --arrivals even
     done
     end_group pushpin
 }
@@ -179,7 +179,7 @@ work_busy() {
         for server in needletail nchan; do
             preset $server
             [[ $server != needletail ]] || options=("${auth[@]}" --messages)
-            measure "Deliveries of a busy topic to $((LISTENERS / 5)) listeners" $server busy "$(at $server)/health" \
+            measure "Deliveries of a busy topic to $((LISTENERS / 5)) subscribers" $server busy "$(at $server)/health" \
                 "${options[@]}" --listeners $((LISTENERS / 5)) "${short[@]}"
         done
     done
@@ -197,7 +197,7 @@ work_idle() {
         esac
         "start_$server" $server --group $server "${options[@]}"
         preset $server
-        measure "An idle listener" $server hold "$(at $server)" "${options[@]:0:2}" --listeners "$LISTENERS" \
+        measure "An idle subscriber" $server hold "$(at $server)" "${options[@]:0:2}" --listeners "$LISTENERS" \
             --keys "$LISTENERS" --duration $((SECONDS_EACH * 2))
         clear_away
         end_group $server
@@ -209,7 +209,7 @@ work_idle() {
             --warmup 3s --duration 100ms "${@:4}"
         clear_away
     }
-    local secure="An idle listener over TLS" browser="A browser: TLS and HTTP/2"
+    local secure="An idle subscriber over TLS" browser="A browser: TLS and HTTP/2"
     start_needletail needletail --shards 1 "${our_tls[@]}"
     over_tls "$secure" needletail "${port[needletail]}"
     start_nchan nchan "$nginx_tls"
