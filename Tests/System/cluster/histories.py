@@ -4,9 +4,9 @@ import random
 import time
 from contextlib import closing
 
-from cluster.linearizable import NEVER, Operation, unexplained
 from harness.resp import Refusal
 from harness.strong import Strong, await_majority, make_strong
+from history.linearizable import NEVER, Operation, unexplained
 
 
 class Histories:

@@ -1,6 +1,6 @@
 """The search for a linear order, on which the verdicts about strong tables rest."""
 
-from cluster.linearizable import NEVER, Operation, unexplained
+from history.linearizable import NEVER, Operation, unexplained
 
 
 def test_the_check_finds_a_stale_read_and_a_lost_or_doubled_write():

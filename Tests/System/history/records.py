@@ -1,0 +1,185 @@
+"""A history: what the clients asked, what they were told and shown, and what the nodes held at the end.
+
+Times are seconds since the run began, on the clients' one clock. Each entry and value is a number that is used once.
+A topic is `table/key`.
+"""
+
+from dataclasses import dataclass, field
+from enum import Enum
+
+from history.linearizable import NEVER
+
+ADMIN_USER, ANONYMOUS = "admin", "anonymous"
+#: The subject of the settings that CONFIG SET changes.
+OPTIONS = "options"
+
+
+class Outcome(Enum):
+    ACKNOWLEDGED = "acknowledged"
+    REFUSED = "refused"
+    #: It may take effect at any later time, or never.
+    UNKNOWN = "unknown"
+
+
+@dataclass(frozen=True)
+class Call:
+    """One request and its reply. `request` and `reply` are only for people."""
+
+    began: float
+    ended: float
+    outcome: Outcome = Outcome.ACKNOWLEDGED
+    node: str = "node1"
+    user: str = ADMIN_USER
+    #: The calls of one connection have rising positions.
+    connection: int = None
+    position: int = 0
+    request: str = ""
+    reply: str = ""
+
+    @property
+    def is_acknowledged(self):
+        return self.outcome is Outcome.ACKNOWLEDGED
+
+    @property
+    def is_refused(self):
+        return self.outcome is Outcome.REFUSED
+
+    @property
+    def done_at(self):
+        return self.ended if self.is_acknowledged else NEVER
+
+    def precedes(self, other):
+        """Whether it has certainly taken effect before the other one."""
+        return self.done_at < other.began or self.precedes_on_connection(other)
+
+    def precedes_on_connection(self, other):
+        is_same = self.connection is not None and self.connection == other.connection
+        return is_same and self.is_acknowledged and self.position < other.position
+
+
+@dataclass(frozen=True)
+class Append:
+    """A retry is another Append with the same number."""
+
+    call: Call
+    topic: str
+    number: int
+    offset: str = None
+    #: PostgreSQL acknowledges it, and a node applies it later.
+    is_deferred: bool = False
+
+
+@dataclass(frozen=True)
+class EntryDeletion:
+    call: Call
+    topic: str
+    number: int
+
+
+@dataclass(frozen=True)
+class Write:
+    """It replaces whatever the key holds. Without a number it is a deletion."""
+
+    call: Call
+    topic: str
+    number: int = None
+    #: A deletion by prefix takes only the keys that its node knows.
+    may_skip: bool = False
+
+
+@dataclass(frozen=True)
+class Trim:
+    call: Call
+    topic: str
+    keep: int
+
+
+@dataclass(frozen=True)
+class Expiry:
+    call: Call
+    topic: str
+    ttl_s: float
+    #: Later requests renew it.
+    is_sliding: bool = False
+
+
+@dataclass(frozen=True)
+class Change:
+    """Of a table's rule, an option, a log's own retention, a hook's `url`, or whether a user is `signed_in`."""
+
+    call: Call
+    subject: str
+    name: str
+    value: object
+
+
+@dataclass(frozen=True)
+class Seen:
+    number: int
+    offset: str
+    at: float
+    #: The node has said that entries before this one may be missing.
+    follows_gap: bool = False
+
+
+@dataclass
+class View:
+    """The entries of one log that one reader got, in the order of their arrival. A page has the oldest first."""
+
+    topic: str
+    #: A user, or a hook.
+    reader: str
+    #: How it got them, for people.
+    source: str
+    seen: list = field(default_factory=list)
+    #: Only for a hook: where the entries were sent.
+    url: str = None
+    #: Hooks and subscribers of a prefix may get an entry again, and may miss some.
+    is_exact: bool = True
+    #: It has followed the log from its start, until the first copies were read.
+    is_complete: bool = False
+
+
+@dataclass
+class Copy:
+    """What one node holds at one of the stages of the end."""
+
+    node: str
+    stage: str
+    at: float
+    #: By topic: a list of Seen for a log, a number for a value, or None.
+    records: dict = field(default_factory=dict)
+    #: By subject and name, as in Change.
+    settings: dict = field(default_factory=dict)
+
+
+@dataclass
+class Strike:
+    kind: str
+    text: str
+    began: float
+    ended: float = NEVER
+
+
+@dataclass
+class History:
+    size: int = 3
+    #: By user: "granted" if the user's token lists the tables, and otherwise "account".
+    roles: dict = field(default_factory=dict)
+    #: Append, EntryDeletion, Write, Trim, Expiry and Change.
+    effects: list = field(default_factory=list)
+    views: list = field(default_factory=list)
+    #: By topic, the operations on a key of a strong table.
+    registers: dict = field(default_factory=dict)
+    copies: list = field(default_factory=list)
+    strikes: list = field(default_factory=list)
+    #: What ended the run early: a crash, a cluster that does not heal, or a status that lies.
+    breakdown: str = None
+
+
+def table_of(topic):
+    return topic.partition("/")[0]
+
+
+def is_redis_database(table):
+    return table == "default" or table.startswith("db") and table[2:].isdigit()

@@ -1,0 +1,223 @@
+"""Small histories, written by hand: what the checker must reject, and what it must not."""
+
+from dataclasses import replace
+
+import pytest
+
+from history.checker import check
+from history.linearizable import Operation
+from history.records import (
+    ANONYMOUS,
+    OPTIONS,
+    Append,
+    Call,
+    Change,
+    Copy,
+    EntryDeletion,
+    Expiry,
+    History,
+    Outcome,
+    Seen,
+    Strike,
+    Trim,
+    View,
+    Write,
+)
+from history.report import explain, summary
+
+TOPIC, END = "t/k", 100
+UNKNOWN, REFUSED = Outcome.UNKNOWN, Outcome.REFUSED
+
+
+def at(second, outcome=Outcome.ACKNOWLEDGED, lasts=1, **more):
+    return Call(second, second + lasts, outcome, **more)
+
+
+def piped(position):
+    return at(50, connection=1, position=position)
+
+
+def appends(*numbers):
+    """Entry 1 is appended at 10 s, entry 2 at 20 s, and so on."""
+    return [Append(at(10 * number), TOPIC, number) for number in numbers]
+
+
+def rule(call, **rules):
+    return Change(call, "t", *rules.popitem())
+
+
+def log(*numbers, gap_before=None):
+    return [Seen(number, f"{index:04}", END, number == gap_before) for index, number in enumerate(numbers)]
+
+
+def history_of(effects, record, views=(), settings=None, topic=TOPIC, **more):
+    """All nodes end with this record."""
+    copies = [Copy(f"node{number}", "at the end", END, {topic: record}, settings or {}) for number in (1, 2, 3)]
+    roles = {"ada": "granted", "bob": "account"}
+    return History(effects=effects, views=list(views), copies=copies, roles=roles, **more)
+
+
+def broken(*arguments, **more):
+    return sorted({one.promise for one in check(history_of(*arguments, **more))})
+
+
+ENDINGS = {
+    "all entries stay": (appends(1, 2, 3), log(1, 2, 3), []),
+    "the newest entry is missing": (appends(1, 2), log(1), ["loss"]),
+    "the log is gone": (appends(1), None, ["loss"]),
+    "an append without a reply may be missing": ([Append(at(5, UNKNOWN), TOPIC, 9)], None, []),
+    "or arrive much later": ([Append(at(5, UNKNOWN), TOPIC, 9), *appends(1)], log(1, 9), []),
+    "a refused append is stored": ([Append(at(5, REFUSED), TOPIC, 9)], log(9), ["phantom"]),
+    "a retry is stored too": ([Append(at(5, UNKNOWN), TOPIC, 1), *appends(1)], log(1, 1), ["repetition"]),
+    "two entries change places": (appends(1, 2), log(2, 1), ["order"]),
+    "overlapping appends have any order": ([Append(at(5), TOPIC, n) for n in (1, 2)], log(2, 1), []),
+    "pipelined appends have one": ([Append(piped(n), TOPIC, n) for n in (1, 2)], log(2, 1), ["order"]),
+    "an entry has another offset": ([Append(at(5), TOPIC, 1, "0007")], log(1), ["order"]),
+    "PostgreSQL's append may come late": ([Append(at(5), TOPIC, 9, is_deferred=True), *appends(1)], log(1, 9), []),
+    "but it must come": ([Append(at(5), TOPIC, 9, is_deferred=True)], None, ["loss"]),
+    # Deletions and values
+    "a deletion takes the older entries": ([*appends(1, 2), Write(at(15), TOPIC)], log(2), []),
+    "and no later one": ([*appends(1, 2), Write(at(15), TOPIC)], None, ["loss"]),
+    "one without a reply may come late": ([*appends(1, 2), Write(at(5, UNKNOWN), TOPIC)], None, []),
+    "but it leaves no older entry": ([*appends(1, 2), Write(at(5, UNKNOWN), TOPIC)], log(1), ["loss"]),
+    "a refused deletion takes nothing": ([*appends(1), Write(at(15, REFUSED), TOPIC)], None, ["loss"]),
+    "a deletion does nothing": ([*appends(1), Write(at(15), TOPIC)], log(1), ["overwrite"]),
+    "as it may on a node that knows no log": ([*appends(1), Write(at(15, node="node2"), TOPIC)], log(1), []),
+    "an append overtakes a deletion": ([Write(piped(1), TOPIC), Append(piped(2), TOPIC, 2)], None, ["loss"]),
+    "a deletion overtakes an append": (
+        [*appends(1), Append(piped(1), TOPIC, 2), Write(piped(2), TOPIC)],
+        log(2),
+        ["overwrite"],
+    ),
+    "a PUT replaces the log": ([*appends(1), Write(at(15), TOPIC, 7)], 7, []),
+    "and is lost": ([*appends(1), Write(at(15), TOPIC, 7)], None, ["overwrite"]),
+    "plain writes of one connection change places": ([Write(piped(n), TOPIC, n) for n in (1, 2)], 1, ["overwrite"]),
+    "nobody wrote the value": ([], 7, ["phantom"]),
+    "one entry is deleted": ([*appends(1, 2, 3), EntryDeletion(at(40), TOPIC, 2)], log(1, 3), []),
+    "and stays": ([*appends(1, 2), EntryDeletion(at(40), TOPIC, 2)], log(1, 2), ["overwrite"]),
+    # Retention
+    "keep leaves the newest": ([rule(at(1), keep=2), *appends(1, 2, 3)], log(2, 3), []),
+    "and no fewer": ([rule(at(1), keep=2), *appends(1, 2, 3)], log(3), ["loss"]),
+    "keep was lifted in time": ([rule(at(1), keep=2), rule(at(25), keep=0), *appends(1, 2, 3)], log(2, 3), ["loss"]),
+    "keep was lifted too late": ([rule(at(1), keep=2), rule(at(35), keep=0), *appends(1, 2, 3)], log(2, 3), []),
+    "keep may not have been lifted": ([rule(at(1), keep=1), rule(at(5, UNKNOWN), keep=0), *appends(1, 2)], log(2), []),
+    "a log has its own keep": ([Change(at(1), TOPIC, "keep", 1), *appends(1, 2)], log(2), []),
+    "a trim counts the entries before it": ([*appends(1, 2, 3), Trim(at(25), TOPIC, 1)], log(2, 3), []),
+    "and no later ones": ([*appends(1, 2, 3), Trim(at(25), TOPIC, 1)], log(3), ["loss"]),
+    "keep_for drops old entries": ([rule(at(1), keep_for=85), *appends(1, 2)], log(2), []),
+    "and no young ones": ([rule(at(1), keep_for=85), *appends(1, 2)], None, ["loss"]),
+    "keep_for was raised in time": ([rule(at(1), keep_for=9), rule(at(12), keep_for=999), *appends(1)], None, ["loss"]),
+    "a log expires": ([*appends(1, 3), Expiry(at(10), TOPIC, 5)], log(3), []),
+    "and takes no later log along": ([*appends(1, 3), Expiry(at(10), TOPIC, 5)], None, ["loss"]),
+    "a log expires too early": ([*appends(1), Expiry(at(10), TOPIC, 3600)], None, ["loss"]),
+}
+
+
+@pytest.mark.parametrize(("effects", "record", "promises"), ENDINGS.values(), ids=ENDINGS)
+def test_what_a_key_holds_at_the_end(effects, record, promises):
+    assert broken(effects, record) == promises
+
+
+PRIVATE, REVOKED = rule(at(1), read="granted"), Change(at(5), "ada", "signed_in", False)
+HOOK = Change(at(1), "hook", "url", "old")
+#: Each reader gets entry 1, which is appended at 10 s.
+READINGS = {
+    "a table is public at first": ([], ANONYMOUS, []),
+    "a private table": ([PRIVATE], ANONYMOUS, ["leak"]),
+    "admits a token that lists it": ([PRIVATE], "ada", []),
+    "and no other user": ([PRIVATE], "bob", ["leak"]),
+    "it became private after the append": ([rule(at(15), read="granted")], ANONYMOUS, []),
+    "or during it": ([rule(at(9.5), read="granted")], ANONYMOUS, []),
+    "or perhaps never": ([rule(at(1, UNKNOWN), read="granted")], ANONYMOUS, []),
+    "it was opened again": ([PRIVATE, rule(at(50), read="public")], ANONYMOUS, []),
+    "but only after the reading": ([PRIVATE, rule(at(END + 1), read="public")], ANONYMOUS, ["leak"]),
+    "two changes overlap": ([PRIVATE, rule(at(1), read="public")], ANONYMOUS, []),
+    "the option is the default": ([Change(at(1), OPTIONS, "table-read", "admin")], "ada", ["leak"]),
+    "a rule beats it": ([Change(at(1), OPTIONS, "table-read", "admin"), PRIVATE], "ada", []),
+    "a revoked user": ([PRIVATE, REVOKED], "ada", ["leak"]),
+    "may read what anybody may": ([REVOKED], "ada", []),
+    "a hook": ([HOOK], "hook", []),
+    "that was deleted": ([HOOK, Change(at(5), "hook", "url", None)], "hook", ["leak"]),
+    "that was moved": ([HOOK, Change(at(5), "hook", "url", "new")], "hook", ["leak"]),
+    "that was deleted after the append": ([HOOK, Change(at(15), "hook", "url", None)], "hook", []),
+}
+
+
+@pytest.mark.parametrize(("guards", "reader", "promises"), READINGS.values(), ids=READINGS)
+def test_who_may_get_an_entry(guards, reader, promises):
+    view = View(TOPIC, reader, "stream", log(1), url="old" if reader == "hook" else None)
+    assert broken([*guards, *appends(1)], log(1), [view]) == promises
+
+
+@pytest.mark.parametrize(
+    ("guards", "promises"),
+    [
+        ([], []),
+        ([REVOKED], ["trespass"]),
+        ([rule(at(1), write="admin")], ["trespass"]),
+        ([rule(at(10), write="admin")], []),
+    ],
+)
+def test_who_may_append(guards, promises):
+    assert broken([*guards, Append(at(10, user="ada"), TOPIC, 1)], log(1)) == promises
+
+
+@pytest.mark.parametrize(
+    ("seen", "more", "promises"),
+    [
+        (log(2), {}, []),
+        (log(1, 3), {}, ["gap"]),
+        (log(1, 3, gap_before=3), {}, []),
+        (log(1, 2), {"is_complete": True}, ["gap"]),
+        (log(1, 2, 2), {}, ["repetition"]),
+        (log(2, 1), {}, ["order"]),
+        (log(3, 1, 1), {"is_exact": False}, []),
+    ],
+)
+def test_what_a_subscriber_gets(seen, more, promises):
+    assert broken(appends(1, 2, 3), log(1, 2, 3), [View(TOPIC, ANONYMOUS, "stream", seen, **more)]) == promises
+
+
+def test_an_entry_that_a_reader_has_got_must_stay():
+    assert broken([Append(at(5, UNKNOWN), TOPIC, 9)], None, [View(TOPIC, ANONYMOUS, "stream", log(9))]) == ["loss"]
+
+
+def test_two_rules_that_arrive_together_both_hold():
+    changes = [rule(at(1), read="granted"), rule(at(1), keep=50)]
+    assert broken(changes, None, settings={("t", "read"): "granted", ("t", "keep"): 50}) == []
+    assert broken(changes, None, settings={("t", "read"): "public", ("t", "keep"): 50}) == ["rule"]
+
+
+def test_a_redis_database_may_lose_entries_only_in_a_fault_of_a_cluster():
+    effects, kill = [Append(at(5), "db1/k", 1)], [Strike("kill", "node1", 6)]
+    assert broken(effects, None, topic="db1/k") == ["loss"]
+    assert broken(effects, None, topic="db1/k", strikes=kill, size=1) == ["loss"]
+    assert broken(effects, None, topic="db1/k", strikes=kill) == []
+
+
+def test_replicas_must_agree_on_an_append_without_a_reply():
+    history = history_of([Append(at(5, UNKNOWN), TOPIC, 9)], log(9))
+    history.copies[2] = replace(history.copies[2], records={TOPIC: None})
+    assert [one.promise for one in check(history)] == ["divergence"]
+
+
+def test_a_strong_key_must_not_go_back():
+    operations = [Operation(1, 2, "SET", "7", "OK"), Operation(3, 4, "GET", None, None)]
+    assert broken([], None, registers={"db9/k": operations}) == ["linearizability"]
+
+
+def test_a_failure_names_the_promise_and_the_few_requests_that_matter():
+    limit = rule(at(1, request="PUT /t keep=1", reply="200"), keep=1)
+    lift = rule(at(5, request="PUT /t keep=0", reply="200", node="node2"), keep=0)
+    lost = Append(at(10, request="POST /t/append/k #1", reply="201"), TOPIC, 1)
+    strikes = [Strike("restart", "node3", 4, 12), Strike("kill", "node1", 60, 61)]
+    history = history_of([limit, lift, lost, *appends(2, 3)], log(2, 3), strikes=strikes)
+    assert explain(history, check(history)).splitlines() == [
+        "loss: an acknowledged entry must stay until a deletion, a PUT or the retention in force removes it",
+        "  t/k: at the end, node1 lacks 1 of 3 entries, last #1",
+        "    1.000 to   2.000 s  node1: PUT /t keep=1 -> 200",
+        "    4.000 to  12.000 s  FAULT restart node3",
+        "    5.000 to   6.000 s  node2: PUT /t keep=0 -> 200",
+        "   10.000 to  11.000 s  node1: POST /t/append/k #1 -> 201",
+    ]
+    assert "3 acknowledged entries, of which 3 (100%) are protected" in summary(history)
