@@ -1,0 +1,489 @@
+"""What a seed asks for: the nodes, and for each round its requests, readers and faults. It is a pure function of the seed.
+
+Each round has tables of its own, so that a later deletion or rule does not hide what an earlier round has lost.
+Each part of a plan names the kinds that it needs, so a plan can be shortened without changing the rest.
+"""
+
+import random
+from dataclasses import dataclass, field, replace
+
+from history.records import ADMIN_USER, ANONYMOUS, OPTIONS, table_of
+from history.schedule import FAULTS, SCARCITY, Schedule
+
+#: Of each kind of operation, the share of the seeds that turn it on. Appends over HTTP are always on.
+OPERATIONS = {
+    # Ways to append
+    "websocket": 0.4,
+    "redis": 0.4,
+    "multi": 0.3,
+    "durable-streams": 0.4,
+    "producer": 0.3,
+    "outbox": 0.15,
+    "batch": 0.4,
+    "retry": 0.4,
+    "pipeline": 0.5,
+    "large-value": 0.3,
+    "strong-header": 0.4,
+    "user-append": 0.4,
+    # What removes entries
+    "delete-entry": 0.4,
+    "trim": 0.2,
+    "put": 0.3,
+    "delete": 0.4,
+    "ttl": 0.5,
+    "short-ttl": 0.2,
+    "sliding-ttl": 0.2,
+    "own-retention": 0.2,
+    # Guards
+    "read-rule": 0.5,
+    "write-rule": 0.4,
+    "keep-rule": 0.5,
+    "keep-for-rule": 0.4,
+    "logs-rule": 0.3,
+    "consistency-rule": 0.2,
+    "spread-rule": 0.2,
+    "table-options": 0.25,
+    "minority-writes": 0.25,
+    "revocation": 0.5,
+    "accounts": 0.3,
+    "hook-change": 0.4,
+    # Readers
+    "hook": 0.3,
+    "subscriber": 0.6,
+    "anonymous": 0.5,
+    # Other tables
+    "redis-database": 0.3,
+    "plain-value": 0.4,
+    "strong-key": 0.4,
+}
+ROUNDS = ["round1", "round2", "round3"]
+#: Without it, a cluster of two nodes gets a third.
+TWO_NODES = "two-nodes"
+NAMES = [*OPERATIONS, *FAULTS, TWO_NODES, *ROUNDS]
+
+#: With four nodes, a lagging and a damaged one are no majority.
+SPREAD_SIZE = 5
+#: No rule of this table ever changes, and nothing in it is removed.
+STEADY, PLAIN, STRONG = "steady", "default", "db9"
+#: The values of each setting. A table ends with the last one in most rounds, because that one protects the most.
+RULES = {
+    "read-rule": ("read", ["public", "public", "authenticated", "owner", "admin", "granted"]),
+    "write-rule": ("write", ["owner", "authenticated", "granted", "granted", "admin"]),
+    "keep-rule": ("keep", [3, 20, 0]),
+    "keep-for-rule": ("keep_for", [2, 2, 86400, 0]),
+    "logs-rule": ("logs", ["eventual", "strong"]),
+    "consistency-rule": ("consistency", ["eventual", "strong", "strong", "ordered"]),
+    "spread-rule": ("spread", [False, True]),
+}
+OPTION_VALUES = [
+    ("table-options", "table-read", ["public", "authenticated", "granted"]),
+    ("table-options", "table-write", ["owner", "granted", "admin"]),
+    ("minority-writes", "minority-writes", ["yes", "no"]),
+]
+#: How often a setting changes in a round. Few changes protect more, and those of a storm overlap.
+STORM_CHANGES, STORM_S = 80, 0.8
+CHANGE_COUNTS = [1, 1, 1, 2, 3, STORM_CHANGES]
+#: What ends each kind of credential.
+SIGN_OUTS = {
+    "token": ["revoke"],
+    "login": ["logout", "password", "disable", "delete-account"],
+    "api-key": ["delete-api-key"],
+}
+SENDS_PER_CLIENT = 100
+IDLE_LOGS = 6
+#: No run lasts that long.
+LONG_TTL_S = 3600
+CALM_ROUND_S = 6
+
+
+@dataclass
+class Step:
+    """One request. A subject is a topic, table, user or hook, and only a batch has several."""
+
+    action: str
+    subjects: list
+    #: Rules, options, or the parameters of an append. Durations are seconds.
+    settings: dict = field(default_factory=dict)
+    padding: int = 0
+    is_strong: bool = False
+
+
+@dataclass
+class Send:
+    """Steps that go out together on one connection, to the first of `order` that accepts it."""
+
+    kinds: list
+    order: list
+    steps: list
+    protocol: str = "http"
+    user: str = ADMIN_USER
+    #: It is repeated on the next nodes while its outcome is unknown.
+    is_retried: bool = False
+
+
+@dataclass
+class Volley:
+    """Sends that begin at the same moment, each on a new connection."""
+
+    at_s: float
+    sends: list
+
+
+@dataclass
+class Reader:
+    kinds: list
+    #: "stream", "socket", "prefix" or "pages". A "witness" is a stream that must get everything.
+    how: str
+    user: str
+    order: list
+    topics: list
+
+
+@dataclass
+class Round:
+    name: str
+    topics: list
+    faults: list
+    #: By user, a key of SIGN_OUTS.
+    users: dict = field(default_factory=dict)
+    #: These are sent one by one, before the first fault of the run.
+    setup: list = field(default_factory=list)
+    #: Each client repeats its sends until the round ends.
+    clients: list = field(default_factory=list)
+    volleys: list = field(default_factory=list)
+    readers: list = field(default_factory=list)
+
+    @property
+    def seconds(self):
+        return max((fault.delay_s + fault.seconds for fault in self.faults), default=CALM_ROUND_S)
+
+    def sends(self):
+        return [send for some in [self.setup, *self.clients, *(one.sends for one in self.volleys)] for send in some]
+
+    def without(self, names):
+        def kept(parts):
+            return [part for part in parts if names.isdisjoint(part.kinds)]
+
+        return replace(
+            self,
+            faults=[fault for fault in self.faults if fault.kind not in names],
+            setup=kept(self.setup),
+            clients=list(filter(None, map(kept, self.clients))),
+            volleys=[Volley(one.at_s, kept(one.sends)) for one in self.volleys if kept(one.sends)],
+            readers=kept(self.readers),
+        )
+
+
+@dataclass
+class Plan:
+    size: int
+    is_scarce: bool
+    rounds: list
+
+    def without(self, names):
+        """Drops kinds of operations, kinds of faults, and rounds."""
+        names = set(names)
+        assert names <= set(NAMES), f"{','.join(sorted(names - set(NAMES)))} is not among {','.join(NAMES)}"
+        rounds = [one.without(names) for one in self.rounds if one.name not in names]
+        size = 3 if self.size == 2 and TWO_NODES in names else self.size
+        for one in rounds:
+            one.faults = [replace(fault, order=[*fault.order, *range(self.size, size)]) for fault in one.faults]
+        return Plan(size, self.is_scarce and SCARCITY not in names, rounds)
+
+    def names(self):
+        """All that `without` can drop."""
+        used = {name for name, is_used in [(SCARCITY, self.is_scarce), (TWO_NODES, self.size == 2)] if is_used}
+        for one in self.rounds:
+            used |= {one.name, *(fault.kind for fault in one.faults)}
+            used |= {kind for part in [*one.sends(), *one.readers] for kind in part.kinds}
+        return [name for name in NAMES if name in used]
+
+
+def plan_of(seed):
+    dice = random.Random(f"plan {seed}")
+    size = dice.choices([1, 2, 3, SPREAD_SIZE], [3, 4, 26, 7])[0]
+    schedule = Schedule(dice, size)
+    kinds = [kind for kind, share in OPERATIONS.items() if dice.random() < share]
+    bursts = [schedule.burst(is_first=name == ROUNDS[0]) for name in ROUNDS]
+    return plan_with(seed, size, kinds, bursts, SCARCITY in schedule.kinds)
+
+
+def plan_with(seed, size, kinds, bursts, is_scarce=False):
+    """A round for each burst of faults. The seed chooses only the requests and the readers."""
+    dice = random.Random(f"requests {seed}")
+    return Plan(size, is_scarce, [Author(dice, size, kinds, *one).write() for one in zip(ROUNDS, bursts)])
+
+
+class Author:
+    """Writes one round."""
+
+    def __init__(self, dice, size, kinds, name, faults):
+        self.dice, self.size, self.kinds = dice, size, kinds
+        self.tables = [f"{name}-a", f"{name}-b"]
+        if "redis-database" in kinds:
+            self.tables.append(f"db{ROUNDS.index(name) + 1}")
+        topics = [f"{table}/k{number}" for table in self.tables for number in range(dice.choice([2, 3]))]
+        self.round = Round(name, topics, faults)
+        #: A removal excuses the loss of all older entries, so only one key of each table gets any.
+        self.removable = [f"{table}/k0" for table in self.tables]
+        self.writers = []
+        #: Changes of one table's rules often arrive together, as those of a script do.
+        self.shared_moments = {table: [self.moment() for _ in range(2)] for table in self.tables}
+        self.volleys = {}
+
+    def write(self):
+        self.add_rules()
+        self.add_options()
+        self.add_users()
+        self.add_hooks()
+        self.add_removals()
+        self.add_readers()
+        self.add_clients()
+        self.add_idle_logs()
+        self.round.volleys = [Volley(at_s, sends) for at_s, sends in sorted(self.volleys.items())]
+        return self.round
+
+    # Choices
+
+    def some(self, *kinds):
+        return [kind for kind in kinds if kind in self.kinds]
+
+    def chance(self, kind, share):
+        return kind in self.kinds and self.dice.random() < share
+
+    def order(self, first=None):
+        order = self.dice.sample(range(self.size), self.size)
+        return sorted(order, key=lambda index: index != first)
+
+    def moment(self):
+        """A time, most often during a fault, and the nodes to try."""
+        since, until = 0.5, self.round.seconds
+        if self.round.faults and self.dice.random() < 0.75:
+            fault = self.dice.choice(self.round.faults)
+            since, until = fault.delay_s + fault.seconds / 4, fault.delay_s + fault.seconds * 0.9
+        return round(self.dice.uniform(since, until), 2), self.order()
+
+    def topics_in(self, table):
+        return [topic for topic in self.round.topics if table_of(topic) == table]
+
+    def kinds_for(self, subject, *kinds):
+        return [*kinds, *(["redis-database"] if subject.startswith("db") else [])]
+
+    def set_up(self, kinds, step, protocol="http"):
+        self.round.setup.append(Send(kinds, self.order(), [step], protocol))
+
+    def send_at(self, moment, kinds, steps, **more):
+        at_s, order = moment
+        self.volleys.setdefault(at_s, []).append(Send(kinds, order, steps, **more))
+
+    def values(self, choices):
+        """A first value, and then one for each change. Each differs from the one before it."""
+        values = [choices[-1] if self.dice.random() < 0.75 else self.dice.choice(choices)]
+        for _ in range(self.dice.choice(CHANGE_COUNTS)):
+            values.append(self.dice.choice([value for value in choices if value != values[-1]]))
+        return values[::-1]
+
+    def moments(self, count, table=None):
+        if count == STORM_CHANGES:
+            began = self.moment()[0]
+            return sorted((round(began + self.dice.uniform(0, STORM_S), 3), self.order()) for _ in range(count))
+        shared = self.shared_moments[table] if table and self.dice.random() < 0.6 else []
+        moments = self.dice.sample(shared, min(count, len(shared)))
+        return sorted(moments + [self.moment() for _ in range(count - len(moments))])
+
+    # Guards
+
+    def add_rules(self):
+        for table in self.tables:
+            # Only a table without rules follows the options.
+            follows_options = table == self.tables[1] and "table-options" in self.kinds
+            if not follows_options:
+                read = "authenticated" if self.chance("accounts", 0.7) else "granted"
+                self.set_up(self.kinds_for(table), Step("rule", [table], {"read": read, "write": "granted"}))
+            for kind in self.some(*RULES):
+                name, choices = RULES[kind]
+                if self.dice.random() < 0.2 or follows_options and name in ["read", "write"]:
+                    continue
+                first, *later = self.values(choices)
+                kinds = self.kinds_for(table, kind)
+                self.set_up(kinds, Step("rule", [table], {name: first}))
+                for moment, value in zip(self.moments(len(later), table), later):
+                    self.send_at(moment, kinds, [Step("rule", [table], {name: value})])
+
+    def add_options(self):
+        for kind, name, choices in OPTION_VALUES:
+            if kind in self.kinds:
+                first, *later = self.values(choices)
+                # All rounds share the options, so the first value can't be a part of the setup.
+                for moment, value in zip([(0, self.order()), *self.moments(len(later))], [first, *later]):
+                    self.send_at(moment, [kind], [Step("option", [OPTIONS], {name: value})], protocol="redis")
+
+    def add_users(self):
+        credentials = ["token"] * 2 * ("revocation" in self.kinds) + ["login", "api-key"] * ("accounts" in self.kinds)
+        for credential in credentials:
+            kind = "revocation" if credential == "token" else "accounts"
+            user = self.add_user(credential)
+            self.sign_out(kind, user)
+            self.add_readers_of([kind], user, ["stream", "stream", "socket", "prefix", "pages"])
+        for _ in range(2 * ("user-append" in self.kinds)):
+            self.writers.append(self.add_user("token"))
+        if self.writers and "revocation" in self.kinds:
+            self.sign_out("revocation", self.writers[0])
+
+    def add_user(self, credential):
+        user = f"{self.round.name}-user{len(self.round.users) + 1}"
+        self.round.users[user] = credential
+        return user
+
+    def sign_out(self, kind, user):
+        action = self.dice.choice(SIGN_OUTS[self.round.users[user]])
+        self.send_at(self.moment(), [kind], [Step(action, [user])])
+
+    def add_hooks(self):
+        kinds = self.some("hook", "hook-change")[:1]
+        for table in self.tables[:2] if kinds else []:
+            self.set_up(kinds, Step("put-hook", [f"hook-{table}"], {"table": table}))
+            if "hook-change" in self.kinds:
+                for moment in self.moments(self.dice.choice([1, 1, 2, 3])):
+                    step = Step(self.dice.choice(["put-hook", "delete-hook"]), [f"hook-{table}"], {"table": table})
+                    self.send_at(moment, ["hook-change"], [step])
+
+    # Removals
+
+    def add_removals(self):
+        for topic in self.removable:
+            for kind in self.some("put", "delete", "trim", "short-ttl", "own-retention"):
+                for moment in self.moments(self.dice.choice([0, 1, 1, 2])):
+                    self.add_removal(kind, topic, moment)
+        for topic in self.round.topics:
+            if self.chance("sliding-ttl", 0.5):
+                step = Step("create-log", [topic], {"ttl": self.dice.choice([100, LONG_TTL_S])})
+                self.set_up(self.kinds_for(topic, "sliding-ttl"), step)
+
+    def add_removal(self, kind, topic, moment):
+        kinds = self.kinds_for(topic, kind)
+        if kind == "trim":
+            self.send_at(moment, kinds, [Step("trim", [topic], {"keep": 5})], protocol="redis")
+        elif kind == "short-ttl":
+            self.send_at(moment, kinds, [Step("append", [topic], {"ttl": 1})])
+        elif kind == "own-retention":
+            name, limit = self.dice.choice([("keep", 4), ("keep_for", 2)])
+            self.send_at(moment, kinds, [Step("append", [topic], {name: limit})])
+            lifted = (round(moment[0] + 1, 2), self.order())
+            self.send_at(lifted, kinds, [Step("append", [topic], {name: 0})])
+        else:
+            self.add_overwrite(kinds, topic, moment)
+
+    def add_overwrite(self, kinds, topic, moment):
+        protocol = self.dice.choice(["http", *self.some("websocket", "redis")])
+        actions = {"put": ["put", "put", "store"], "delete": ["delete", "delete", "delete-log", "delete-prefix"]}
+        action = self.dice.choice(actions[kinds[0]]) if protocol == "http" else kinds[0]
+        steps = [Step(action, [topic], padding=self.padding(0.5))]
+        kinds = [*kinds, *self.some(protocol), *(["large-value"] if steps[0].padding > 2000 else [])]
+        if self.chance("pipeline", 0.7):
+            # Nobody can append to a key that holds a value.
+            steps += [Step("delete", [topic])] * (kinds[0] == "put" and self.dice.random() < 0.7)
+            steps = [Step("append", [topic]), *steps, Step("append", [topic]), Step("append", [topic])]
+            kinds.append("pipeline")
+        self.send_at(moment, kinds, steps, protocol=protocol)
+
+    # Readers
+
+    def add_readers(self):
+        if "subscriber" in self.kinds:
+            for table in self.tables:
+                kinds = self.kinds_for(table, "subscriber")
+                self.round.readers.append(Reader(kinds, "witness", ADMIN_USER, self.order(), self.topics_in(table)))
+            self.add_readers_of(["subscriber"], self.add_user("token"), ["stream", "socket", "pages"])
+        for kind in self.some("anonymous", "read-rule", "table-options")[:1]:
+            for table in self.tables[:2]:
+                self.add_readers_of([kind], ANONYMOUS, ["stream", "pages", "pages"], table)
+
+    def add_readers_of(self, kinds, user, ways, table=None):
+        """One on each node, because any of them may be the one that is behind."""
+        topics = self.topics_in(table or self.dice.choice(self.tables[:2]))
+        for index in range(self.size):
+            self.round.readers.append(Reader(kinds, self.dice.choice(ways), user, [index], topics))
+
+    # The steady load
+
+    def add_clients(self):
+        if "producer" in self.kinds:
+            self.set_up(["producer"], Step("append", [f"{STEADY}/{self.round.name}"]))
+        # A client of one node meets it in every state. The last client roams.
+        for index in [*range(self.size), None]:
+            self.round.clients.append([self.client_send(index) for _ in range(SENDS_PER_CLIENT)])
+        if "outbox" in self.kinds:
+            steps = [Step("append", [self.dice.choice(self.round.topics[:4])]) for _ in range(SENDS_PER_CLIENT)]
+            self.round.clients.append([Send(["outbox"], [0], [step], "outbox") for step in steps])
+        for index in range(self.size):
+            sends = [self.other_send(index, kind) for _ in range(20) for kind in self.some("plain-value", "strong-key")]
+            self.round.clients += [sends] if sends else []
+
+    def add_idle_logs(self):
+        """All rounds share them. A busy log soon shows a node what it lacks, and an idle one does not."""
+        for number in range(IDLE_LOGS):
+            step = Step("append", [f"{STEADY}/idle{number}"], {"ttl": LONG_TTL_S} if "ttl" in self.kinds else {})
+            self.set_up(self.some("ttl"), step)
+            if self.dice.random() < 0.5:
+                self.send_at((round(self.dice.uniform(0, 1.5), 2), self.order()), self.some("ttl"), [step])
+
+    def padding(self, share_of_large=0.05):
+        return 60_000 if self.chance("large-value", share_of_large) else self.dice.choice([0, 0, 200, 2000])
+
+    def client_send(self, index):
+        topic = self.dice.choice(self.round.topics)
+        step = Step("append", [topic], padding=self.padding())
+        send = Send(self.kinds_for(topic), [index] if index is not None else self.order(), [step])
+        if step.padding > 2000:
+            send.kinds.append("large-value")
+        if self.chance("delete-entry", 0.03):
+            step.action, send.protocol = "delete-entry", self.dice.choice(["http", *self.some("redis")])
+            send.kinds += ["delete-entry", *self.some(send.protocol)]
+        elif self.chance("sliding-ttl", 0.1):
+            step.action, step.is_strong = "renew", "strong-header" in self.kinds
+            send.kinds += self.some("sliding-ttl", "strong-header")
+        else:
+            self.choose_append(send, step)
+        return send
+
+    def choose_append(self, send, step):
+        ways = ["websocket", "redis", "multi", "durable-streams", "producer", "batch", "retry", "user-append"]
+        way = self.dice.choice(["http", "http", *self.some(*ways)])
+        send.kinds += self.some(way)
+        if way in ["websocket", "redis", "multi"]:
+            send.protocol = way
+        elif way == "durable-streams":
+            step.action = "stream-append"
+        elif way == "producer":
+            step.action, step.subjects = "produce", [f"{STEADY}/{self.round.name}"]
+        elif way == "batch":
+            step.action, step.subjects = "batch", self.topics_in(table_of(step.subjects[0]))
+        elif way == "user-append":
+            send.user = self.dice.choice(self.writers)
+        if way in ["retry", "producer"] or way == "batch" and self.chance("retry", 0.5):
+            send.is_retried, send.order = True, self.order(send.order[0])
+            send.kinds += self.some("retry") if way == "batch" else []
+        if step.action in ["append", "batch"] and send.protocol in ["http", "websocket"] and self.chance("ttl", 0.3):
+            step.settings = {"ttl": LONG_TTL_S}
+            send.kinds.append("ttl")
+        if send.protocol == "http" and way != "producer" and self.chance("strong-header", 0.5):
+            step.is_strong = True
+            send.kinds.append("strong-header")
+        if way == "multi":
+            send.steps *= 2
+        elif not send.is_retried and self.chance("pipeline", 0.15):
+            send.steps *= self.dice.choice([2, 4])
+            send.kinds.append("pipeline")
+
+    def other_send(self, index, kind):
+        if kind == "strong-key":
+            verb = self.dice.choices(["GET", "INCRBY", "SET", "GETSET", "DEL", "SETNX"], [8, 8, 2, 1, 1, 1])[0]
+            protocol = self.dice.choice(["http", "redis"]) if verb in ["GET", "SET"] else "redis"
+            step = Step("register", [f"{STRONG}/{self.dice.randrange(3)}"], {"verb": verb})
+            return Send([kind], [index], [step], protocol)
+        topic = f"{PLAIN}/{self.round.name}-{self.dice.randrange(12)}"
+        actions = self.dice.choices(["put", "delete"], [4, 1], k=3 if self.chance("pipeline", 0.3) else 1)
+        protocol = self.dice.choice(["http", *self.some("redis", "websocket")])
+        kinds = [kind, *self.some(protocol), *(["pipeline"] if actions[1:] else [])]
+        return Send(kinds, [index], [Step(action, [topic]) for action in actions], protocol)
