@@ -12,11 +12,13 @@ CLONE_FS = 0x200
 CLONE_NEWNS = 0x20000
 CLONE_NEWNET = 0x40000000
 
-SET_UP = """
+#: The address at which the members reach the test.
+HUB_HOST = "10.66.0.100"
+SET_UP = f"""
     mount --make-rprivate /
     ip link set lo up
     ip link add hub type bridge
-    ip addr add 10.66.0.100/24 dev hub
+    ip addr add {HUB_HOST}/24 dev hub
     ip link set hub address 02:00:00:00:00:01 up
 """
 

@@ -1,0 +1,167 @@
+"""Records what subscribers, readers of pages and hooks get, and what the nodes hold at the end."""
+
+import itertools
+import json
+import re
+import socket
+from contextlib import closing, suppress
+
+from harness.http1 import Connection, encode_request
+from harness.members import LONG_TIMEOUT_S
+from harness.resp import Refusal
+from harness.strong import EVENTUAL
+from harness.subscribers import UPGRADE, EventReader, Socket
+from history.plan import RULES
+from history.records import OPTIONS, Change, Copy, Seen, View, table_of
+
+SECONDS_BY_UNIT = {"d": 86400, "h": 3600, "m": 60, "s": 1}
+PAGE_TIMEOUT_S = 3
+
+
+def number_in(value):
+    return int(value["n"])
+
+
+class Follower:
+    """Each call of `step` lasts until the stream ends, or reads one page."""
+
+    def __init__(self, reader, workload):
+        self.reader, self.run = reader, workload.run
+        self.token = workload.credentials[reader.user].token
+        self.nodes = itertools.cycle(workload.nodes[index] for index in reader.order)
+        self.topics = itertools.cycle(reader.topics)
+        self.source = f"{reader.how} on {'any node' if reader.order[1:] else workload.nodes[reader.order[0]].name}"
+        self.views, self.gaps, self.last_id = {}, set(), None
+        self.connection, self.is_stopped = None, False
+        if reader.how in ["stream", "witness"]:
+            self.begin_views()
+
+    def step(self):
+        with suppress(OSError), closing(Connection(next(self.nodes), LONG_TIMEOUT_S)) as self.connection:
+            if not self.is_stopped:
+                {"pages": self.read_page, "socket": self.read_socket}.get(self.reader.how, self.read_stream)()
+
+    def stop(self):
+        self.is_stopped = True
+        if connection := self.connection:
+            with suppress(OSError):
+                connection.socket.shutdown(socket.SHUT_RDWR)
+
+    def begin_views(self):
+        how, user = self.reader.how, self.reader.user
+        self.views = {
+            topic: View(topic, user, self.source, is_exact=how != "prefix", is_complete=how == "witness")
+            for topic in self.reader.topics
+        }
+        self.run.history.views += self.views.values()
+
+    def read_page(self):
+        topic = next(self.topics)
+        reply = self.connection.request("GET", path_of(topic, "entries") + "?limit=8", None, self.token, EVENTUAL)
+        if reply.status == 200:
+            seen = [Seen(number_in(one["value"]), one["offset"], self.run.now()) for one in reply.json["entries"]]
+            self.run.history.views.append(View(topic, self.reader.user, self.source, seen[::-1]))
+
+    def open(self, query, headers):
+        self.connection.send(encode_request("GET", f"/subscribe?{query}", None, self.token, headers))
+        return self.connection.head()
+
+    def named_topics(self, start):
+        return "".join(f"topic={topic}&" for topic in self.reader.topics) + f"from={start}"
+
+    def read_stream(self):
+        """It resumes as a browser does."""
+        is_prefix = self.reader.how == "prefix"
+        query = f"topic={table_of(self.reader.topics[0])}/*" if is_prefix else self.named_topics("start")
+        head = self.open(query, [f"Last-Event-ID: {self.last_id}"] if self.last_id else [])
+        if head.status != 200:
+            return
+        if not self.views:
+            self.begin_views()
+        events = EventReader(self.connection.lines(head), self.last_id, timeout=float("inf"))
+        try:
+            for name, data in iter(events.message, None):
+                self.take({"event": name, **(json.loads(data) if data.startswith("{") else {})})
+        finally:
+            self.last_id = events.id
+
+    def read_socket(self):
+        if self.open(self.named_topics(-3), UPGRADE).status == 101:
+            self.begin_views()
+            while isinstance(event := Socket.receive(self.connection), dict):
+                self.take(event)
+
+    def take(self, event):
+        topic = "key" in event and f"{event['table']}/{event['key']}"
+        if event["event"] == "Appended":
+            seen = Seen(number_in(event["value"]), event["offset"], self.run.now(), topic in self.gaps)
+            self.views[topic].seen.append(seen)
+            self.gaps.discard(topic)
+        elif topic and event["event"] != "following":
+            self.gaps.add(topic)
+
+
+def hook_views(posts, run):
+    views = {}
+    for post in posts:
+        if (event := post.json)["event"] == "Appended":
+            topic, url = f"{event['table']}/{event['key']}", f"http://{post.headers['host']}{post.path}"
+            view = View(topic, post.path.split("/")[1], f"a webhook to {post.path}", url=url, is_exact=False)
+            seen = Seen(number_in(event["value"]), event["offset"], run.time_of_date(post.at))
+            views.setdefault((topic, url), view).seen.append(seen)
+    return list(views.values())
+
+
+def path_of(topic, route):
+    return "/" + topic.replace("/", f"/{route}/")
+
+
+class Inspector:
+    """Reads one node's copy of all that the history has touched. It raises OSError if the node can't tell now."""
+
+    def __init__(self, node, workload):
+        self.node, self.workload, self.history = node, workload, workload.history
+
+    def read(self, stage):
+        changes = [one for one in self.history.effects if isinstance(one, Change) and "/" not in one.subject]
+        topics = {one.topic for one in self.history.effects if not isinstance(one, Change)} | {*self.history.registers}
+        with closing(Connection(self.node, LONG_TIMEOUT_S)) as self.connection:
+            records = {topic: self.record(topic) for topic in sorted(topics)}
+            settings = {place: self.setting(*place) for place in sorted({(one.subject, one.name) for one in changes})}
+        return Copy(self.node.name, stage, self.workload.run.now(), records, settings)
+
+    def get(self, path, missing=(404,), token=None):
+        reply = self.connection.request("GET", path, None, token or self.workload.admin_token, EVENTUAL)
+        if reply.status != 200 and reply.status not in missing:
+            raise ConnectionError(f"{self.node.name} answers {path} with {reply}")
+        return reply.json if reply.status == 200 else None
+
+    def record(self, topic):
+        record = self.get(path_of(topic, "key"))
+        if not record or record.get("type") != "log":
+            return record and int(record["value"])
+        entries, before = [], ""
+        while page := self.get(path_of(topic, "entries") + "?limit=1000" + before):
+            entries += page["entries"]
+            if not page["more"]:
+                break
+            before = f"&before={entries[-1]['offset']}"
+        now = self.workload.run.now()
+        return [Seen(number_in(one["value"]), one["offset"], now) for one in reversed(entries)]
+
+    def setting(self, subject, name):
+        if subject == OPTIONS:
+            try:
+                return self.node.redis("CONFIG", "GET", name)[1]
+            except Refusal as refusal:
+                raise ConnectionError(f"{self.node.name} answers CONFIG GET with {refusal}") from None
+        if name == "url":
+            return (self.get(f"/hooks/{subject}") or {}).get("url")
+        if name == "signed_in":
+            return self.get("/hooks", [401, 403], self.workload.credentials[subject].token) is not None
+        assert name in [rule for rule, _ in RULES.values()], name
+        rules = self.get(f"/{subject}", missing=())
+        if name == "keep_for":
+            parts = re.findall(r"(\d+)([dhms])", rules.get(name, ""))
+            return sum(int(count) * SECONDS_BY_UNIT[unit] for count, unit in parts)
+        return rules.get(name, 0 if name == "keep" else None)

@@ -1,0 +1,260 @@
+"""Plays a plan on real nodes with the real NATS, and returns the history. It needs root."""
+
+import itertools
+import os
+import shutil
+import subprocess
+import threading
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from harness import scarcity
+from harness.machine import engine, need
+from harness.members import Member, await_replication
+from harness.network import HUB_HOST, has_network, private_network
+from harness.node import binary
+from harness.postgres import Postgres
+from harness.receiver import Receiver
+from harness.subscribers import SIGNING_KEY
+from history.checker import check, contents, differences
+from history.faults import Cluster, DoesNotHeal, is_ready
+from history.machines import StatusWatcher, status_of
+from history.plan import PLAIN, SPREAD_SIZE, STRONG, Send, Step
+from history.readers import Follower, Inspector, hook_views
+from history.records import Append, Outcome, Strike, table_of
+from history.schedule import POWER_CUTS, SCARCITY
+from history.threads import Run
+from history.workload import VOLLEY_TIMEOUT_S, Client, Workload
+
+#: All clients together send about this many times a second, however many nodes there are.
+SENDS_PER_S = 150
+PROBE_PAUSE_S, READER_PAUSE_S = 0.25, 0.15
+#: After its faults, a round waits this long for all nodes. A cluster that still recovers is a good target for the next.
+RECOVERY_S = 8
+#: The replicas get this long to become equal after the clients have stopped.
+CONVERGENCE_S = 30
+#: Equal copies that break a promise are believed once they have not changed for this long.
+REST_S = 3
+
+
+def record(plan, home):
+    """The logs stay in `home`. So do the nodes' files, if a promise is broken."""
+    # The members' numbers begin at 1, so each run needs a new network.
+    with private_network(), ExitStack() as stack:
+        need(has_network(), "network namespaces")
+        nodes, outbox_url = make_nodes(plan, home, stack)
+        receiver = stack.enter_context(Receiver(host=HUB_HOST))
+        run = Run(plan.size)
+        workload = Workload(nodes, run, receiver.url, outbox_url)
+        try:
+            Performance(plan, nodes, workload).play()
+        except AssertionError as error:
+            run.history.breakdown = str(error)
+            keep_statuses(nodes)
+            if isinstance(error, DoesNotHeal):
+                read_ready_nodes(workload)
+        run.history.views += hook_views(receiver.posts[:], run)
+        if check(run.history):
+            keep_files(nodes, home)
+        return run.history
+
+
+def make_nodes(plan, home, stack):
+    names, environment = plan.names(), {"JWT_SECRET": SIGNING_KEY}
+    if "outbox" in names:
+        postgres = stack.enter_context(Postgres())
+        environment["OUTBOX_URL"] = postgres.url(postgres.new_database())
+        subprocess.run([binary(), "migrate"], env=environment, check=True, stdout=subprocess.DEVNULL)
+    command = [binary(), "--engine", engine(), *(["--replicas", "3"] if plan.size == SPREAD_SIZE else [])]
+    command += scarcity.options(bandwidth=None) if plan.is_scarce else ["--test-routes"]
+    disk_kind = "ext4" if POWER_CUTS & set(names) else "tmpfs"
+    nodes = [Member(number, command, home, True, disk_kind) for number in range(1, plan.size + 1)]
+    for node in nodes:
+        node.environment |= environment
+        stack.callback(need(node.disk, "root, to mount disks").unmount)
+        stack.callback(node.kill)
+    return nodes, environment.get("OUTBOX_URL")
+
+
+def keep_statuses(nodes):
+    for node in nodes:
+        Path(node.log_path).with_suffix(".status").write_text(status_of(node) or "no answer\n")
+
+
+def read_ready_nodes(workload):
+    """A loss still shows in the logs that have been idle for a while. The others may differ by their newest entries."""
+    history, idle_since = workload.history, workload.run.now() - CONVERGENCE_S
+    busy = {one.topic for one in history.effects if isinstance(one, Append) and one.call.ended > idle_since}
+    for node in filter(is_ready, workload.nodes):
+        with suppress(OSError):
+            copy = Inspector(node, workload).read("after the breakdown")
+            copy.records = {topic: record for topic, record in copy.records.items() if topic not in busy}
+            history.copies.append(copy)
+
+
+def keep_files(nodes, home):
+    """The disks end with the run."""
+    for node in nodes:
+        node.kill()
+    for node in nodes:
+        with suppress(OSError):
+            shutil.copytree(node.directory, os.path.join(home, node.name))
+
+
+class Performance:
+    def __init__(self, plan, nodes, workload):
+        self.plan, self.nodes, self.workload = plan, nodes, workload
+        self.run, self.history = workload.run, workload.history
+        self.cluster = Cluster(nodes, workload, self.run)
+
+    def play(self):
+        if self.plan.is_scarce:
+            self.history.strikes.append(Strike(SCARCITY, "on all nodes", 0))
+        with self.cluster.supervised():
+            self.cluster.start(1 if "grow" in self.plan.names() else self.plan.size)
+            self.set_up()
+            witnesses = [one for each in self.plan.rounds for one in each.readers if one.how == "witness"]
+            with self.following(witnesses):
+                with self.probing():
+                    for one in self.plan.rounds:
+                        self.play_round(one)
+                    self.cluster.await_whole()
+                if self.workload.outbox_url:
+                    self.workload.await_outbox()
+                self.note_late_heartbeats()
+                self.read_copies("at the end")
+            self.cluster.restart_all()
+            self.read_copies("after a restart")
+
+    def set_up(self):
+        rules = [(STRONG, {"consistency": "strong"})] if "strong-key" in self.plan.names() else []
+        if self.plan.size == SPREAD_SIZE:
+            rules += [(STRONG, {"spread": True}), (PLAIN, {"spread": True})]
+        sends = [Send([], [0], [Step("rule", [table], settings)]) for table, settings in rules]
+        for one in self.plan.rounds:
+            for user, credential in one.users.items():
+                self.workload.add_user(user, credential, sorted(set(map(table_of, one.topics))))
+        with closing(Client(self.workload, VOLLEY_TIMEOUT_S)) as client:
+            for send in sends:
+                self.run.wait(lambda: client.perform(send) is Outcome.ACKNOWLEDGED, f"{send.steps} is refused")
+            for send in [send for one in self.plan.rounds for send in one.setup]:
+                # A rule that this version lacks is refused.
+                self.run.wait(lambda: client.perform(send) not in [None, Outcome.UNKNOWN], f"{send.steps} fails")
+        if self.cluster.members[1:]:
+            await_replication(self.cluster.members)
+
+    def note_late_heartbeats(self):
+        """On a busy machine a node can count as dead, which is a fault that no plan has asked for."""
+        if not self.history.strikes and any("member dead" in node.log() for node in self.nodes):
+            self.history.strikes.append(Strike("late heartbeats", "at some time", 0))
+
+    # The load
+
+    def play_round(self, one):
+        self.run.say(one.name)
+        readers = [reader for reader in one.readers if reader.how != "witness"]
+        pause_s = len(one.clients) / SENDS_PER_S
+        with self.following(readers), self.sending(one.clients, pause_s), self.cluster.prepared_for(one.faults):
+            threads = [self.run.spawn(self.cluster.strike, fault) for fault in one.faults]
+            began = self.run.now()
+            try:
+                for volley in one.volleys:
+                    self.run.pause(began + volley.at_s - self.run.now())
+                    threads += self.fire(volley)
+                self.run.pause(began + one.seconds - self.run.now())
+            finally:
+                self.run.join(threads)
+            with suppress(AssertionError):
+                self.cluster.await_service(RECOVERY_S)
+            self.run.pause(0.5)
+        # Later starts and copies then have a snapshot to begin with.
+        self.cluster.take_snapshot(self.nodes[self.plan.rounds.index(one) % self.plan.size])
+
+    def fire(self, volley):
+        all_connected = threading.Barrier(len(volley.sends), timeout=0.2)
+
+        def await_others():
+            with suppress(threading.BrokenBarrierError):
+                all_connected.wait()
+
+        def perform(send):
+            with closing(Client(self.workload, VOLLEY_TIMEOUT_S)) as client:
+                client.perform(send, await_others)
+
+        return [self.run.spawn(perform, send) for send in volley.sends]
+
+    def sending(self, lists, pause_s):
+        with ExitStack() as stack:
+
+            def task(sends):
+                client, endless = stack.enter_context(closing(Client(self.workload))), itertools.cycle(sends)
+                return lambda: client.perform(next(endless)), pause_s
+
+            stack.enter_context(self.run.repeating(list(map(task, lists))))
+            return stack.pop_all()
+
+    def probing(self):
+        with ExitStack() as stack:
+            probes = [[self.workload.probe(index)] for index in range(self.plan.size)]
+            stack.enter_context(self.sending(probes, PROBE_PAUSE_S))
+            stack.enter_context(
+                self.run.repeating([(StatusWatcher(node, self.workload).step, 1) for node in self.nodes])
+            )
+            return stack.pop_all()
+
+    def following(self, readers):
+        followers = [Follower(reader, self.workload) for reader in readers]
+
+        def stop():
+            for follower in followers:
+                follower.stop()
+
+        return self.run.repeating([(follower.step, READER_PAUSE_S) for follower in followers], stop)
+
+    # The end
+
+    def read_copies(self, stage):
+        """A node's copy and a subscriber may lag for a moment, so it looks again while the copies may still be mended."""
+        self.workload.read_registers()
+        earlier = self.history.copies
+        is_lost = earlier and check(self.history)
+        end, copies, changed_at = self.run.now() + (REST_S if is_lost else CONVERGENCE_S), None, None
+        while True:
+            former, copies = copies, self.read_all(stage)
+            if not former or not are_same(former[0], copies[0]) or any(differences(copies)):
+                changed_at = self.run.now()
+            promises = {one.promise for one in check(replace(self.history, copies=earlier + copies))}
+            is_at_rest = self.run.now() > changed_at + REST_S and not self.has_late_witness(copies[0])
+            if not promises or is_at_rest or self.run.now() > end:
+                break
+            self.run.pause(1)
+        self.history.copies = earlier + copies
+        self.run.say(f"the copies {stage} are read")
+
+    def read_all(self, stage):
+        errors = []
+
+        def copies():
+            try:
+                return [Inspector(node, self.workload).read(stage) for node in self.nodes]
+            except OSError as error:
+                errors.append(error)
+
+        try:
+            return self.run.wait(copies, "", pause_s=1)
+        except AssertionError:
+            self.run.pause(0)
+            raise AssertionError(f"{stage}, a copy can't be read: {errors[-1]}") from None
+
+    def has_late_witness(self, copy):
+        for view in self.history.views:
+            log = copy.records.get(view.topic)
+            if view.is_complete and isinstance(log, list) and log:
+                if not view.seen or view.seen[-1].offset < log[-1].offset:
+                    return True
+        return False
+
+
+def are_same(one, other):
+    return all(contents(record) == contents(other.records[topic]) for topic, record in one.records.items())

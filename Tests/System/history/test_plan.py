@@ -1,0 +1,77 @@
+"""Plans depend only on their seeds, can be shortened, and use each route that writes."""
+
+import json
+import os
+import subprocess
+import sys
+from zlib import crc32
+
+from harness import TOP
+from history.plan import NAMES, plan_of
+from history.protocols import ROUTES
+from history.shortening import needless
+
+SEEDS = range(1, 121)
+#: The routes that can change something, and why no plan uses them.
+LEFT_OUT = {
+    "it only reads": ["POST /{table}/keys"],
+    "it stores nothing": ["POST /{table}/publish/{key}", "DELETE /admin/connections/{address}"],
+    "it is another path to a route that is used": [
+        "PUT /key/{key}",
+        "DELETE /key/{key}",
+        "POST /",
+        "DELETE /admin/hooks/{id}",
+    ],
+    "it changes a value in place, and refuses a log": ["PATCH /{table}/key/{key}", "PATCH /key/{key}"],
+    "a private space has one user, and no rules": ["PUT /v1/kv/{key}", "DELETE /v1/kv/{key}"],
+    "it gives access, and takes none": [
+        "POST /auth/{user}",
+        "POST /signup",
+        "POST /login",
+        "POST /token/refresh",
+        "POST /apikeys",
+    ],
+    "it only makes a hook send less": ["POST /hooks/{name}"],
+    "files are no records: see cluster/copies.py": ["PUT /file/{path}", "DELETE /file/{path}"],
+    "the faults use it": ["POST /admin/snapshot", "POST /cluster/join"],
+    "only nodes send it": ["POST /cluster/file"],
+    "it brings back what was deleted, on purpose": ["POST /admin/restore"],
+}
+
+
+def test_each_route_that_writes_is_in_a_plan_or_named_as_left_out():
+    """openapi.json is made from the route table."""
+    with open(TOP + "/docs/reference/openapi.json") as file:
+        paths = json.load(file)["paths"]
+    methods = ["put", "post", "patch", "delete"]
+    writing = {f"{method.upper()} {path}" for path in paths for method in methods if method in paths[path]}
+    sends = [send for seed in SEEDS for one in plan_of(seed).rounds for send in one.sends() if send.protocol == "http"]
+    used = {ROUTES[step.action] for send in sends for step in send.steps if step.action != "register"}
+    left_out = {route for routes in LEFT_OUT.values() for route in routes}
+    assert writing - used == left_out, "add the route to history/plan.py and protocols.py, or to LEFT_OUT"
+
+
+def test_the_seeds_turn_on_each_operation_and_fault():
+    assert {name for seed in SEEDS for name in plan_of(seed).names()} == set(NAMES)
+
+
+def test_a_seed_gives_the_same_plan_in_another_process():
+    script = (
+        "import zlib; from history.plan import plan_of\nfor seed in range(9): print(zlib.crc32(b'%a' % plan_of(seed)))"
+    )
+    environment = os.environ | {"PYTHONPATH": TOP + "/Tests/System", "PYTHONHASHSEED": "77"}
+    theirs = subprocess.run([sys.executable, "-c", script], env=environment, capture_output=True, check=True).stdout
+    ours = [crc32(b"%a" % plan_of(seed)) for seed in range(9)]
+    assert (list(map(int, theirs.split())), len(set(ours))) == (ours, 9)
+
+
+def test_dropping_a_kind_leaves_the_other_requests_as_they_were():
+    plan = next(plan for plan in map(plan_of, SEEDS) if {"batch", "revocation"} <= set(plan.names()))
+    shorter = plan.without(["batch", "round2"])
+    assert set(plan.names()) - set(shorter.names()) >= {"batch", "round2"}
+    assert shorter.rounds[1].sends() == [send for send in plan.rounds[2].sends() if "batch" not in send.kinds]
+
+
+def test_shortening_keeps_only_what_the_failure_needs():
+    needed = {"round2", "freeze", "revocation", "batch"}
+    assert set(NAMES) - set(needless(NAMES, needed.isdisjoint)) == needed

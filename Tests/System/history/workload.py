@@ -1,0 +1,240 @@
+"""Sends the requests of a plan, and records them with their replies."""
+
+import itertools
+import threading
+import time
+from collections import Counter, defaultdict, deque
+from contextlib import closing, suppress
+from dataclasses import replace
+
+from harness.members import eventually
+from harness.postgres import Session
+from harness.subscribers import make_token
+from history.linearizable import NEVER, Operation
+from history.plan import SIGN_OUTS, STEADY, STRONG, Send, Step
+from history.protocols import CLIENTS, USER_SECRET, Answer, Credential, Job
+from history.records import (
+    ADMIN_USER,
+    ANONYMOUS,
+    Append,
+    Call,
+    Change,
+    EntryDeletion,
+    Expiry,
+    Outcome,
+    Trim,
+    Write,
+    table_of,
+)
+
+#: A client soon tries again. A volley waits until its node gives the request up, because its outcome matters more.
+CLIENT_TIMEOUT_S, VOLLEY_TIMEOUT_S = 3, 15
+#: It outlasts any wrong clock.
+TOKEN_S = 86400
+#: The search for an order stays short, and no later write hides a loss, because the strong keys are soon left alone.
+REGISTER_OPERATIONS_MAX, REGISTER_UNKNOWNS_MAX = 100, 6
+APPENDS = ["append", "batch", "stream-append", "produce"]
+
+
+class Workload:
+    """What all clients share."""
+
+    def __init__(self, nodes, run, hooks_url, outbox_url):
+        self.nodes, self.run, self.history = nodes, run, run.history
+        self.hooks_url, self.outbox_url = hooks_url, outbox_url
+        self.credentials = {ADMIN_USER: Credential(make_token("admin", TOKEN_S, needletail="admin"))}
+        self.credentials[ANONYMOUS] = Credential(None)
+        self.numbers = itertools.count(1)
+        #: When each node has last acknowledged an append, and how many all have.
+        self.acknowledged_at, self.append_count = {node.name: 0 for node in nodes}, 0
+        #: By topic and protocol, the numbers and places of the newest entries.
+        self._recent = defaultdict(lambda: deque(maxlen=5))
+        self._register_counts, self._generation = Counter(), 0
+        self._lock = threading.Lock()
+
+    @property
+    def admin_token(self):
+        return self.credentials[ADMIN_USER].token
+
+    def add_user(self, user, credential, tables):
+        self.history.roles[user] = "granted" if credential == "token" else "account"
+        if credential == "token":
+            topics = [f"{table}/*" for table in tables]
+            self.credentials[user] = Credential(make_token(user, TOKEN_S, read=topics, write=topics))
+            return
+        login = self.insist("POST", f"/auth/{user}", {"secret": USER_SECRET})["token"]
+        self.credentials[user] = Credential(login, login)
+        if credential == "api-key":
+            key = self.insist("POST", "/apikeys", {"name": "reader"}, login)
+            self.credentials[user] = Credential(key["key"], login, key["id"])
+
+    def insist(self, *request):
+        """A request that is no part of the history."""
+
+        def reply():
+            answer = self.nodes[0].request(*request)
+            return answer.status < 300 and answer
+
+        return eventually(reply, f"{request[:2]} is refused").json
+
+    def probe(self, index):
+        """An append that no rule can refuse."""
+        return Send([], [index], [Step("append", [f"{STEADY}/{self.nodes[index].name}"])])
+
+    def job_for(self, step, send):
+        """None if there is nothing to do."""
+        job = Job(step, next(self.numbers), is_retried=send.is_retried)
+        if step.action == "put-hook":
+            job.url = f"{self.hooks_url}/{job.subject}/{job.number}"
+        elif step.action == "delete-entry":
+            with self._lock:
+                recent = self._recent[job.subject, send.protocol]
+                job.entry = recent.popleft() if recent else None
+            return job.entry and job
+        elif step.action == "register":
+            action = {"GET": "get", "SET": "put"}[step.settings["verb"]] if send.protocol == "http" else "register"
+            job.step = replace(step, action=action, subjects=[f"{job.subject}-{self._generation}"])
+        return job
+
+    def record(self, job, subject, call, answer, protocol):
+        with self._lock:
+            if table_of(subject) == STRONG and "verb" in job.step.settings:
+                self._record_register(job, call, answer)
+                return
+            self.history.effects += effects_of(job, subject, call, answer, is_deferred=protocol == "outbox")
+            if job.step.action in APPENDS and call.is_acknowledged and protocol != "outbox":
+                self.acknowledged_at[call.node] = call.ended
+                self.append_count += 1
+                if answer.offset:
+                    self._recent[subject, "http"].append((job.number, answer.offset))
+                elif answer.result and is_unique(answer.result):
+                    self._recent[subject, "redis"].append((job.number, answer.result))
+
+    def _record_register(self, job, call, answer):
+        verb = job.step.settings["verb"]
+        if call.is_refused or verb == "GET" and not call.is_acknowledged:
+            return
+        argument = None if verb in ["GET", "DEL"] else str(job.number)
+        operation = Operation(call.began, call.done_at, verb, argument, answer.result)
+        self.history.registers.setdefault(job.subject, []).append(operation)
+        self._register_counts[operation.ended == NEVER] += 1
+        if (
+            self._register_counts[False] >= REGISTER_OPERATIONS_MAX
+            or self._register_counts[True] >= REGISTER_UNKNOWNS_MAX
+        ):
+            self._register_counts.clear()
+            self._generation += 1
+
+    def read_registers(self):
+        """A strong read of each key on each node ends its history."""
+        for index, node in enumerate(self.nodes):
+            with closing(Client(self, VOLLEY_TIMEOUT_S)) as client:
+                for topic in list(self.history.registers):
+                    send = Send([], [index], [Step("get", [topic], {"verb": "GET"})])
+                    self.run.wait(
+                        lambda: client.perform(send) is Outcome.ACKNOWLEDGED, f"{node.name} can't read {topic}"
+                    )
+
+    def await_outbox(self):
+        """A call that has moved to the table of failures counts as refused."""
+        with closing(Session(self.outbox_url)) as sql:
+            self.run.wait(lambda: sql.one("SELECT count(*) FROM needletail.outbox") == "0", "the outbox stays full")
+            reasons = {int(n): why for n, why in sql("SELECT value::jsonb ->> 'n', reason FROM needletail.failed")}
+        for index, effect in enumerate(self.history.effects):
+            if isinstance(effect, Append) and effect.number in reasons:
+                call = replace(effect.call, outcome=Outcome.REFUSED, reply=reasons[effect.number])
+                self.history.effects[index] = replace(effect, call=call)
+
+
+def is_unique(stream_id):
+    """After a wrong clock, the time in Redis' ids stands still, so the next log at that key can repeat them."""
+    return int(stream_id.partition("-")[0]) / 1000 < time.time() + 1
+
+
+def effects_of(job, subject, call, answer, is_deferred):
+    action, settings = job.step.action, job.step.settings
+    if action in APPENDS:
+        effects = [Append(call, subject, job.number, answer.offset, is_deferred)]
+        for name, value in settings.items():
+            effects.append(Expiry(call, subject, value) if name == "ttl" else Change(call, subject, name, value))
+        return effects
+    if any(action in actions for actions in SIGN_OUTS.values()):
+        return [Change(call, subject, "signed_in", False)]
+    match action:
+        case "put" | "store":
+            return [Write(call, subject, job.number)]
+        case "delete" | "delete-log" | "delete-prefix":
+            return [Write(call, subject, may_skip=action == "delete-prefix")]
+        case "delete-entry":
+            return [EntryDeletion(call, subject, job.entry[0])]
+        case "trim":
+            return [Trim(call, subject, settings["keep"])]
+        case "create-log":
+            return [Expiry(call, subject, settings["ttl"], is_sliding=True)]
+        case "rule" | "option":
+            return [Change(call, subject, name, value) for name, value in settings.items()]
+        case "put-hook" | "delete-hook":
+            return [Change(call, subject, "url", job.url)]
+        case "renew":
+            return []
+    raise ValueError(f"the action {action} has no record")
+
+
+class Client:
+    """One thread's connections."""
+
+    def __init__(self, workload, timeout_s=CLIENT_TIMEOUT_S):
+        self.workload, self.timeout_s, self.links = workload, timeout_s, {}
+
+    def perform(self, send, when_connected=lambda: None):
+        """Returns the least certain outcome, or None if nothing was sent."""
+        jobs = list(filter(None, (self.workload.job_for(step, send) for step in send.steps)))
+        outcome = None
+        for index in send.order if jobs else []:
+            place = index, send.protocol, send.user
+            if not self.connect(place):
+                continue
+            when_connected()
+            outcome = self.exchange(place, jobs)
+            if not send.is_retried or outcome is not Outcome.UNKNOWN:
+                break
+        return outcome
+
+    def connect(self, place):
+        index, protocol, user = place
+        if place not in self.links:
+            workload = self.workload
+            node = workload.outbox_url if protocol == "outbox" else workload.nodes[index]
+            with suppress(OSError):
+                client = CLIENTS[protocol](node, self.timeout_s, workload.credentials, user)
+                self.links[place] = client, next(workload.numbers)
+        return place in self.links
+
+    def exchange(self, place, jobs):
+        (index, protocol, user), (client, connection) = place, self.links[place]
+        node = "postgres" if protocol == "outbox" else self.workload.nodes[index].name
+        began, outcomes = self.workload.run.now(), set()
+        for job, answers in self.all_answers(place, jobs):
+            ended, request = self.workload.run.now(), client.describe(job)
+            for subject, answer in zip(job.step.subjects, answers):
+                reply = " ".join(filter(None, [answer.text, answer.offset]))
+                call = Call(began, ended, answer.outcome, node, user, connection, job.number, request, reply)
+                self.workload.record(job, subject, call, answer, protocol)
+                outcomes.add(answer.outcome)
+        return next(one for one in [Outcome.UNKNOWN, Outcome.REFUSED, Outcome.ACKNOWLEDGED] if one in outcomes)
+
+    def all_answers(self, place, jobs):
+        """A broken connection leaves the outcome of the remaining jobs open."""
+        client, unanswered = self.links[place][0], {job.number: job for job in jobs}
+        try:
+            for job, answers in client.exchange(jobs):
+                yield unanswered.pop(job.number), answers
+        except OSError as error:
+            del self.links[place]
+            client.link.close()
+            for job in unanswered.values():
+                yield job, [Answer(Outcome.UNKNOWN, f"no reply ({error})")] * len(job.step.subjects)
+
+    def close(self):
+        for client, _ in self.links.values():
+            client.link.close()
