@@ -19,7 +19,6 @@ BACKEND = sign_token(SIGNING_KEY, "backend", role="backend", read=["inbox/*"], w
 NO_AUTHORITIES = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 now = time.monotonic
 
-#: An append through PostgreSQL has no offset.
 Sent = namedtuple("Sent", "offset began acknowledged")
 Got = namedtuple("Got", "number offset at")
 
@@ -116,22 +115,21 @@ class Inbox:
             if since <= sent.began < until and number in arrivals
         ]
 
-    def flaws(self, numbers):
-        """Compares what a device or a node has with what was acknowledged."""
-        counts = Counter(numbers)
+    def flaws(self):
+        """Compares what the device has with what was acknowledged."""
+        counts = Counter(got.number for got in self.got)
         firsts = list(counts)
         return {
             "lost": [number for number in range(len(self.sent)) if number not in counts],
             "repeated": list((counts - Counter(firsts)).elements()),
             "out of order": [later for earlier, later in zip(firsts, firsts[1:]) if later < earlier],
+            "under another offset": self.moved(),
         }
 
     def moved(self):
         """The entries that reached the device with another offset than their acknowledgement had."""
         return [
-            got.number
-            for got in self.got
-            if got.number < len(self.sent) and self.sent[got.number].offset not in (None, got.offset)
+            got.number for got in self.got if got.number < len(self.sent) and self.sent[got.number].offset != got.offset
         ]
 
     def story(self, number, zero):

@@ -19,58 +19,43 @@ class Appender:
 
 
 class Appends:
-    """A strong and an eventual log for each round. A producer on each node appends to both."""
+    """An eventual log for each round. A producer on each node appends to it, and confirms each entry with WAIT."""
 
     def __init__(self, nodes, token):
         self.nodes, self.token, self.round = nodes, token, 0
-        eventually(
-            lambda: nodes[0].request("PUT", "/appends", {"logs": "eventual"}, token).status == 200,
-            "the rule is refused",
-        )
 
     def begin(self):
         self.round += 1
-        self.strong = Log(f"/db9/log/round{self.round}", self.token)
-        self.eventual = Log(f"/appends/log/round{self.round}", self.token, may_lose=True)
-        self.producers = {
-            (log, node): Producer(log, node.name) for log in [self.strong, self.eventual] for node in self.nodes
-        }
+        self.log = Log(f"/default/log/round{self.round}", self.token, may_lose=True)
+        self.producers = {node: Producer(self.log, node.name) for node in self.nodes}
         with closing(Connection(self.nodes[0], LONG_TIMEOUT_S)) as connection:
-            for log in [self.strong, self.eventual]:
-                eventually(lambda: log.create(connection), f"{log.path} cannot be created")
+            eventually(lambda: self.log.create(connection), f"{self.log.path} cannot be created")
         await_replication(self.nodes)
         self.failure = None
 
-    def append_strong(self, client):
-        self.append(self.strong, client)
-
-    def append_eventual(self, client):
-        self.append(self.eventual, client)
-
-    def append(self, log, client):
+    def append(self, client):
         try:
-            name = self.producers[log, client.node].append(client.http)
+            name = self.producers[client.node].append(client.http)
         except AssertionError as failure:
             name, self.failure = None, failure
-        if name and (log is self.strong or client.redis("WAIT", 1, 2000)):
-            log.safe.add(name)
+        if name and client.redis("WAIT", 1, 2000):
+            self.log.safe.add(name)
 
     def check(self, keeps_confirmed):
         if self.failure:
             raise self.failure
         if not keeps_confirmed:
-            self.eventual.safe.clear()
-        for log in [self.strong, self.eventual]:
-            found = []
-            for node in self.nodes:
-                with closing(Connection(node, LONG_TIMEOUT_S)) as connection:
-                    found.append(log.check(connection))
-            assert found == found[:1] * len(found)
-            if not found[0]:
-                raise AssertionError(f"nothing was appended to {log.path}")
+            self.log.safe.clear()
+        found = []
+        for node in self.nodes:
+            with closing(Connection(node, LONG_TIMEOUT_S)) as connection:
+                found.append(self.log.check(connection))
+        assert found == found[:1] * len(found)
+        if not found[0]:
+            raise AssertionError(f"nothing was appended to {self.log.path}")
 
     def __str__(self):
-        return f"{len(self.strong.safe)} strong and {len(self.eventual.safe)} eventual appends confirmed"
+        return f"{len(self.log.safe)} appends confirmed"
 
 
 def fill(redis, key, count, size):

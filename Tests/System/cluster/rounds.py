@@ -1,13 +1,11 @@
-"""Rounds of faults that strike real nodes and their engines under load.
+"""What Redis' databases keep through one fault at a time. The logs of other tables, and strong tables, are in ../history.
 
 In a round clients write, delete and count on all nodes while one fault strikes. Afterwards every node must have the
 same records, every acknowledged write, and no key whose deletion was acknowledged. A counter that all nodes increment
-must then give no number twice. Other clients use a strong table on all nodes, over RESP and HTTP, and the history of
-each key must be linearizable. A subscriber on each node must get no event twice, and end with the true records. Long
-collections that all nodes change must end equal. Idempotent producers append to a strong and an eventual log: no
-confirmed entry may be lost or doubled, and no offset may name two entries. Clients of all nodes also push jobs, pop
-them and count, with WAIT 1. If the fault hits a minority, no confirmed job may be lost, and no confirmed count may come
-twice or go back.
+must then give no number twice. A subscriber on each node must get no event twice, and end with the true records. Long
+collections that all nodes change must end equal. Clients of all nodes also append to an eventual log, push jobs, pop
+them and count, with WAIT 1. If the fault hits a minority, no confirmed entry or job may be lost, and no confirmed count
+may come twice or go back.
 
 `half-cut` parts just two nodes. `cut-link` parts the two oldest, and the map must come to rest meanwhile. With `full-disk`
 the other nodes must read what they write. Partitions need network namespaces, a full disk needs root, and power cuts need
@@ -22,7 +20,6 @@ import time
 from contextlib import ExitStack, closing, suppress
 
 from cluster.copies import Copies
-from cluster.histories import Histories
 from cluster.jobs import Jobs
 from cluster.logs import Appender, Appends
 from cluster.redis_collections import Collections
@@ -31,7 +28,7 @@ from harness import SEED
 from harness.members import LONG_TIMEOUT_S, Member, Redis, await_replication, eventually, parallel_map
 from harness.network import has_network
 from harness.resp import Refusal
-from harness.strong import Strong
+from harness.strong import make_strong
 from harness.subscribers import Stream
 
 FAULTS = ["kill", "freeze", "partition", "half-cut", "wipe", "restart", "kill-all", "power", "power-all"]
@@ -56,10 +53,10 @@ class Writer:
     """A client of one node. `allowed` has what each of its own keys may hold: more than one value after a
     write without a reply, or just before a power cut."""
 
-    def __init__(self, node, seed, histories, collections, jobs, appends, copies, pause_s):
+    def __init__(self, node, seed, collections, jobs, appends, copies, pause_s):
         self.pause_s, self.copies = pause_s, copies
         self.collections, self.jobs, self.appends = collections, jobs, appends
-        self.node, self.random, self.histories = node, random.Random(seed), histories
+        self.node, self.random = node, random.Random(seed)
         self.allowed, self.count, self.may_lose = {}, 0, False
         self.is_running = False
 
@@ -72,9 +69,7 @@ class Writer:
                 (self.contend, Redis),
                 (self.collections.change, Redis),
                 (self.jobs.step, Redis),
-                *[(self.agree, Strong)] * 2,
-                (self.appends.append_strong, Appender),
-                (self.appends.append_eventual, Appender),
+                (self.appends.append, Appender),
                 *([(self.copies.step, Appender)] if self.copies else []),
             ]
         ]
@@ -120,9 +115,6 @@ class Writer:
         elif not self.may_lose:
             self.allowed[key] = {value}
         self.count += 1
-
-    def agree(self, redis):
-        self.histories.step(self.node, redis)
 
     def contend(self, redis):
         key, other = self.random.sample(SHARED, 2)
@@ -354,28 +346,24 @@ def strike_in_rounds(subtests, nodes, faults, rounds, is_spread=False):
     faults = allowed_faults(faults, nodes)
     print("faults:", *faults[:rounds])
     dice, mover = random.Random(SEED), Mover(nodes) if is_spread else None
-    # The longest fault outlasts an election, and the timeout of a strong request.
+    # The longest fault outlasts an election, and the timeout of a request.
     lengths = [0.1, 1, 3, 6] + [12] * (rounds > 1)
-    histories = Histories(nodes, SEED)
+    admin = make_strong(nodes[0])
     collections, jobs = Collections(nodes, SEED), Jobs(nodes, SEED)
-    appends = Appends(nodes, histories.admin)
+    appends = Appends(nodes, admin)
     # Six nodes have twice the clients, and pass half of their requests on.
     pause_s = 0.1 if mover else 0.02
-    copies = mover and Copies(nodes, histories.admin, SEED, nodes[0].command[0])
-    writers = [Writer(node, dice.random(), histories, collections, jobs, appends, copies, pause_s) for node in nodes]
-    subscribers = [Subscriber(node, histories.admin) for node in nodes]
+    copies = mover and Copies(nodes, admin, SEED, nodes[0].command[0])
+    writers = [Writer(node, dice.random(), collections, jobs, appends, copies, pause_s) for node in nodes]
+    subscribers = [Subscriber(node, admin) for node in nodes]
 
     def write_some():
-        before = dict(histories.answered)
         for writer, count in [(writer, writer.count) for writer in writers]:
             eventually(lambda: writer.count > count + 20, f"{writer.node.name} takes no writes")
-        for node, count in before.items():
-            eventually(lambda: histories.answered[node] > count + 20, f"{node.name} answers no strong requests")
         jobs.confirm_some()
 
     def play(fault, victim, seconds):
         notes = []
-        histories.begin()
         jobs.begin()
         appends.begin()
         parallel_map(Writer.start, writers)
@@ -394,7 +382,6 @@ def strike_in_rounds(subtests, nodes, faults, rounds, is_spread=False):
         await_replication(nodes)
         compare(nodes, writers, subscribers)
         collections.check()
-        histories.check()
         # WAIT does not cover an append that its node has passed on for another connection.
         appends.check(keeps_confirmed=fault in MINORITY_FAULTS and not mover)
         if copies:
@@ -405,8 +392,7 @@ def strike_in_rounds(subtests, nodes, faults, rounds, is_spread=False):
             notes += [jobs, appends]
         print(
             *notes,
-            f"so far {sum(w.count for w in writers)} writes, {sum(histories.answered.values())} strong requests"
-            f" and {histories.unanswered} with an open outcome, {sum(one.count for one in subscribers)} events",
+            f"so far {sum(w.count for w in writers)} writes and {sum(one.count for one in subscribers)} events",
             sep="; ",
         )
 

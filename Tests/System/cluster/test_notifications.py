@@ -2,6 +2,7 @@
 
 The devices and the backend use our Python client, a default table, and a load balancer that checks /ready.
 The backend appends 100 entries a second. Each fault strikes once, and the seed chooses their order and their victims.
+What the nodes store is checked in ../history.
 
     NEEDLETAIL_SEED=7 ./dev pytest Tests/System/cluster/test_notifications.py -m soak -k full
 
@@ -11,16 +12,13 @@ every 2 s, so the median is 1 s even without a fault. With NEEDLETAIL_MEASURE=1 
 Each run has a network of its own, so several can run side by side. Outside the gate, the disk needs root.
 """
 
-import asyncio
-import json
 import random
 import signal
 import subprocess
 import threading
 import time
 from collections import Counter, defaultdict, namedtuple
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from itertools import chain
 from statistics import median
 
@@ -36,7 +34,6 @@ from harness.members import ADMIN, Member, eventually, log_in, parallel_map
 from harness.network import has_network, private_network
 from harness.node import binary
 from harness.ports import free_port
-from harness.postgres import Postgres, Session
 from harness.raft import RaftGroup
 from harness.small_disk import StallingDisk
 from harness.spread import group_of, stable_map
@@ -69,11 +66,7 @@ def sleep_until(moment):
 class Scene(ExitStack):
     def __init__(self, home, variant, spawn):
         super().__init__()
-        self.is_brief, self.is_spread, self.has_postgres = (
-            variant == "brief",
-            variant == "spread",
-            variant == "postgres",
-        )
+        self.is_brief, self.is_spread = variant == "brief", variant == "spread"
         self.spawn = spawn
         self.home, self.zero = home, now()
         self.fault_s = BRIEF_FAULT_S if self.is_brief else FAULT_S
@@ -105,16 +98,11 @@ class Scene(ExitStack):
     # The start
 
     def start_cluster(self):
-        environment = {"JWT_SECRET": SIGNING_KEY}
-        if self.has_postgres:
-            postgres = self.enter_context(Postgres())
-            self.database = environment["OUTBOX_URL"] = postgres.url(postgres.new_database())
-            subprocess.run([binary(), "migrate"], env=environment, check=True, stdout=subprocess.DEVNULL)
         stalled = next(strike.victim for strike in self.plan if strike.fault is stalled_disk)
         self.stall = self.hanging_syncs(stalled) if self.is_brief else self.freezing_disk(stalled)
         first = self.nodes[0]
         for node in self.nodes:
-            node.environment.update(environment)
+            node.environment["JWT_SECRET"] = SIGNING_KEY
             self.callback(node.kill)
             node.start(None if node is first else first).wait_ready()
         self.raft = RaftGroup(self.nodes)
@@ -152,25 +140,14 @@ class Scene(ExitStack):
         self.balancer = self.enter_context(balancer(port, self.nodes, lambda text: self.note("  " + text)))
         self.client = connect(url)
         self.spawn(self.client.append("inbox", SPARE, {"number": 0})).result()
-        outbox = self.outbox() if self.has_postgres else None
         self.callback(self.stop_sending)
         self.sends_from = now()
         for number, inbox in enumerate(self.inboxes):
             inbox.follow(url)
             # A client for each inbox takes less processor time than a large pool.
-            append = outbox or connect(url).append
+            append = connect(url).append
             inbox.send(append, self.sends_from + APPEND_EVERY_S * number / len(self.inboxes), APPEND_EVERY_S, self.ends)
         self.await_inboxes(lambda inbox: inbox.got, "no first notification")
-
-    def outbox(self):
-        async def append(table, key, value):
-            await asyncio.wrap_future(
-                thread.submit(sql, f"SELECT needletail.append('{table}/{key}', '{json.dumps(value)}')")
-            )
-
-        sql = self.enter_context(closing(Session(self.database)))
-        thread = self.enter_context(ThreadPoolExecutor(1))
-        return append
 
     # Between the faults
 
@@ -326,40 +303,23 @@ def run_faults(scene, seconds):
 # The verdict
 
 
-def count_flaws(scene, where, flaws_of):
+def check_devices(scene):
+    print(f"{sum(len(inbox.sent) for inbox in scene.inboxes)} appends acknowledged in {now() - scene.sends_from:.0f} s")
     counts, examples = Counter(), defaultdict(list)
     for inbox in scene.inboxes:
-        for flaw, numbers in flaws_of(inbox).items():
+        for flaw, numbers in inbox.flaws().items():
             counts[flaw] += len(numbers)
             if numbers and len(examples[flaw]) < EXAMPLES_MAX:
                 examples[flaw].append(
                     f"  inbox {inbox.name}, {flaw} {numbers[:EXAMPLES_MAX]}: {inbox.story(numbers[0], scene.zero)}"
                 )
-    summary = f"{where}: " + ", ".join(f"{count} {flaw}" for flaw, count in counts.items())
+    summary = "at the devices: " + ", ".join(f"{count} {flaw}" for flaw, count in counts.items())
     print(summary, *chain(*examples.values()), sep="\n", flush=True)
     if examples:
         scene.failures.append(summary)
 
 
-def check_devices(scene):
-    def flaws_of(inbox):
-        return {**inbox.flaws(got.number for got in inbox.got), "under another offset": inbox.moved()}
-
-    print(f"{sum(len(inbox.sent) for inbox in scene.inboxes)} appends acknowledged in {now() - scene.sends_from:.0f} s")
-    count_flaws(scene, "at the devices", flaws_of)
-
-
-def check_logs(scene):
-    def log_flaws(node, inbox):
-        def flaws():
-            numbers, is_whole = read_log(node, inbox.name)
-            return is_whole and inbox.flaws(numbers)
-
-        return eventually(flaws, f"{node.name} lacks the end of inbox {inbox.name}")
-
-    found = parallel_map(lambda node: {inbox: log_flaws(node, inbox) for inbox in scene.inboxes}, scene.nodes)
-    for node, flaws in zip(scene.nodes, found):
-        count_flaws(scene, f"on {node.name}", flaws.get)
+def check_spare(scene):
     spares = {
         tuple(eventually(lambda: read_log(node, SPARE), f"{node.name} does not answer")[0]) for node in scene.nodes
     }
@@ -387,8 +347,6 @@ def check_waits(scene, periods):
         pytest.param("full", marks=[pytest.mark.soak, pytest.mark.measure]),
         # Five nodes, of which three hold each inbox.
         pytest.param("spread", marks=pytest.mark.soak),
-        # The backend appends through the outbox.
-        pytest.param("postgres", marks=pytest.mark.soak),
     ]
 )
 def scene(request, home):
@@ -413,7 +371,7 @@ def test_each_device_gets_each_notification_once_and_in_order(scene, pytestconfi
         raise
     finally:
         check_devices(scene)
-    check_logs(scene)
+    check_spare(scene)
     check_waits(scene, periods)
     if scene.failures:
         raise AssertionError(f"{len(scene.failures)} checks failed. The first: {scene.failures[0]}")
