@@ -115,15 +115,14 @@ class Inbox:
             if since <= sent.began < until and number in arrivals
         ]
 
-    def flaws(self):
-        """Compares what the device has with what was acknowledged."""
-        counts = Counter(got.number for got in self.got)
+    def flaws(self, numbers):
+        """Compares what a device or a node has with what was acknowledged."""
+        counts = Counter(numbers)
         firsts = list(counts)
         return {
             "lost": [number for number in range(len(self.sent)) if number not in counts],
             "repeated": list((counts - Counter(firsts)).elements()),
             "out of order": [later for earlier, later in zip(firsts, firsts[1:]) if later < earlier],
-            "under another offset": self.moved(),
         }
 
     def moved(self):

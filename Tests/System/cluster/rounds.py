@@ -348,6 +348,7 @@ def strike_in_rounds(subtests, nodes, faults, rounds, is_spread=False):
     dice, mover = random.Random(SEED), Mover(nodes) if is_spread else None
     # The longest fault outlasts an election, and the timeout of a request.
     lengths = [0.1, 1, 3, 6] + [12] * (rounds > 1)
+    # `cut_link` writes to the strong table.
     admin = make_strong(nodes[0])
     collections, jobs = Collections(nodes, SEED), Jobs(nodes, SEED)
     appends = Appends(nodes, admin)

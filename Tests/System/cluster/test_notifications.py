@@ -2,7 +2,6 @@
 
 The devices and the backend use our Python client, a default table, and a load balancer that checks /ready.
 The backend appends 100 entries a second. Each fault strikes once, and the seed chooses their order and their victims.
-What the nodes store is checked in ../history.
 
     NEEDLETAIL_SEED=7 ./dev pytest Tests/System/cluster/test_notifications.py -m soak -k full
 
@@ -145,8 +144,12 @@ class Scene(ExitStack):
         for number, inbox in enumerate(self.inboxes):
             inbox.follow(url)
             # A client for each inbox takes less processor time than a large pool.
-            append = connect(url).append
-            inbox.send(append, self.sends_from + APPEND_EVERY_S * number / len(self.inboxes), APPEND_EVERY_S, self.ends)
+            inbox.send(
+                connect(url).append,
+                self.sends_from + APPEND_EVERY_S * number / len(self.inboxes),
+                APPEND_EVERY_S,
+                self.ends,
+            )
         self.await_inboxes(lambda inbox: inbox.got, "no first notification")
 
     # Between the faults
@@ -303,23 +306,40 @@ def run_faults(scene, seconds):
 # The verdict
 
 
-def check_devices(scene):
-    print(f"{sum(len(inbox.sent) for inbox in scene.inboxes)} appends acknowledged in {now() - scene.sends_from:.0f} s")
+def count_flaws(scene, where, flaws_of):
     counts, examples = Counter(), defaultdict(list)
     for inbox in scene.inboxes:
-        for flaw, numbers in inbox.flaws().items():
+        for flaw, numbers in flaws_of(inbox).items():
             counts[flaw] += len(numbers)
             if numbers and len(examples[flaw]) < EXAMPLES_MAX:
                 examples[flaw].append(
                     f"  inbox {inbox.name}, {flaw} {numbers[:EXAMPLES_MAX]}: {inbox.story(numbers[0], scene.zero)}"
                 )
-    summary = "at the devices: " + ", ".join(f"{count} {flaw}" for flaw, count in counts.items())
+    summary = f"{where}: " + ", ".join(f"{count} {flaw}" for flaw, count in counts.items())
     print(summary, *chain(*examples.values()), sep="\n", flush=True)
     if examples:
         scene.failures.append(summary)
 
 
-def check_spare(scene):
+def check_devices(scene):
+    def flaws_of(inbox):
+        return {**inbox.flaws(got.number for got in inbox.got), "under another offset": inbox.moved()}
+
+    print(f"{sum(len(inbox.sent) for inbox in scene.inboxes)} appends acknowledged in {now() - scene.sends_from:.0f} s")
+    count_flaws(scene, "at the devices", flaws_of)
+
+
+def check_logs(scene):
+    def log_flaws(node, inbox):
+        def flaws():
+            numbers, is_whole = read_log(node, inbox.name)
+            return is_whole and inbox.flaws(numbers)
+
+        return eventually(flaws, f"{node.name} lacks the end of inbox {inbox.name}")
+
+    found = parallel_map(lambda node: {inbox: log_flaws(node, inbox) for inbox in scene.inboxes}, scene.nodes)
+    for node, flaws in zip(scene.nodes, found):
+        count_flaws(scene, f"on {node.name}", flaws.get)
     spares = {
         tuple(eventually(lambda: read_log(node, SPARE), f"{node.name} does not answer")[0]) for node in scene.nodes
     }
@@ -371,7 +391,7 @@ def test_each_device_gets_each_notification_once_and_in_order(scene, pytestconfi
         raise
     finally:
         check_devices(scene)
-    check_spare(scene)
+    check_logs(scene)
     check_waits(scene, periods)
     if scene.failures:
         raise AssertionError(f"{len(scene.failures)} checks failed. The first: {scene.failures[0]}")
