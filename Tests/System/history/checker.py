@@ -4,12 +4,13 @@ It knows what the README promises, and no exception that depends on a rule, a he
 It judges only what is certain: overlapping requests may have taken effect in any order, and a node's reply may be stale.
 """
 
-from collections import Counter, defaultdict
+from bisect import bisect
+from collections import Counter
 from dataclasses import dataclass
 
 from history.keys import keys_of
 from history.linearizable import NEVER, unexplained
-from history.records import ADMIN_USER, ANONYMOUS, OPTIONS, Append, View, is_redis_database, table_of
+from history.records import ADMIN_USER, ANONYMOUS, OPTIONS, Append, View, table_of
 from history.settings import Settings
 
 PROMISES = {
@@ -30,7 +31,7 @@ PROMISES = {
 READERS = {"public": {ANONYMOUS, "account", "granted"}, "authenticated": {"account", "granted"}, "granted": {"granted"}}
 WRITERS = {"owner": {"granted"}, "authenticated": {"granted"}, "granted": {"granted"}}
 #: A node may choose their value, as long as nobody has set them.
-CHOSEN_RULES = ["consistency", "spread", "logs"]
+CHOSEN_RULES = ["spread", "logs"]
 RULES_OF_LOGS = ["keep", "keep_for", "logs", "consistency"]
 
 
@@ -56,14 +57,9 @@ def protected_entries(history):
     return [(key.topic, entry) for key in keys for entry in protected_in(copy, key)]
 
 
-def log_in_copy(copy, topic):
-    record = copy.records.get(topic)
-    return record if isinstance(record, list) else []
-
-
 def protected_in(copy, key):
-    oldest_time = key.oldest_time(log_in_copy(copy, key.topic))
-    return [entry for entry in key.entries.values() if key.is_protected(entry, oldest_time, copy.at)]
+    oldest_time = key.oldest_time(copy.log(key.topic))
+    return [entry for entry in key.entries.values() if key.is_protected(entry, oldest_time, copy)]
 
 
 def describe(record):
@@ -77,26 +73,22 @@ def contents(record):
 
 
 def differences(copies):
-    """Of copies that were read at the same stage."""
+    """The subject, the setting's name if it is no record, and what each copy has."""
     for topic in copies[0].records:
         first, *others = [contents(copy.records[topic]) for copy in copies]
         if any(other != first for other in others):
-            yield topic, "; ".join(f"{copy.node} has {describe(copy.records[topic])}" for copy in copies)
+            yield topic, None, [describe(copy.records[topic]) for copy in copies]
     for subject, name in copies[0].settings:
         if len({copy.settings[subject, name] for copy in copies}) > 1:
-            yield subject, "; ".join(f"{copy.node} has {name} {copy.settings[subject, name]}" for copy in copies)
+            yield subject, name, [f"{name} {copy.settings[subject, name]}" for copy in copies]
 
 
 class Checker:
     def __init__(self, history):
         self.history, self.settings = history, Settings(history)
         self.keys = keys_of(history, self.settings)
-        #: By node and table: from then on the node knows that the table has held a log.
-        self.ordered_since = defaultdict(lambda: NEVER)
         self.appends = [one for one in history.effects if isinstance(one, Append) and not one.is_deferred]
-        for append in self.appends:
-            place = append.call.node, table_of(append.topic)
-            self.ordered_since[place] = min(self.ordered_since[place], append.call.done_at)
+        self.tables_with_logs = {key.table for key in self.keys.values() if key.entries}
 
     def violations(self):
         if self.history.breakdown:
@@ -107,29 +99,58 @@ class Checker:
         yield from self.check_registers()
         for copy in self.history.copies:
             yield from self.check_settings(copy)
-        for stage in dict.fromkeys(copy.stage for copy in self.history.copies):
-            for subject, text in differences([copy for copy in self.history.copies if copy.stage == stage]):
-                yield Violation("divergence", subject, f"{stage}, {text}")
+        yield from self.check_replicas()
+        yield from self.check_restart()
 
     def check_key(self, key):
         copies = [copy for copy in self.history.copies if key.topic in copy.records]
-        stored = [View(key.topic, one.node, one.stage, log_in_copy(one, key.topic)) for one in copies]
+        stored = [View(key.topic, one.node, one.stage, one.log(key.topic)) for one in copies]
         for view in [*stored, *key.views]:
             yield from self.check_origins(key, view)
         if not key.is_promised:
             return
+        yield from self.check_offsets(key)
+        yield from self.check_losses(key, copies)
         for copy, view in zip(copies, stored):
-            yield from self.check_losses(key, copy)
             yield from self.check_order(key, view)
             yield from self.check_removals(key, copy)
             yield from self.check_value(key, copy)
         for view in key.views:
-            yield from self.check_reader(key, view)
+            if not key.is_eventual:
+                yield from self.check_reader(key, view)
             if view.is_exact:
                 yield from self.check_order(key, view)
                 yield from self.check_gaps(key, view)
-            if view.is_complete and copies:
+            if view.is_exact and copies:
                 yield from self.check_completeness(key, view, copies[0])
+
+    # Copies
+
+    def check_replicas(self):
+        for stage in dict.fromkeys(copy.stage for copy in self.history.copies):
+            copies = [copy for copy in self.history.copies if copy.stage == stage]
+            for subject, name, texts in differences(copies):
+                text = f"{stage}, " + "; ".join(f"{copy.node} has {text}" for copy, text in zip(copies, texts))
+                yield Violation("divergence", subject, text, self.last_changes(subject, name))
+
+    def check_restart(self):
+        for node in dict.fromkeys(copy.node for copy in self.history.copies):
+            copies = [copy for copy in self.history.copies if copy.node == node]
+            for subject, name, (before, after) in differences(copies) if copies[1:] else []:
+                if name:
+                    may_change = self.settings.has_unknown_outcome(subject, name)
+                else:
+                    may_change = subject not in self.keys or self.keys[subject].may_change(
+                        copies[0].began, copies[1].at
+                    )
+                if not may_change:
+                    text = f"{node} had {before}, and {copies[1].stage} it has {after}"
+                    yield Violation("divergence", subject, text, self.last_changes(subject, name))
+
+    def last_changes(self, subject, name):
+        """Of a setting, with those of other settings that overlap the last one."""
+        calls = self.settings.last_calls(subject, name, NEVER) if name else []
+        return calls and [*calls, *self.settings.calls_beside(subject, calls[-1])[:3]]
 
     # Entries
 
@@ -138,24 +159,46 @@ class Checker:
             calls = [key.refused_calls[strange[0]]] if strange[0] in key.refused_calls else []
             yield Violation("phantom", key.topic, f"{name_of(view)} has the entry #{strange[0]}", calls)
 
-    def check_losses(self, key, copy):
-        present = {seen.number for seen in log_in_copy(copy, key.topic)}
-        if lost := [entry for entry in protected_in(copy, key) if entry.number not in present]:
+    def check_offsets(self, key):
+        owners = {}
+        for entry in key.entries.values():
+            if len(entry.offsets) > 1:
+                text = f"the entry #{entry.number} has had the offsets {' and '.join(sorted(entry.offsets))}"
+                yield Violation("order", key.topic, text, entry.calls)
+                return
+            for offset in entry.offsets:
+                if (owner := owners.setdefault(offset, entry)) is not entry:
+                    text = f"#{owner.number} and #{entry.number} have had the same offset"
+                    yield Violation("order", key.topic, text, [*owner.calls, *entry.calls])
+                    return
+
+    def check_losses(self, key, copies):
+        losses = []
+        for copy in copies:
+            present = {seen.number for seen in copy.log(key.topic)}
+            if lost := [entry for entry in protected_in(copy, key) if entry.number not in present]:
+                losses.append((copy, lost))
+        for first, lost in losses[:1]:
             # The newest one is the nearest to what took them.
-            last = max(lost, key=lambda entry: entry.began)
-            text = f"{copy.stage}, {copy.node} lacks {len(lost)} of {len(key.entries)} entries, last #{last.number}"
-            yield Violation("loss", key.topic, text, [*last.calls, *self.surroundings(key, last)])
+            newest = max(lost, key=lambda entry: entry.began)
+            nodes = ", ".join(copy.node for copy, some in losses if copy.stage == first.stage and newest in some)
+            text = (
+                f"{first.stage}, #{newest.number} is missing on {nodes}. Older ones that are lost too: {len(lost) - 1}"
+            )
+            yield Violation("loss", key.topic, text, [*newest.calls, *self.surroundings(key, newest)])
 
     def surroundings(self, key, entry):
-        """The requests that may explain the fate of an entry: the last ones before it, and its nearest rival."""
-        calls = [one.call for one in key.writes if one.call.began <= entry.began][-1:]
+        """The requests that may explain the fate of an entry: the last ones before it, and a rival on another node."""
+        calls = [one.call for one in key.writes if one.call.began <= entry.stored_by][-1:]
         calls += [one.call for one in key.expiries if one.call.began <= entry.began][-1:]
         for name in RULES_OF_LOGS:
             calls += self.settings.last_calls(key.table, name, entry.stored_by)
         calls += self.settings.last_calls(OPTIONS, "minority-writes", entry.stored_by)
-        if rivals := [other for other in key.entries.values() if other.calls[0].node != entry.calls[0].node]:
-            calls.append(min(rivals, key=lambda other: abs(other.began - entry.began)).calls[0])
-        return calls
+        rivals = [
+            one for one in key.entries.values() if one.is_acknowledged and one.calls[0].node != entry.calls[0].node
+        ]
+        rival = min(rivals, key=lambda other: abs(other.began - entry.began), default=None)
+        return calls + (rival.calls[-1:] if rival and abs(rival.began - entry.began) < 1 else [])
 
     def check_order(self, key, view):
         known = [(seen, key.entries[seen.number]) for seen in view.seen if seen.number in key.entries]
@@ -176,36 +219,54 @@ class Checker:
             newest_began = max((key.entries[number].began for number in numbers if number in key.entries), default=0)
             between = key.entries_between(key.oldest_time(run), newest_began)
             if missed := [entry for entry in between if entry.number not in numbers]:
-                text = f"{name_of(view)} has skipped {len(missed)} entries, first #{missed[0].number}"
+                text = f"{name_of(view)} has skipped #{missed[0].number}. Later ones too: {len(missed) - 1}"
                 yield Violation("gap", key.topic, text, [*missed[0].calls, *self.surroundings(key, missed[0])])
                 return
 
     def check_completeness(self, key, view, copy):
-        numbers = {seen.number for seen in view.seen}
-        stored = [seen.number for seen in log_in_copy(copy, key.topic) if seen.number in key.entries]
-        if missed := [number for number in stored if number not in numbers]:
-            text = f"{name_of(view)} never got {len(missed)} entries that {copy.node} has, first #{missed[0]}"
+        """What is still stored at the end can't have been dropped while the reader passed it."""
+        log, numbers = copy.log(key.topic), {seen.number for seen in view.seen}
+        if not view.is_complete:
+            places = [bisect(log, seen.offset, key=lambda one: one.offset) for seen in view.seen[:1] + view.seen[-1:]]
+            log = log[places[0] : places[1]] if places else []
+        if missed := [seen.number for seen in log if seen.number not in numbers and seen.number in key.entries]:
+            text = f"{name_of(view)} never got #{missed[0]}, which {copy.node} has. Later ones too: {len(missed) - 1}"
             yield Violation("gap", key.topic, text, key.entries[missed[0]].calls)
 
     # Deletions and values
 
-    def is_binding(self, key, write):
+    def is_binding(self, key, call):
         """A plain write in a cluster may lose against an older one, or be lost. One to an ordered table may not."""
-        if not write.call.is_acknowledged or write.may_skip:
+        if not call.is_acknowledged or key.is_eventual:
             return False
-        is_ordered = self.ordered_since[write.call.node, key.table] < write.call.began
-        return self.history.size == 1 or is_ordered and not is_redis_database(key.table)
+        return self.history.size == 1 or self.knows_a_log(call, key.table)
+
+    def knows_a_log(self, call, table):
+        """Whether the call's node has acknowledged an append to the table, and can't have forgotten that."""
+        strikes = [one for one in self.history.strikes if call.node in one.forgetful and one.began < call.ended]
+        since = max((strike.ended for strike in strikes), default=-NEVER)
+        return any(
+            one.call.node == call.node and since < one.call.began and one.call.done_at < call.began
+            for one in self.appends
+            if table_of(one.topic) == table
+        )
+
+    def binding_writes(self, key):
+        is_alone = self.history.size == 1
+        return [write for write in key.writes if self.is_binding(key, write.call) and (is_alone or not write.may_skip)]
 
     def check_removals(self, key, copy):
-        present = {seen.number: key.entries.get(seen.number) for seen in log_in_copy(copy, key.topic)}
+        present = {seen.number: key.entries[seen.number] for seen in copy.log(key.topic) if seen.number in key.entries}
         survivors = [
             (present[one.number], one.call)
             for one in key.entry_deletions
-            if one.call.is_acknowledged and present.get(one.number)
+            if one.call.is_acknowledged and one.number in present
         ]
-        for write in key.writes:
-            if self.is_binding(key, write):
-                survivors += [(entry, write.call) for entry in present.values() if entry and entry.precedes(write.call)]
+        limits = [(write.call, 0) for write in self.binding_writes(key)] if present else []
+        limits += [(trim.call, trim.keep) for trim in key.trims if self.is_binding(key, trim.call)]
+        for call, keep in limits:
+            older = [entry for entry in present.values() if entry.precedes(call)]
+            survivors += [(older[0], call)] if len(older) > keep else []
         for entry, call in survivors[:1]:
             text = f"{copy.stage}, {copy.node} still has the entry #{entry.number}"
             yield Violation("overwrite", key.topic, text, [*entry.calls, call])
@@ -218,10 +279,12 @@ class Checker:
         if number is not None and not causes:
             yield Violation("phantom", key.topic, text, list(filter(None, [key.refused_calls.get(number)])))
             return
-        if number is None and key.expiries:
-            return
-        binding = [write for write in key.writes if self.is_binding(key, write)]
-        if number is None and all(write.number is None for write in binding):
+        binding = self.binding_writes(key) if self.history.size == 1 or key.table in self.tables_with_logs else []
+        # Without a fault, a plain PUT stays too, unless a later write or a log wins against it.
+        lasting = (
+            binding if self.history.strikes or key.entries else [one for one in key.writes if one.call.is_acknowledged]
+        )
+        if number is None and (key.may_expire(copy.at) or all(write.number is None for write in lasting)):
             return
         if all(self.successor(key, cause, binding) for cause in causes):
             last = sorted(key.writes, key=lambda write: write.call.began)[-2:]
@@ -268,31 +331,41 @@ class Checker:
                 guards = self.settings.last_calls(view.reader, "url", first.at)
             else:
                 guards = self.guard_calls(view.reader, "read", key.table, first.at)
-            text = f"{name_of(view)} got {len(leaked)} entries, first #{first.number} at {first.at:.2f} s"
+            text = f"{name_of(view)} got #{first.number} at {first.at:.2f} s. Later ones too: {len(leaked) - 1}"
             yield Violation("leak", key.topic, text, [*guards, *key.entries[first.number].calls])
 
     def check_writers(self):
         for append in self.appends:
-            call, table = append.call, table_of(append.topic)
-            if not call.is_acknowledged or not self.keys[append.topic].is_promised:
+            call, key = append.call, self.keys[append.topic]
+            stored_by = NEVER if call.is_refused else key.entries[append.number].stored_by
+            if stored_by == NEVER or key.is_eventual:
                 continue
-            if not self.may(call.user, "write", WRITERS, table, call.began, call.ended):
-                guards = self.guard_calls(call.user, "write", table, call.ended)
-                yield Violation("trespass", append.topic, f"{call.user} has appended #{append.number}", [*guards, call])
+            if not self.may(call.user, "write", WRITERS, key.table, call.began, stored_by):
+                guards = self.guard_calls(call.user, "write", key.table, stored_by)
+                yield Violation("trespass", key.topic, f"{call.user} has appended #{append.number}", [*guards, call])
 
     def check_settings(self, copy):
         for (subject, name), value in copy.settings.items():
-            possible = self.settings.possible(subject, name, copy.at, copy.at)
-            if value in possible or name in CHOSEN_RULES and None in possible:
-                continue
-            # A table becomes ordered with its first log, and the logs of a strong table are strong.
-            consistencies = self.settings.possible(subject, "consistency", copy.at, copy.at)
-            if value == "ordered" and "eventual" in consistencies or name == "logs" and "strong" in consistencies:
-                continue
-            calls = self.settings.last_calls(subject, name, copy.at)
-            rivals = self.settings.calls_beside(subject, calls[-1]) if calls else []
-            text = f"{copy.stage}, {copy.node} has {name} {value}, not {' or '.join(sorted(map(str, possible)))}"
-            yield Violation("rule", subject, text, [*calls, *rivals[:3]])
+            possible = self.settings.possible(subject, name, copy.began, copy.at)
+            if not self.is_allowed(value, possible, subject, name):
+                text = f"{copy.stage}, {copy.node} has {name} {value}, and the last changes don't allow that"
+                yield Violation("rule", subject, text, self.last_changes(subject, name))
+
+    def is_allowed(self, value, possible, subject, name):
+        consistencies = self.settings.periods(subject, "consistency")
+        may_be_strong = any(period.value == "strong" for period in consistencies)
+        if name == "consistency":
+            # A table becomes ordered with its first log, and never goes back. A strong table stays strong.
+            was_ordered = any(period.value == "ordered" and period.call.is_acknowledged for period in consistencies)
+            if value == "eventual":
+                return bool(possible & {"eventual", None}) and (may_be_strong or not was_ordered)
+            if value == "ordered":
+                return possible != {"strong"} or was_ordered
+            return "strong" in possible or "ordered" in possible and may_be_strong
+        # This option guards nothing, so a fault may lose its change.
+        if name == "minority-writes" and self.history.strikes or name == "logs" and may_be_strong:
+            return True
+        return value in possible or name in CHOSEN_RULES and None in possible
 
 
 def name_of(view):
@@ -303,8 +376,6 @@ def first_disorder(known):
     """A phrase and the calls, for the first entry that is out of place among these pairs of Seen and Entry."""
     previous, newest, last_by_connection = None, None, {}
     for seen, entry in known:
-        if entry.offsets - {seen.offset}:
-            return f"the entry #{entry.number} at {seen.offset}", entry.calls
         if previous and seen.offset <= previous.offset:
             return f"#{entry.number} at {seen.offset} after #{previous.number} at {previous.offset}", entry.calls
         connection = entry.calls[0].connection

@@ -11,7 +11,7 @@ from harness.members import LONG_TIMEOUT_S
 from harness.resp import Refusal
 from history.machines import Machine, Network, has_whole_copies
 from history.plan import SPREAD_SIZE
-from history.records import Strike
+from history.records import Isolation
 from history.schedule import DAMAGES, LAG_AND_DAMAGE, OUTAGES, OWN_FILES
 
 #: A lagging member misses this many appends. So does an older copy, unless other faults stop the appends.
@@ -33,7 +33,7 @@ class Cluster:
         self.machines, self.network = {node: Machine(node, run) for node in nodes}, Network()
         #: The others wait to join, or have been removed by force.
         self.members = []
-        self.has_open_loss = False
+        self.has_open_loss = self.is_growing = False
 
     @contextmanager
     def supervised(self):
@@ -70,9 +70,10 @@ class Cluster:
                 self.await_whole()
             self.has_open_loss = True
         kind = burst[0].kind if burst else None
+        self.is_growing = kind == "grow"
         with self.removed_by_force(burst[0]) if kind == "force" else ExitStack():
             yield
-        if kind == "grow":
+        if self.is_growing:
             self.await_whole()
 
     def strike(self, fault):
@@ -99,14 +100,6 @@ class Cluster:
                 with self.outage(kind, victim, others, fault.thread):
                     self.run.pause(fault.seconds)
 
-    @contextmanager
-    def recorded(self, kind, text):
-        strike = Strike(kind, text, self.run.now())
-        self.run.history.strikes.append(strike)
-        self.run.say(f"{kind} {text}")
-        yield
-        strike.ended = self.run.now()
-
     # Outages
 
     @contextmanager
@@ -118,7 +111,7 @@ class Cluster:
             case "kill-all" | "power-all":
                 fault, text = self.all_down(kind.removesuffix("-all")), "of the nodes"
             case "partition":
-                fault = self.network.cut([victim], others)
+                fault = self.isolated(victim, others)
             case "half-cut":
                 fault, text = self.network.cut([victim], others[:1]), f"{text} from {others[0].name}"
             case "stall":
@@ -129,8 +122,17 @@ class Cluster:
                 fault = machine.full()
             case "reshard":
                 fault = self.emptied(victim, others)
-        with self.recorded(kind, text), fault:
+        with self.run.recorded(kind, text, {"power": [victim], "power-all": self.nodes}.get(kind, [])), fault:
             yield
+
+    @contextmanager
+    def isolated(self, victim, others):
+        with self.network.cut([victim], others):
+            since = self.run.now()
+            yield
+            # While the cluster grows, its first node may still be a single one.
+            if not self.is_growing and len(others) == len(self.nodes) - 1:
+                self.run.history.isolations.append(Isolation(victim.name, since, self.run.now()))
 
     @contextmanager
     def all_down(self, how):
@@ -150,7 +152,7 @@ class Cluster:
 
     def keep_busy(self, fault, victim):
         end = self.run.now() + fault.seconds
-        with self.recorded(fault.kind, victim.name):
+        with self.run.recorded(fault.kind, victim.name):
             while self.run.now() < end:
                 self.ask(victim, "GET", "/_test/compute?ms=200")
                 self.run.pause(0.1)
@@ -158,7 +160,7 @@ class Cluster:
     def backlog(self, fault, victim, others):
         end, body = self.run.now() + fault.seconds, b'{"value":"%b"}' % (b"x" * BACKLOG_VALUE_BYTES)
         with self.outage(fault.lag, victim, others):
-            with self.recorded(fault.kind, f"for {victim.name}"), suppress(OSError):
+            with self.run.recorded(fault.kind, f"for {victim.name}"), suppress(OSError):
                 with closing(Connection(others[0], REQUEST_TIMEOUT_S)) as connection:
                     for number in range(BACKLOG_VALUES):
                         connection.request("PUT", f"/backlog/key/{number}", body, self.workload.admin_token)
@@ -168,12 +170,12 @@ class Cluster:
 
     def grow(self, fault):
         for node in self.nodes[1:]:
-            with self.recorded(fault.kind, f"by {node.name}"):
+            with self.run.recorded(fault.kind, f"by {node.name}"):
                 self.join(node)
                 self.run.pause(fault.seconds / len(self.nodes))
 
     def replace(self, fault, victim, others):
-        with self.recorded(fault.kind, victim.name), self.machines[victim].down():
+        with self.run.recorded(fault.kind, victim.name, [victim]), self.machines[victim].down():
             if fault.kind == "forget":
                 self.forget(victim, others)
             victim.wipe()
@@ -183,7 +185,7 @@ class Cluster:
     def removed_by_force(self, fault):
         """FORCE removes each node that is unreachable, so no other fault may strike before it is done."""
         victim, *others = [self.nodes[index] for index in fault.order]
-        with self.recorded(fault.kind, victim.name), self.machines[victim].down():
+        with self.run.recorded(fault.kind, f"removes {victim.name}", [victim]), self.machines[victim].down():
             self.members.remove(victim)
             self.run.wait(
                 lambda: all(node.alive_count() == len(others) for node in others), "a dead node counts as alive"
@@ -212,7 +214,7 @@ class Cluster:
     def start_with_wrong_clock(self, fault, victim, others):
         """The machine boots before its network is up, and before its clock is set."""
         machine = self.machines[victim]
-        with self.recorded(fault.kind, victim.name), ExitStack() as boot:
+        with self.run.recorded(fault.kind, victim.name), ExitStack() as boot:
             with machine.down("restart"):
                 boot.enter_context(self.network.cut([victim], others))
                 boot.callback(self.run.pause, 2)
@@ -268,7 +270,9 @@ class Cluster:
             return
         self.machines[victim].may_need_empty_dir = fault.files in OWN_FILES
         where = "" if backup else f" at {fault.fraction:.0%} of {file_damage.used_bytes(path)} bytes"
-        with self.recorded(fault.damage, f"{victim.name} {os.path.relpath(path, victim.directory)}{where}"):
+        with self.run.recorded(
+            fault.damage, f"{victim.name} {os.path.relpath(path, victim.directory)}{where}", [victim]
+        ):
             if backup:
                 backup.restore()
             elif fault.damage == "flip":

@@ -5,46 +5,52 @@ from collections import defaultdict
 from functools import cached_property
 
 from history.linearizable import NEVER
-from history.records import Append, Change, EntryDeletion, Expiry, Trim, Write, is_redis_database, table_of
+from history.records import Append, Change, EntryDeletion, Expiry, Outcome, Trim, Write, is_redis_database, table_of
 
 #: A node's clock may be this far from the clients' clock, because it follows the stamps of the other nodes.
 CLOCK_SLACK_S = 1
 
 
 class Entry:
-    """`appends` has its first attempt and its retries, without those that were refused."""
+    """`appends` has its first attempt and its retries, without those that were refused. `sightings` are of type Seen."""
 
-    def __init__(self, appends, first_seen_at):
+    def __init__(self, appends, sightings):
         self.number, self.calls = appends[0].number, [one.call for one in appends]
-        self.offsets = {one.offset for one in appends if one.offset}
+        self.offsets = {one.offset for one in [*appends, *sightings] if one.offset}
         self.began = min(call.began for call in self.calls)
-        #: It was in its log by then. What a reader has got counts like an acknowledgement.
-        self.stored_by = min([first_seen_at, *(one.call.done_at for one in appends if not one.is_deferred)])
+        #: It was in its log by then. What a node has shown counts like an acknowledgement.
+        replies = [one.call.done_at for one in appends if not one.is_deferred]
+        self.stored_by = min([*replies, *(seen.at for seen in sightings)], default=NEVER)
         self.is_acknowledged = any(call.is_acknowledged for call in self.calls)
-        self.is_certain = self.is_acknowledged or self.stored_by < NEVER
 
     def precedes(self, call):
         return self.stored_by < call.began or all(one.precedes_on_connection(call) for one in self.calls)
-
-    def follows(self, call):
-        return all(call.precedes(one) for one in self.calls)
 
 
 class Key:
     def __init__(self, topic, effects, views, settings, history):
         self.topic, self.table, self.views, self._settings = topic, table_of(topic), views, settings
-        #: A fault may cost a Redis database its newest writes.
-        self.is_promised = history.size == 1 or not history.strikes or not is_redis_database(self.table)
         self.refused_calls = {one.number: one.call for one in effects if is_refused_value(one)}
+        self.has_unknown_outcome = any(one.call.outcome is Outcome.UNKNOWN for one in effects)
         by_kind = defaultdict(list)
         for effect in effects:
             if not effect.call.is_refused:
                 by_kind[type(effect)].append(effect)
-        self.writes, self.expiries, self._trims = by_kind[Write], by_kind[Expiry], by_kind[Trim]
+        self.writes, self.trims, self.expiries = by_kind[Write], by_kind[Trim], by_kind[Expiry]
         self.entry_deletions = by_kind[EntryDeletion]
         self._deleted_numbers = {one.number for one in self.entry_deletions}
-        self.entries = entries_by_number(by_kind[Append], views)
+        shown = [*(view.seen for view in views), *(copy.log(topic) for copy in history.copies)]
+        self.entries = entries_by_number(by_kind[Append], shown)
         self._by_start = sorted(self.entries.values(), key=lambda entry: entry.began)
+
+        first_began = min((effect.call.began for effect in effects), default=0)
+        is_strong = settings.possible(self.table, "consistency", first_began, NEVER) == {"strong"}
+        #: Its writes and its rules reach the other nodes a moment later.
+        self.is_eventual = history.size > 1 and is_redis_database(self.table) and not is_strong
+        #: A fault may cost it its newest writes.
+        self.is_promised = not self.is_eventual or not history.strikes
+        # A write that no majority has seen must not replace what a majority has agreed.
+        self._replacing = [one.call for one in self.writes if not was_isolated(one.call, history.isolations)]
 
     def entries_between(self, since, until):
         """Those that were certainly appended between these times, and that nobody has asked to delete."""
@@ -58,16 +64,28 @@ class Key:
         """By then, one of these entries was in the log."""
         return min((self.entries[one.number].stored_by for one in seen if one.number in self.entries), default=NEVER)
 
-    def is_protected(self, entry, oldest_time, at):
+    def is_protected(self, entry, oldest_time, copy):
         """Whether a copy must have the entry. All removals but that of a single entry take the older entries too."""
-        if not self.is_promised or not entry.is_certain or entry.number in self._deleted_numbers:
+        is_certain = entry.is_acknowledged or entry.stored_by < copy.began
+        if not self.is_promised or not is_certain or entry.number in self._deleted_numbers:
             return False
         if oldest_time < entry.began:
             return True
-        return not (self._may_be_replaced(entry) or self._may_be_trimmed(entry) or self._may_be_too_old(entry, at))
+        return not (self._may_be_replaced(entry) or self._may_be_trimmed(entry) or self._may_be_too_old(entry, copy.at))
+
+    def may_expire(self, by):
+        return any(expiry.call.began + expiry.ttl_s - CLOCK_SLACK_S < by for expiry in self.expiries)
+
+    def may_change(self, since, until):
+        """Whether it may change between these times, although no request is sent."""
+        limits = [*self._limits("keep"), *self._limits("keep_for")]
+        return self.has_unknown_outcome or self.may_expire(until) or any(period.until > since for period in limits)
 
     def _may_be_replaced(self, entry):
-        return any(not entry.follows(write.call) for write in self.writes)
+        def is_before(write, append):
+            return write.precedes(append) and (write.node == append.node or not self.is_eventual)
+
+        return any(not is_before(write, append) for write in self._replacing for append in entry.calls)
 
     def _may_be_trimmed(self, entry):
         for keep, until, by_end in self._count_limits:
@@ -90,7 +108,7 @@ class Key:
     def _count_limits(self):
         """Each `keep`, when it ended, and the sorted `stored_by` of the entries that began before that."""
         limits = [(period.value, period.until) for period in self._limits("keep")]
-        limits += [(trim.keep, trim.call.done_at) for trim in self._trims]
+        limits += [(trim.keep, trim.call.done_at) for trim in self.trims]
         return [
             (keep, until, sorted(entry.stored_by for entry in self._by_start if entry.began < until))
             for keep, until in limits
@@ -99,21 +117,25 @@ class Key:
     def _limits(self, name):
         """The table's and the log's own."""
         periods = [*self._settings.periods(self.table, name), *self._settings.periods(self.topic, name)]
-        return [period for period in periods if period.value]
+        return [period._replace(until=NEVER) if self.is_eventual else period for period in periods if period.value]
 
 
 def is_refused_value(effect):
     return isinstance(effect, Append | Write) and effect.call.is_refused
 
 
-def entries_by_number(appends, views):
-    first_seen_at, attempts = {}, defaultdict(list)
-    for view in views:
-        for seen in view.seen:
-            first_seen_at[seen.number] = min(seen.at, first_seen_at.get(seen.number, NEVER))
+def was_isolated(call, isolations):
+    return any(one.node == call.node and one.since < call.began and call.done_at < one.until for one in isolations)
+
+
+def entries_by_number(appends, shown):
+    sightings, attempts = defaultdict(list), defaultdict(list)
+    for some in shown:
+        for seen in some:
+            sightings[seen.number].append(seen)
     for append in appends:
         attempts[append.number].append(append)
-    return {number: Entry(some, first_seen_at.get(number, NEVER)) for number, some in attempts.items()}
+    return {number: Entry(some, sightings[number]) for number, some in attempts.items()}
 
 
 def keys_of(history, settings):

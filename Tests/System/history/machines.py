@@ -12,7 +12,6 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from harness import until
-from harness.machine import need
 from harness.members import LONG_TIMEOUT_S
 from harness.threads import stopped_thread
 
@@ -128,7 +127,7 @@ class Machine:
 
         set_clock(seconds)
         self.node.environment |= {
-            "LD_PRELOAD": need(glob.glob(FAKETIME), "libfaketime")[0],
+            "LD_PRELOAD": glob.glob(FAKETIME)[0],
             "FAKETIME_TIMESTAMP_FILE": path,
             "FAKETIME_CACHE_DURATION": "1",
             "FAKETIME_DONT_FAKE_MONOTONIC": "1",
@@ -160,8 +159,8 @@ class Machine:
         return says_so and self.run.now() > self.doubts_clock_since + CLOCK_DOUBT_S
 
     def empty_dir(self):
-        self.run.say(f"operator: {self.node.name} asks for an empty --dir, and gets one")
-        self.node.wipe()
+        with self.run.recorded("wipe", f"{self.node.name}, which asks for an empty --dir", [self.node]):
+            self.node.wipe()
         self.may_need_empty_dir, self.doubts_clock_since = False, None
 
     def handle_exit(self):

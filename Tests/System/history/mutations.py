@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from history.checker import log_in_copy, protected_entries
+from history.checker import protected_entries
 from history.linearizable import NEVER
 from history.records import ANONYMOUS, Change, Seen, View, table_of
 
@@ -20,7 +20,7 @@ class Mutator:
     def mutate(self, how):
         """Returns the history, and the topic of the entry. None if no entry allows that mutation."""
         for topic, entry in self.dice.sample(self.entries, len(self.entries)):
-            log = log_in_copy(self.history.copies[-1], topic)
+            log = self.history.copies[-1].log(topic)
             index = [seen.number for seen in log].index(entry.number)
             if history := getattr(self, how)(topic, log, index, entry):
                 return history, topic

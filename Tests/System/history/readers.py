@@ -15,14 +15,20 @@ from history.plan import RULES
 from history.records import OPTIONS, Change, Copy, Seen, View, table_of
 
 SECONDS_BY_UNIT = {"d": 86400, "h": 3600, "m": 60, "s": 1}
-PAGE_TIMEOUT_S = 3
+SOURCES = {
+    "witness": "a stream of the whole run",
+    "stream": "a stream",
+    "socket": "a WebSocket",
+    "prefix": "a stream of a prefix",
+    "pages": "a page",
+}
 
 
 def number_in(value):
     return int(value["n"])
 
 
-class Follower:
+class Observer:
     """Each call of `step` lasts until the stream ends, or reads one page."""
 
     def __init__(self, reader, workload):
@@ -30,7 +36,9 @@ class Follower:
         self.token = workload.credentials[reader.user].token
         self.nodes = itertools.cycle(workload.nodes[index] for index in reader.order)
         self.topics = itertools.cycle(reader.topics)
-        self.source = f"{reader.how} on {'any node' if reader.order[1:] else workload.nodes[reader.order[0]].name}"
+        self.source = (
+            f"{SOURCES[reader.how]} on {'any node' if reader.order[1:] else workload.nodes[reader.order[0]].name}"
+        )
         self.views, self.gaps, self.last_id = {}, set(), None
         self.connection, self.is_stopped = None, False
         if reader.how in ["stream", "witness"]:
@@ -123,12 +131,13 @@ class Inspector:
         self.node, self.workload, self.history = node, workload, workload.history
 
     def read(self, stage):
+        began = self.workload.run.now()
         changes = [one for one in self.history.effects if isinstance(one, Change) and "/" not in one.subject]
         topics = {one.topic for one in self.history.effects if not isinstance(one, Change)} | {*self.history.registers}
         with closing(Connection(self.node, LONG_TIMEOUT_S)) as self.connection:
             records = {topic: self.record(topic) for topic in sorted(topics)}
             settings = {place: self.setting(*place) for place in sorted({(one.subject, one.name) for one in changes})}
-        return Copy(self.node.name, stage, self.workload.run.now(), records, settings)
+        return Copy(self.node.name, stage, began, self.workload.run.now(), records, settings)
 
     def get(self, path, missing=(404,), token=None):
         reply = self.connection.request("GET", path, None, token or self.workload.admin_token, EVENTUAL)

@@ -146,11 +146,17 @@ class Copy:
 
     node: str
     stage: str
+    #: When its reading began and ended.
+    began: float
     at: float
     #: By topic: a list of Seen for a log, a number for a value, or None.
     records: dict = field(default_factory=dict)
     #: By subject and name, as in Change.
     settings: dict = field(default_factory=dict)
+
+    def log(self, topic):
+        record = self.records.get(topic)
+        return record if isinstance(record, list) else []
 
 
 @dataclass
@@ -159,6 +165,17 @@ class Strike:
     text: str
     began: float
     ended: float = NEVER
+    #: The nodes that may have forgotten what they knew.
+    forgetful: tuple = ()
+
+
+@dataclass(frozen=True)
+class Isolation:
+    """All this time, the node was a member that could reach no other."""
+
+    node: str
+    since: float
+    until: float
 
 
 @dataclass
@@ -173,6 +190,9 @@ class History:
     registers: dict = field(default_factory=dict)
     copies: list = field(default_factory=list)
     strikes: list = field(default_factory=list)
+    isolations: list = field(default_factory=list)
+    #: By action and protocol, the last refusal of each that has never been acknowledged. It tests nothing.
+    useless: dict = field(default_factory=dict)
     #: What ended the run early: a crash, a cluster that does not heal, or a status that lies.
     breakdown: str = None
 

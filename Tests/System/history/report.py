@@ -5,7 +5,7 @@ from collections import Counter
 from history.checker import PROMISES, protected_entries
 from history.records import ADMIN_USER, Append
 
-#: A fault that ended this long before the first request may still matter.
+#: A fault this long before or after the last of the requests may have been the cause.
 AFTERMATH_S = 10
 
 
@@ -25,11 +25,13 @@ def explain(history, violations):
 def timeline(history, calls):
     if not calls:
         return []
-    events = [(call.began, call.ended, line_of(call)) for call in dict.fromkeys(calls)]
     last = max(call.began for call in calls)
-    for strike in history.strikes:
-        if strike.began < last + AFTERMATH_S and last - AFTERMATH_S < strike.ended:
-            events.append((strike.began, strike.ended, f"FAULT {strike.kind} {strike.text}"))
+    return lines_of(calls, [one for one in history.strikes if one.began - AFTERMATH_S < last < one.ended + AFTERMATH_S])
+
+
+def lines_of(calls, strikes):
+    events = [(call.began, call.ended, line_of(call)) for call in dict.fromkeys(calls)]
+    events += [(strike.began, strike.ended, f"FAULT {strike.kind} {strike.text}") for strike in strikes]
     return [
         f"  {began:7.3f} to {ended:7.3f} s  {text}" for began, ended, text in sorted(events, key=lambda one: one[0])
     ]
@@ -50,4 +52,10 @@ def summary(history):
         count = sum(entry.is_acknowledged for _, entry in protected_entries(history))
         text += f", of which {count} ({count / max(1, len(acknowledged)):.0%}) are protected"
     faults = ", ".join(f"{count} {kind}" for kind, count in Counter(one.kind for one in history.strikes).items())
-    return f"{text}; readers got {sum(len(view.seen) for view in history.views)}; faults: {faults or 'none'}"
+    text += f"; readers got {sum(len(view.seen) for view in history.views)}; faults: {faults or 'none'}"
+    return text + "".join(f"\nalways refused: {' over '.join(what)}: {why}" for what, why in history.useless.items())
+
+
+def transcript(history):
+    """All requests that can change something, and all faults."""
+    return "".join(line + "\n" for line in lines_of([effect.call for effect in history.effects], history.strikes))

@@ -50,6 +50,10 @@ class Settings:
             return values - {None} | self.possible(OPTIONS, INHERITED[name], since, until)
         return values
 
+    def has_unknown_outcome(self, subject, name):
+        changes = self._changes[subject, name] + self._changes[OPTIONS, INHERITED.get(name)]
+        return not all(change.call.is_acknowledged for change in changes)
+
     def last_calls(self, subject, name, before):
         """The last two changes that began before this time."""
         calls = [one.call for one in self._changes[subject, name] if one.call.began < before]

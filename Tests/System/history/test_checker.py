@@ -16,6 +16,7 @@ from history.records import (
     EntryDeletion,
     Expiry,
     History,
+    Isolation,
     Outcome,
     Seen,
     Strike,
@@ -46,13 +47,17 @@ def rule(call, **rules):
     return Change(call, "t", *rules.popitem())
 
 
-def log(*numbers, gap_before=None):
-    return [Seen(number, f"{index:04}", END, number == gap_before) for index, number in enumerate(numbers)]
+def log(*numbers, gap_before=None, offsets=None):
+    return [
+        Seen(number, offsets[number] if offsets else f"{number:04}", END, number == gap_before) for number in numbers
+    ]
 
 
 def history_of(effects, record, views=(), settings=None, topic=TOPIC, **more):
     """All nodes end with this record."""
-    copies = [Copy(f"node{number}", "at the end", END, {topic: record}, settings or {}) for number in (1, 2, 3)]
+    copies = [
+        Copy(f"node{number}", "at the end", END - 1, END, {topic: record}, settings or {}) for number in (1, 2, 3)
+    ]
     roles = {"ada": "granted", "bob": "account"}
     return History(effects=effects, views=list(views), copies=copies, roles=roles, **more)
 
@@ -61,17 +66,23 @@ def broken(*arguments, **more):
     return sorted({one.promise for one in check(history_of(*arguments, **more))})
 
 
+SWAPPED = {2: "0001", 1: "0002"}
 ENDINGS = {
     "all entries stay": (appends(1, 2, 3), log(1, 2, 3), []),
     "the newest entry is missing": (appends(1, 2), log(1), ["loss"]),
     "the log is gone": (appends(1), None, ["loss"]),
     "an append without a reply may be missing": ([Append(at(5, UNKNOWN), TOPIC, 9)], None, []),
     "or arrive much later": ([Append(at(5, UNKNOWN), TOPIC, 9), *appends(1)], log(1, 9), []),
+    "two entries get one offset": (
+        [Append(at(5), TOPIC, 1, "0002"), Append(at(5), TOPIC, 2, "0002"), Write(at(15), TOPIC)],
+        None,
+        ["order"],
+    ),
     "a refused append is stored": ([Append(at(5, REFUSED), TOPIC, 9)], log(9), ["phantom"]),
     "a retry is stored too": ([Append(at(5, UNKNOWN), TOPIC, 1), *appends(1)], log(1, 1), ["repetition"]),
-    "two entries change places": (appends(1, 2), log(2, 1), ["order"]),
-    "overlapping appends have any order": ([Append(at(5), TOPIC, n) for n in (1, 2)], log(2, 1), []),
-    "pipelined appends have one": ([Append(piped(n), TOPIC, n) for n in (1, 2)], log(2, 1), ["order"]),
+    "two entries change places": (appends(1, 2), log(2, 1, offsets=SWAPPED), ["order"]),
+    "overlapping appends have any order": ([Append(at(5), TOPIC, n) for n in (1, 2)], log(2, 1, offsets=SWAPPED), []),
+    "pipelined appends have one": ([Append(piped(n), TOPIC, n) for n in (1, 2)], log(2, 1, offsets=SWAPPED), ["order"]),
     "an entry has another offset": ([Append(at(5), TOPIC, 1, "0007")], log(1), ["order"]),
     "PostgreSQL's append may come late": ([Append(at(5), TOPIC, 9, is_deferred=True), *appends(1)], log(1, 9), []),
     "but it must come": ([Append(at(5), TOPIC, 9, is_deferred=True)], None, ["loss"]),
@@ -92,6 +103,12 @@ ENDINGS = {
     "a PUT replaces the log": ([*appends(1), Write(at(15), TOPIC, 7)], 7, []),
     "and is lost": ([*appends(1), Write(at(15), TOPIC, 7)], None, ["overwrite"]),
     "plain writes of one connection change places": ([Write(piped(n), TOPIC, n) for n in (1, 2)], 1, ["overwrite"]),
+    "or are lost without a fault": ([Write(at(5), TOPIC, 1)], None, ["overwrite"]),
+    "a long ttl excuses no lost PUT": (
+        [*appends(1), Expiry(at(10), TOPIC, 3600), Write(at(15), TOPIC, 7)],
+        None,
+        ["overwrite"],
+    ),
     "nobody wrote the value": ([], 7, ["phantom"]),
     "one entry is deleted": ([*appends(1, 2, 3), EntryDeletion(at(40), TOPIC, 2)], log(1, 3), []),
     "and stays": ([*appends(1, 2), EntryDeletion(at(40), TOPIC, 2)], log(1, 2), ["overwrite"]),
@@ -104,6 +121,7 @@ ENDINGS = {
     "a log has its own keep": ([Change(at(1), TOPIC, "keep", 1), *appends(1, 2)], log(2), []),
     "a trim counts the entries before it": ([*appends(1, 2, 3), Trim(at(25), TOPIC, 1)], log(2, 3), []),
     "and no later ones": ([*appends(1, 2, 3), Trim(at(25), TOPIC, 1)], log(3), ["loss"]),
+    "a trim does nothing": ([*appends(1, 2, 3), Trim(at(25), TOPIC, 1)], log(1, 2, 3), ["overwrite"]),
     "keep_for drops old entries": ([rule(at(1), keep_for=85), *appends(1, 2)], log(2), []),
     "and no young ones": ([rule(at(1), keep_for=85), *appends(1, 2)], None, ["loss"]),
     "keep_for was raised in time": ([rule(at(1), keep_for=9), rule(at(12), keep_for=999), *appends(1)], None, ["loss"]),
@@ -167,7 +185,7 @@ def test_who_may_append(guards, promises):
     [
         (log(2), {}, []),
         (log(1, 3), {}, ["gap"]),
-        (log(1, 3, gap_before=3), {}, []),
+        (log(1, 3, gap_before=3), {}, ["gap"]),
         (log(1, 2), {"is_complete": True}, ["gap"]),
         (log(1, 2, 2), {}, ["repetition"]),
         (log(2, 1), {}, ["order"]),
@@ -178,8 +196,66 @@ def test_what_a_subscriber_gets(seen, more, promises):
     assert broken(appends(1, 2, 3), log(1, 2, 3), [View(TOPIC, ANONYMOUS, "stream", seen, **more)]) == promises
 
 
-def test_an_entry_that_a_reader_has_got_must_stay():
-    assert broken([Append(at(5, UNKNOWN), TOPIC, 9)], None, [View(TOPIC, ANONYMOUS, "stream", log(9))]) == ["loss"]
+def test_a_subscriber_may_miss_what_retention_has_dropped_if_it_is_told():
+    effects = [rule(at(1), keep=1), *appends(1, 2, 3)]
+    assert broken(effects, log(3), [View(TOPIC, ANONYMOUS, "stream", log(1, 3, gap_before=3))]) == []
+    assert broken(effects, log(3), [View(TOPIC, ANONYMOUS, "stream", log(1, 3))]) == ["gap"]
+
+
+def test_a_subscriber_and_the_nodes_agree_on_the_order_of_overlapping_appends():
+    view = View(TOPIC, ANONYMOUS, "stream", log(2, 1, offsets=SWAPPED))
+    assert "order" in broken([Append(at(5), TOPIC, number) for number in (1, 2)], log(1, 2), [view])
+
+
+@pytest.mark.parametrize(("seen_at", "promises"), [(50, ["loss"]), (END + 1, [])])
+def test_an_entry_that_a_reader_has_got_must_stay(seen_at, promises):
+    view = View(TOPIC, ANONYMOUS, "stream", [Seen(9, "0009", seen_at)])
+    assert broken([Append(at(5, UNKNOWN), TOPIC, 9)], None, [view]) == promises
+
+
+def test_a_revoked_user_must_not_append_without_a_reply_either():
+    append = Append(at(10, UNKNOWN, user="ada"), TOPIC, 1)
+    assert (broken([REVOKED, append], None), broken([REVOKED, append], log(1))) == ([], ["trespass"])
+
+
+def test_a_write_on_a_node_that_is_cut_off_does_not_replace_an_agreed_log():
+    effects = [*appends(1), Write(at(15, node="node2"), TOPIC, 7)]
+    assert (broken(effects, 7), broken(effects, 7, isolations=[Isolation("node2", 2, 30)])) == ([], ["loss"])
+
+
+def test_a_node_with_a_new_disk_may_take_a_write_as_a_plain_one():
+    wipe = Strike("wipe", "node1", 12, 13, forgetful=("node1",))
+    assert broken([*appends(1), Write(at(15), TOPIC)], log(1), strikes=[wipe]) == []
+
+
+@pytest.mark.parametrize(
+    ("effects", "before", "after", "promises"),
+    [
+        ([Append(at(5, UNKNOWN), TOPIC, 9)], log(9), None, ["loss"]),
+        ([Append(at(5, UNKNOWN), TOPIC, 9)], None, log(9), []),
+        ([Write(at(5), TOPIC, number) for number in (1, 2)], 1, 2, ["divergence"]),
+        ([rule(at(1), keep_for=91), *appends(1)], log(1), None, []),
+    ],
+)
+def test_what_a_restart_may_change(effects, before, after, promises):
+    history = history_of(effects, before)
+    later = [replace(seen, at=END + 9) for seen in after] if isinstance(after, list) else after
+    history.copies += [Copy(copy.node, "after a restart", END + 8, END + 9, {TOPIC: later}) for copy in history.copies]
+    assert sorted({one.promise for one in check(history)}) == promises
+
+
+@pytest.mark.parametrize(
+    ("changes", "shown", "promises"),
+    [
+        (["eventual"], "ordered", []),
+        (["strong", "ordered"], "strong", []),
+        (["strong"], "eventual", ["rule"]),
+        (["ordered", "eventual"], "eventual", ["rule"]),
+    ],
+)
+def test_which_consistency_a_table_ends_with(changes, shown, promises):
+    effects = [rule(at(10 * index), consistency=value) for index, value in enumerate(changes)]
+    assert broken(effects, None, settings={("t", "consistency"): shown}) == promises
 
 
 def test_two_rules_that_arrive_together_both_hold():
@@ -193,6 +269,14 @@ def test_a_redis_database_may_lose_entries_only_in_a_fault_of_a_cluster():
     assert broken(effects, None, topic="db1/k") == ["loss"]
     assert broken(effects, None, topic="db1/k", strikes=kill, size=1) == ["loss"]
     assert broken(effects, None, topic="db1/k", strikes=kill) == []
+    assert broken([Change(at(1), "db1", "consistency", "strong"), *effects], None, topic="db1/k", strikes=kill) == [
+        "loss"
+    ]
+
+
+def test_the_rules_of_a_redis_database_may_reach_another_node_later():
+    effects = [Change(at(1), "db1", "write", "admin"), Append(at(2.1, user="ada", node="node2"), "db1/k", 1)]
+    assert broken(effects, log(1), topic="db1/k") == []
 
 
 def test_replicas_must_agree_on_an_append_without_a_reply():
@@ -214,7 +298,7 @@ def test_a_failure_names_the_promise_and_the_few_requests_that_matter():
     history = history_of([limit, lift, lost, *appends(2, 3)], log(2, 3), strikes=strikes)
     assert explain(history, check(history)).splitlines() == [
         "loss: an acknowledged entry must stay until a deletion, a PUT or the retention in force removes it",
-        "  t/k: at the end, node1 lacks 1 of 3 entries, last #1",
+        "  t/k: at the end, #1 is missing on node1, node2, node3. Older ones that are lost too: 0",
         "    1.000 to   2.000 s  node1: PUT /t keep=1 -> 200",
         "    4.000 to  12.000 s  FAULT restart node3",
         "    5.000 to   6.000 s  node2: PUT /t keep=0 -> 200",

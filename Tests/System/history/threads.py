@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 from harness import until
 from harness.members import LONG_TIMEOUT_S
 from harness.resp import Refusal
-from history.records import History
+from history.records import History, Strike
 
 
 class Run:
@@ -25,6 +25,15 @@ class Run:
 
     def say(self, text):
         print(f"{self.now():6.1f} s  {text}\n", end="", flush=True)
+
+    @contextmanager
+    def recorded(self, kind, text, forgetful=()):
+        """A fault, for as long as the context lasts."""
+        strike = Strike(kind, text, self.now(), forgetful=tuple(node.name for node in forgetful))
+        self.history.strikes.append(strike)
+        self.say(f"{kind} {text}")
+        yield
+        strike.ended = self.now()
 
     def pause(self, seconds):
         if self._has_failed.wait(max(0, seconds)):
