@@ -55,6 +55,7 @@ OPERATIONS = {
     "redis-database": 0.3,
     "plain-value": 0.4,
     "strong-key": 0.4,
+    "first-log": 0.5,
 }
 ROUNDS = ["round1", "round2", "round3"]
 #: Without it, a cluster of two nodes gets a third.
@@ -199,10 +200,12 @@ class Plan:
         return [name for name in NAMES if name in used]
 
 
-def plan_of(seed):
+def plan_of(seed, faults=None):
     dice = random.Random(f"plan {seed}")
-    size = dice.choices([1, 2, 3, SPREAD_SIZE], [3, 4, 26, 7])[0]
-    schedule = Schedule(dice, size)
+    assert set(faults or []) <= set(FAULTS), f"the faults are {','.join(FAULTS)}"
+    size_min = max((FAULTS[kind][1] for kind in faults or []), default=1)
+    size = max(size_min, dice.choices([1, 2, 3, SPREAD_SIZE], [3, 4, 26, 7])[0])
+    schedule = Schedule(dice, size, faults)
     kinds = [kind for kind, share in OPERATIONS.items() if dice.random() < share]
     bursts = [schedule.burst(is_first=name == ROUNDS[0]) for name in ROUNDS]
     return plan_with(seed, size, kinds, bursts, SCARCITY in schedule.kinds)
@@ -240,6 +243,7 @@ class Author:
         self.add_readers()
         self.add_clients()
         self.add_idle_logs()
+        self.add_first_logs()
         self.round.volleys = [Volley(at_s, sends) for at_s, sends in sorted(self.volleys.items())]
         return self.round
 
@@ -427,6 +431,21 @@ class Author:
             self.set_up(self.some("ttl"), step)
             if self.dice.random() < 0.5:
                 self.send_at((round(self.dice.uniform(0, 1.5), 2), self.order()), self.some("ttl"), [step])
+
+    def add_first_logs(self):
+        """A table of plain values gets its first log late, while other nodes still write to its keys."""
+        if "first-log" not in self.kinds:
+            return
+        table, (began, _) = f"{self.round.name}-late", self.moment()
+        self.set_up(["first-log"], Step("put", [f"{table}/value"]))
+        victims = [fault.order[0] for fault in self.round.faults] or [None]
+        for topic in [f"{table}/k{number}" for number in range(3)]:
+            for _ in range(4):
+                moment = round(began + self.dice.uniform(0, 1), 2), self.order()
+                self.send_at(moment, ["first-log"], [Step("append", [topic])])
+            for kind in self.some("put", "delete"):
+                moment = round(began + self.dice.uniform(-0.3, 0.7), 2), self.order(self.dice.choice(victims))
+                self.send_at(moment, ["first-log", kind], [Step(kind, [topic])])
 
     def padding(self, share_of_large=0.05):
         return 60_000 if self.chance("large-value", share_of_large) else self.dice.choice([0, 0, 200, 2000])

@@ -118,7 +118,8 @@ class HTTPClient:
         method, path, body, headers = self.request_of(job)
         is_value = job.step.action in ["append", "batch", "stream-append", "produce", "put", "store"]
         shown = f"#{job.number}" if is_value else json.dumps(body) if body else ""
-        return " ".join(filter(None, [method, path, shown, *headers]))
+        batch = f"to {len(job.step.subjects)} keys" if job.step.action == "batch" else ""
+        return " ".join(filter(None, [method, path, shown, batch, *headers]))
 
     def exchange(self, jobs):
         self.link.send(b"".join(map(self.encoded, jobs)))
@@ -261,7 +262,8 @@ class RedisClient:
             raise ConnectionRefusedError(f"{command[0]}: {reply}")
 
     def describe(self, job):
-        return " ".join(str(word).strip()[:30] for word in self.command(job)[:5]) + f" in {table_of(job.subject)}"
+        words = " ".join(str(word).strip()[:30] for word in self.command(job)[:5])
+        return f"{words} in {table_of(job.subject)}" if job.key else words
 
     def select(self, job):
         if job.key and (table := table_of(job.subject)) != self.table:

@@ -1,10 +1,13 @@
 """Plays a plan on real nodes with the real NATS, and returns the history. It needs root."""
 
+import glob
 import itertools
 import os
 import shutil
 import subprocess
 import threading
+import time
+import traceback
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -13,16 +16,17 @@ from harness import scarcity
 from harness.machine import engine, need
 from harness.members import Member, await_replication
 from harness.network import HUB_HOST, has_network, private_network
-from harness.node import binary
+from harness.node import binary, launched
 from harness.postgres import Postgres
 from harness.receiver import Receiver
 from harness.subscribers import SIGNING_KEY
 from history.checker import check, contents, differences
 from history.faults import Cluster, DoesNotHeal, is_ready
-from history.machines import StatusWatcher, status_of
+from history.machines import FAKETIME, StatusWatcher, status_of
 from history.plan import PLAIN, SPREAD_SIZE, STRONG, Send, Step
-from history.readers import Follower, Inspector, hook_views
-from history.records import Append, Outcome, Strike, table_of
+from history.readers import Inspector, Observer, hook_views
+from history.records import Change, Outcome, Strike, table_of
+from history.report import transcript
 from history.schedule import POWER_CUTS, SCARCITY
 from history.threads import Run
 from history.workload import VOLLEY_TIMEOUT_S, Client, Workload
@@ -39,7 +43,7 @@ REST_S = 3
 
 
 def record(plan, home):
-    """The logs stay in `home`. So do the nodes' files, if a promise is broken."""
+    """The logs stay in `home`. So do the nodes' files and history.txt, if a promise is broken."""
     # The members' numbers begin at 1, so each run needs a new network.
     with private_network(), ExitStack() as stack:
         need(has_network(), "network namespaces")
@@ -48,20 +52,26 @@ def record(plan, home):
         run = Run(plan.size)
         workload = Workload(nodes, run, receiver.url, outbox_url)
         try:
-            Performance(plan, nodes, workload).play()
+            Player(plan, nodes, workload).play()
         except AssertionError as error:
-            run.history.breakdown = str(error)
+            run.history.breakdown = str(error) or "".join(traceback.format_exception(error))
             keep_statuses(nodes)
             if isinstance(error, DoesNotHeal):
                 read_ready_nodes(workload)
         run.history.views += hook_views(receiver.posts[:], run)
         if check(run.history):
             keep_files(nodes, home)
+            began = time.strftime("%FT%TZ", time.gmtime(time.time() - run.now()))
+            Path(home, "history.txt").write_text(f"The seconds count from {began}.\n{transcript(run.history)}")
+        if not run.history.breakdown:
+            # The ends of their logs would only show the last restart, and hide the report of a failure.
+            launched[:] = [server for server in launched if server not in nodes]
         return run.history
 
 
 def make_nodes(plan, home, stack):
     names, environment = plan.names(), {"JWT_SECRET": SIGNING_KEY}
+    need("wrong-clock" not in names or glob.glob(FAKETIME), "libfaketime")
     if "outbox" in names:
         postgres = stack.enter_context(Postgres())
         environment["OUTBOX_URL"] = postgres.url(postgres.new_database())
@@ -83,9 +93,13 @@ def keep_statuses(nodes):
 
 
 def read_ready_nodes(workload):
-    """A loss still shows in the logs that have been idle for a while. The others may differ by their newest entries."""
+    """A loss still shows in the keys that have been idle for a while. Writes to the others may be on their way."""
     history, idle_since = workload.history, workload.run.now() - CONVERGENCE_S
-    busy = {one.topic for one in history.effects if isinstance(one, Append) and one.call.ended > idle_since}
+    effects = [one for one in history.effects if not isinstance(one, Change)]
+    busy = {one.topic for one in effects if one.call.ended > idle_since or one.call.node == "postgres"}
+    busy |= {*history.registers}
+    for view in history.views:
+        view.is_complete = False
     for node in filter(is_ready, workload.nodes):
         with suppress(OSError):
             copy = Inspector(node, workload).read("after the breakdown")
@@ -102,7 +116,7 @@ def keep_files(nodes, home):
             shutil.copytree(node.directory, os.path.join(home, node.name))
 
 
-class Performance:
+class Player:
     def __init__(self, plan, nodes, workload):
         self.plan, self.nodes, self.workload = plan, nodes, workload
         self.run, self.history = workload.run, workload.history
@@ -115,7 +129,7 @@ class Performance:
             self.cluster.start(1 if "grow" in self.plan.names() else self.plan.size)
             self.set_up()
             witnesses = [one for each in self.plan.rounds for one in each.readers if one.how == "witness"]
-            with self.following(witnesses):
+            with self.observing(witnesses):
                 with self.probing():
                     for one in self.plan.rounds:
                         self.play_round(one)
@@ -155,7 +169,7 @@ class Performance:
         self.run.say(one.name)
         readers = [reader for reader in one.readers if reader.how != "witness"]
         pause_s = len(one.clients) / SENDS_PER_S
-        with self.following(readers), self.sending(one.clients, pause_s), self.cluster.prepared_for(one.faults):
+        with self.observing(readers), self.sending(one.clients, pause_s), self.cluster.prepared_for(one.faults):
             threads = [self.run.spawn(self.cluster.strike, fault) for fault in one.faults]
             began = self.run.now()
             try:
@@ -203,14 +217,14 @@ class Performance:
             )
             return stack.pop_all()
 
-    def following(self, readers):
-        followers = [Follower(reader, self.workload) for reader in readers]
+    def observing(self, readers):
+        observers = [Observer(reader, self.workload) for reader in readers]
 
         def stop():
-            for follower in followers:
-                follower.stop()
+            for observer in observers:
+                observer.stop()
 
-        return self.run.repeating([(follower.step, READER_PAUSE_S) for follower in followers], stop)
+        return self.run.repeating([(observer.step, READER_PAUSE_S) for observer in observers], stop)
 
     # The end
 

@@ -71,12 +71,14 @@ class Fault:
 
 
 class Schedule:
-    def __init__(self, dice, size):
+    def __init__(self, dice, size, given=None):
+        """Unless the kinds of faults are given, the dice choose a few."""
         self.dice, self.size = dice, size
         weights = {kind: weight for kind, (weight, size_min) in FAULTS.items() if size >= size_min}
         kinds = set(dice.choices(list(weights), list(weights.values()), k=dice.choice([0, 1, 2, 3, 3, 4, 5])))
-        if kinds & POWER_CUTS:
-            kinds -= NOT_BESIDE_POWER_CUTS
+        kinds = set(given or kinds)
+        if kinds & POWER_CUTS and kinds & NOT_BESIDE_POWER_CUTS:
+            kinds -= dice.choice([POWER_CUTS, POWER_CUTS, NOT_BESIDE_POWER_CUTS])
         self.kinds = sorted(kinds)
 
     def burst(self, is_first):
@@ -139,6 +141,9 @@ class Schedule:
 def clash(fault, other):
     """A node's network can fail beside anything, and its disk can be full beside a kill or a restart."""
     kinds = {fault.kind, other.kind}
+    # A single node may lose its last second with its power.
+    if "grow" in kinds and kinds & POWER_CUTS:
+        return True
     if fault.order[0] != other.order[0] or kinds & {"partition", "half-cut", "kill-all", "grow"}:
         return False
     return kinds not in [{"full-disk", "kill"}, {"full-disk", "restart"}]

@@ -2,6 +2,7 @@
 
 import itertools
 import random
+from collections import Counter
 
 import pytest
 
@@ -23,38 +24,67 @@ KNOWN_TO_FAIL = [
     # A log can be written in two orders.
     *["strong-header", "logs-rule", "minority-writes", "put", "delete", "two-nodes", "force", "grow"],
 ]
+#: A random seed seldom has the first ones, because they have so many forms.
+DAMAGE_AND_OUTAGES = [
+    *["wipe", "forget", "flip", "cut", "older", LAG_AND_DAMAGE, "full-disk", "power", "power-all"],
+    *["kill", "restart", "kill-all", "freeze", "partition", "half-cut"],
+]
 FILE = "Tests/System/history/test_history.py"
-ONE_SEED = f"{FILE}::test_a_random_seed"
+ONE_SEED, SHORTEN = f"{FILE}::test_a_random_seed", f"{FILE}::test_shorten"
+
+
+def listed(config, option):
+    return list(filter(None, (config.getoption(option) or "").split(",")))
 
 
 def dropped_names(config):
-    names = (config.getoption("without") or "").split(",")
-    return [name for given in filter(None, names) for name in (KNOWN_TO_FAIL if given == "known" else [given])]
+    return [name for given in listed(config, "without") for name in (KNOWN_TO_FAIL if given == "known" else [given])]
 
 
-def command(test, seed, without, *options):
-    options = [*options, *([f"--without={','.join(without)}"] if without else [])]
+def command(test, seed, faults, without, *options):
+    options += tuple(
+        f"--{flag}={','.join(names)}" for flag, names in [("faults", faults), ("without", without)] if names
+    )
     return repeat_command(["pytest", test, "-s", *options], {"NEEDLETAIL_SEED": str(seed)})
 
 
-def judge(plan, home, mutation_count, repeat=None, shorten=None):
-    """A good history then tests the checker."""
+def judge(plan, home, repeat=None, shorten=None):
     __tracebackhide__ = True
     history = record(plan, home)
     print(summary(history))
     if violations := check(history):
-        failure = AssertionError(explain(history, violations) + (f"\nto shorten it: {shorten}" if shorten else ""))
+        known = [name for name in plan.names() if name in KNOWN_TO_FAIL and plan.size > 1]
+        lines = [explain(history, violations), f"all requests: {home}/history.txt"]
+        lines += [f"in this plan, and known to fail: {' '.join(known)}"] if known else []
+        failure = AssertionError("\n".join([*lines, *([f"to shorten it: {shorten}"] if shorten else [])]))
         failure.repeat = repeat
         raise failure
-    mutator, rejected = Mutator(history, random.Random(SEED)), dict.fromkeys(MUTATIONS, 0)
-    for how in itertools.islice(itertools.cycle(MUTATIONS), mutation_count):
-        # In some plans nobody is excluded.
+    return history
+
+
+def reject_mutations(history, count):
+    """A good history tests the checker. Returns the mutations that it allowed: in some, nobody is excluded."""
+    mutator, rejected = Mutator(history, random.Random(SEED)), Counter()
+    for how in itertools.islice(itertools.cycle(MUTATIONS), count):
         if planted := mutator.mutate(how):
             found = {(one.promise, one.subject) for one in check(planted[0])}
             assert (MUTATIONS[how], planted[1]) in found, f"the checker accepts an entry that was {how}"
             rejected[how] += 1
-    print(f"the checker has rejected {sum(rejected.values())} copies with an entry that was:", rejected)
-    return rejected
+    print(f"the checker has rejected {rejected.total()} copies, with an entry that was: {dict(rejected)}")
+    return set(rejected)
+
+
+def assert_all_actions_work(history):
+    """The checker would accept a node that refuses everything. These two are rare, and need a log at their key."""
+    assert {what: why for what, why in history.useless.items() if what[0] not in ["delete-log", "trim"]} == {}
+
+
+def judge_seed(seed, faults, without, home):
+    __tracebackhide__ = True
+    plan = plan_of(seed, faults).without(without)
+    print(f"\nseed {seed}:", *plan.names())
+    repeat, shorten = command(ONE_SEED, seed, faults, without, "--seeds=1"), command(SHORTEN, seed, faults, without)
+    reject_mutations(judge(plan, home, repeat, shorten), 100)
 
 
 @pytest.mark.early
@@ -65,29 +95,32 @@ def test_three_nodes_with_overlapping_faults(home):
         [Fault(LAG_AND_DAMAGE, [1, 2, 0], seconds=MEETING_S, damage="older", files="engine", lag="partition")],
     ]
     kinds = [kind for kind in OPERATIONS if kind not in KNOWN_TO_FAIL]
-    assert all(judge(plan_with(SEED, 3, kinds, bursts), home, 12).values())
+    history = judge(plan_with(SEED, 3, kinds, bursts), home)
+    assert_all_actions_work(history)
+    assert reject_mutations(history, 12) == set(MUTATIONS)
 
 
 @pytest.mark.seeded
 def test_one_node_with_all_operations(home):
     bursts = [[Fault("kill", [0], delay_s=3, seconds=0.2)], [Fault("restart", [0], delay_s=3, seconds=0.2)]]
-    assert all(judge(plan_with(SEED, 1, list(OPERATIONS), bursts), home, 12).values())
+    assert_all_actions_work(judge(plan_with(SEED, 1, list(OPERATIONS), bursts), home))
 
 
 @pytest.mark.soak
 def test_a_random_seed(home, seed, pytestconfig):
-    without = dropped_names(pytestconfig)
-    plan = plan_of(seed).without(without)
-    print(f"\nseed {seed}:", *plan.names())
-    repeat = command(ONE_SEED, seed, without, "--seeds=1")
-    judge(plan, home, 100, repeat, shorten=command(f"{FILE}::test_shorten", seed, without))
+    judge_seed(seed, listed(pytestconfig, "faults"), dropped_names(pytestconfig), home)
+
+
+@pytest.mark.soak
+def test_a_seed_with_damage(home, seed):
+    judge_seed(seed, DAMAGE_AND_OUTAGES, KNOWN_TO_FAIL, home)
 
 
 @pytest.mark.manual
 def test_shorten(home, pytestconfig):
     """It prints the command for the shortest plan that still breaks the promise."""
-    given = dropped_names(pytestconfig)
-    plan = plan_of(SEED).without(given)
+    faults, given = listed(pytestconfig, "faults"), dropped_names(pytestconfig)
+    plan = plan_of(SEED, faults).without(given)
     runs = broken_promises(plan, home)
     worst = next((name for name in PROMISES if any(name in broken for broken in runs)), None)
     promise = pytestconfig.getoption("promise") or worst
@@ -103,4 +136,4 @@ def test_shorten(home, pytestconfig):
 
     dropped = needless(plan.names(), still_fails)
     print("it needs:", *plan.without(dropped).names())
-    print("to repeat it:", command(ONE_SEED, SEED, given + dropped, "--seeds=1"))
+    print("to repeat it:", command(ONE_SEED, SEED, faults, given + dropped, "--seeds=1"))

@@ -4,14 +4,16 @@ import json
 import os
 import subprocess
 import sys
+from functools import cache
 from zlib import crc32
 
 from harness import TOP
 from history.plan import NAMES, plan_of
-from history.protocols import ROUTES
+from history.protocols import ROUTES, Answer, Job, RedisClient
+from history.records import Call, Outcome
 from history.shortening import needless
+from history.workload import effects_of
 
-SEEDS = range(1, 121)
 #: The routes that can change something, and why no plan uses them.
 LEFT_OUT = {
     "it only reads": ["POST /{table}/keys"],
@@ -39,20 +41,41 @@ LEFT_OUT = {
 }
 
 
+@cache
+def plans():
+    return [plan_of(seed) for seed in range(1, 121)]
+
+
+@cache
+def sample_steps():
+    """One for each protocol and action."""
+    sends = [send for plan in plans() for one in plan.rounds for send in one.sends()]
+    return list({(send.protocol, step.action): (send.protocol, step) for send in sends for step in send.steps}.values())
+
+
 def test_each_route_that_writes_is_in_a_plan_or_named_as_left_out():
     """openapi.json is made from the route table."""
     with open(TOP + "/docs/reference/openapi.json") as file:
         paths = json.load(file)["paths"]
     methods = ["put", "post", "patch", "delete"]
     writing = {f"{method.upper()} {path}" for path in paths for method in methods if method in paths[path]}
-    sends = [send for seed in SEEDS for one in plan_of(seed).rounds for send in one.sends() if send.protocol == "http"]
-    used = {ROUTES[step.action] for send in sends for step in send.steps if step.action != "register"}
+    used = {ROUTES.get(step.action) for protocol, step in sample_steps() if protocol == "http"}
     left_out = {route for routes in LEFT_OUT.values() for route in routes}
-    assert writing - used == left_out, "add the route to history/plan.py and protocols.py, or to LEFT_OUT"
+    assert writing - used - left_out == set(), "add these to plan.py and protocols.py, or to LEFT_OUT"
+    assert left_out - (writing - used) == set(), "remove these from LEFT_OUT"
+
+
+def test_each_planned_action_has_a_request_and_a_record():
+    for protocol, step in sample_steps():
+        if step.action != "register":
+            assert protocol != "http" or step.action in ROUTES, f"add {step.action} to ROUTES"
+            job = Job(step, 1, entry=(2, "0"))
+            assert protocol != "redis" or RedisClient.command(job), f"add {step.action} to RedisClient"
+            effects_of(job, job.subject, Call(0, 1), Answer(Outcome.ACKNOWLEDGED, "200"), is_deferred=False)
 
 
 def test_the_seeds_turn_on_each_operation_and_fault():
-    assert {name for seed in SEEDS for name in plan_of(seed).names()} == set(NAMES)
+    assert {name for plan in plans() for name in plan.names()} == set(NAMES)
 
 
 def test_a_seed_gives_the_same_plan_in_another_process():
@@ -66,7 +89,7 @@ def test_a_seed_gives_the_same_plan_in_another_process():
 
 
 def test_dropping_a_kind_leaves_the_other_requests_as_they_were():
-    plan = next(plan for plan in map(plan_of, SEEDS) if {"batch", "revocation"} <= set(plan.names()))
+    plan = next(plan for plan in plans() if {"batch", "revocation"} <= set(plan.names()))
     shorter = plan.without(["batch", "round2"])
     assert set(plan.names()) - set(shorter.names()) >= {"batch", "round2"}
     assert shorter.rounds[1].sends() == [send for send in plan.rounds[2].sends() if "batch" not in send.kinds]

@@ -33,6 +33,7 @@ CLIENT_TIMEOUT_S, VOLLEY_TIMEOUT_S = 3, 15
 TOKEN_S = 86400
 #: The search for an order stays short, and no later write hides a loss, because the strong keys are soon left alone.
 REGISTER_OPERATIONS_MAX, REGISTER_UNKNOWNS_MAX = 100, 6
+PASSING_REFUSALS = ("429", "503", "507", "LOADING", "CLUSTERDOWN", "TRYAGAIN", "OOM")
 APPENDS = ["append", "batch", "stream-append", "produce"]
 
 
@@ -50,6 +51,7 @@ class Workload:
         #: By topic and protocol, the numbers and places of the newest entries.
         self._recent = defaultdict(lambda: deque(maxlen=5))
         self._register_counts, self._generation = Counter(), 0
+        self._useful = set()
         self._lock = threading.Lock()
 
     @property
@@ -98,6 +100,7 @@ class Workload:
 
     def record(self, job, subject, call, answer, protocol):
         with self._lock:
+            self._note_use((job.step.action, protocol), call)
             if table_of(subject) == STRONG and "verb" in job.step.settings:
                 self._record_register(job, call, answer)
                 return
@@ -109,6 +112,13 @@ class Workload:
                     self._recent[subject, "http"].append((job.number, answer.offset))
                 elif answer.result and is_unique(answer.result):
                     self._recent[subject, "redis"].append((job.number, answer.result))
+
+    def _note_use(self, what, call):
+        if call.is_acknowledged:
+            self._useful.add(what)
+            self.history.useless.pop(what, None)
+        elif call.is_refused and what not in self._useful and not call.reply.startswith(PASSING_REFUSALS):
+            self.history.useless[what] = call.reply
 
     def _record_register(self, job, call, answer):
         verb = job.step.settings["verb"]
