@@ -217,6 +217,8 @@ class Cluster:
         with self.run.recorded(fault.kind, victim.name), ExitStack() as boot:
             with machine.down("restart"):
                 boot.enter_context(self.network.cut([victim], others))
+                if not fault.has_clients:
+                    boot.enter_context(self.network.without_clients(victim))
                 boot.callback(self.run.pause, 2)
                 boot.enter_context(machine.wrong_clock(WRONG_CLOCK_S))
             self.run.pause(fault.seconds)

@@ -187,6 +187,12 @@ class Network:
         yield
         self.change(links, -1)
 
+    @contextmanager
+    def without_clients(self, node):
+        subprocess.run(["ip", "route", "add", "blackhole", node.host], check=True)
+        yield
+        subprocess.run(["ip", "route", "del", "blackhole", node.host], check=True)
+
     def change(self, links, step):
         with self.lock:
             for link in links:

@@ -130,12 +130,12 @@ class Inspector:
     def __init__(self, node, workload):
         self.node, self.workload, self.history = node, workload, workload.history
 
-    def read(self, stage):
+    def read(self, stage, skipped=frozenset()):
         began = self.workload.run.now()
         changes = [one for one in self.history.effects if isinstance(one, Change) and "/" not in one.subject]
         topics = {one.topic for one in self.history.effects if not isinstance(one, Change)} | {*self.history.registers}
         with closing(Connection(self.node, LONG_TIMEOUT_S)) as self.connection:
-            records = {topic: self.record(topic) for topic in sorted(topics)}
+            records = {topic: self.record(topic) for topic in sorted(topics - skipped)}
             settings = {place: self.setting(*place) for place in sorted({(one.subject, one.name) for one in changes})}
         return Copy(self.node.name, stage, began, self.workload.run.now(), records, settings)
 

@@ -25,7 +25,7 @@ from history.faults import Cluster, DoesNotHeal, is_ready
 from history.machines import FAKETIME, StatusWatcher, status_of
 from history.plan import PLAIN, SPREAD_SIZE, STRONG, Send, Step
 from history.readers import Inspector, Observer, hook_views
-from history.records import Change, Outcome, Strike, table_of
+from history.records import Change, Outcome, Strike, is_redis_database, table_of
 from history.report import transcript
 from history.schedule import POWER_CUTS, SCARCITY
 from history.threads import Run
@@ -56,7 +56,7 @@ def record(plan, home):
         except AssertionError as error:
             run.history.breakdown = str(error) or "".join(traceback.format_exception(error))
             keep_statuses(nodes)
-            if isinstance(error, DoesNotHeal):
+            if isinstance(error, DoesNotHeal) and not run.history.copies:
                 read_ready_nodes(workload)
         run.history.views += hook_views(receiver.posts[:], run)
         if check(run.history):
@@ -96,15 +96,15 @@ def read_ready_nodes(workload):
     """A loss still shows in the keys that have been idle for a while. Writes to the others may be on their way."""
     history, idle_since = workload.history, workload.run.now() - CONVERGENCE_S
     effects = [one for one in history.effects if not isinstance(one, Change)]
-    busy = {one.topic for one in effects if one.call.ended > idle_since or one.call.node == "postgres"}
-    busy |= {*history.registers}
+    skipped = {one.topic for one in effects if one.call.ended > idle_since or one.call.node == "postgres"}
+    skipped |= {*history.registers}
+    # A log of a Redis database may have a hole that no node can read.
+    skipped |= {one.topic for one in effects if is_redis_database(table_of(one.topic))}
     for view in history.views:
         view.is_complete = False
     for node in filter(is_ready, workload.nodes):
         with suppress(OSError):
-            copy = Inspector(node, workload).read("after the breakdown")
-            copy.records = {topic: record for topic, record in copy.records.items() if topic not in busy}
-            history.copies.append(copy)
+            history.copies.append(Inspector(node, workload).read("after the breakdown", skipped))
 
 
 def keep_files(nodes, home):
@@ -259,7 +259,7 @@ class Player:
             return self.run.wait(copies, "", pause_s=1)
         except AssertionError:
             self.run.pause(0)
-            raise AssertionError(f"{stage}, a copy can't be read: {errors[-1]}") from None
+            raise DoesNotHeal(f"{stage}, a copy can't be read: {errors[-1]}") from None
 
     def has_late_witness(self, copy):
         for view in self.history.views:

@@ -68,6 +68,8 @@ class Fault:
     lag: str = None
     #: The thread that stalls.
     thread: str = None
+    #: Whether clients reach a node while its clock is wrong.
+    has_clients: bool = False
 
 
 class Schedule:
@@ -116,7 +118,7 @@ class Schedule:
         elif kind == "backlog":
             fault.seconds, fault.lag = self.dice.choice([4, 6]), self.dice.choice(["restart", "kill", "partition"])
         elif kind == "wrong-clock":
-            fault.seconds = self.dice.choice([3, 5])
+            fault.seconds, fault.has_clients = self.dice.choice([3, 5]), self.dice.random() < 0.25
         elif kind == "stall":
             # Some waits of a node end after 5 or 30 s.
             fault.seconds = self.dice.choices([1, 3, 7, 32], [3, 3, 5, 1])[0]
