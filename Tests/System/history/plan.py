@@ -30,7 +30,7 @@ OPERATIONS = {
     "trim": 0.2,
     "put": 0.3,
     "delete": 0.4,
-    "ttl": 0.5,
+    "ttl": 0.7,
     "short-ttl": 0.2,
     "sliding-ttl": 0.2,
     "own-retention": 0.2,
@@ -43,7 +43,7 @@ OPERATIONS = {
     "consistency-rule": 0.2,
     "spread-rule": 0.2,
     "table-options": 0.25,
-    "minority-writes": 0.25,
+    "minority-writes": 0.33,
     "revocation": 0.5,
     "accounts": 0.3,
     "hook-change": 0.4,
@@ -260,12 +260,14 @@ class Author:
         return sorted(order, key=lambda index: index != first)
 
     def moment(self):
-        """A time, most often during a fault, and the nodes to try."""
-        since, until = 0.5, self.round.seconds
+        """A time and the nodes to try. Most often it is during a fault, and the victim misses the request."""
+        since, until, order = 0.5, self.round.seconds, self.order()
         if self.round.faults and self.dice.random() < 0.75:
             fault = self.dice.choice(self.round.faults)
-            since, until = fault.delay_s + fault.seconds / 4, fault.delay_s + fault.seconds * 0.9
-        return round(self.dice.uniform(since, until), 2), self.order()
+            since, until = fault.delay_s + fault.seconds / 4, fault.delay_s + fault.seconds * 0.8
+            if self.dice.random() < 0.6:
+                order.sort(key=lambda index: index == fault.order[0])
+        return round(self.dice.uniform(since, until), 2), order
 
     def topics_in(self, table):
         return [topic for topic in self.round.topics if table_of(topic) == table]
@@ -280,10 +282,10 @@ class Author:
         at_s, order = moment
         self.volleys.setdefault(at_s, []).append(Send(kinds, order, steps, **more))
 
-    def values(self, choices):
+    def values(self, choices, counts=CHANGE_COUNTS):
         """A first value, and then one for each change. Each differs from the one before it."""
         values = [choices[-1] if self.dice.random() < 0.75 else self.dice.choice(choices)]
-        for _ in range(self.dice.choice(CHANGE_COUNTS)):
+        for _ in range(self.dice.choice(counts)):
             values.append(self.dice.choice([value for value in choices if value != values[-1]]))
         return values[::-1]
 
@@ -308,7 +310,8 @@ class Author:
                 name, choices = RULES[kind]
                 if self.dice.random() < 0.2 or follows_options and name in ["read", "write"]:
                     continue
-                first, *later = self.values(choices)
+                # No value of `logs` excuses a loss or a leak, so storms cost it nothing.
+                first, *later = self.values(choices, [1, STORM_CHANGES] if name == "logs" else CHANGE_COUNTS)
                 kinds = self.kinds_for(table, kind)
                 self.set_up(kinds, Step("rule", [table], {name: first}))
                 for moment, value in zip(self.moments(len(later), table), later):

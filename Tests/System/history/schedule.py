@@ -23,11 +23,11 @@ FAULTS = {
     "full-disk": (1, 1),
     "power": (1, 3),
     "power-all": (1, 3),
-    "partition": (5, 2),
+    "partition": (8, 2),
     "half-cut": (4, 3),
     "backlog": (6, 3),
     "reshard": (6, 5),
-    "wrong-clock": (4, 3),
+    "wrong-clock": (6, 3),
     "wipe": (1, 3),
     "forget": (1, 3),
     "flip": (1, 3),
@@ -35,7 +35,7 @@ FAULTS = {
     "older": (1, 3),
     LAG_AND_DAMAGE: (1, 3),
     "grow": (2, 2),
-    "force": (4, 3),
+    "force": (5, 3),
     SCARCITY: (3, 1),
 }
 OUTAGES = [kind for kind in FAULTS if kind not in [*LOSSES, *RESHAPINGS, LAG_AND_DAMAGE, SCARCITY]]
