@@ -5,7 +5,7 @@ It judges only what is certain: overlapping requests may have taken effect in an
 """
 
 from bisect import bisect
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 
 from history.keys import keys_of
@@ -88,7 +88,9 @@ class Checker:
         self.history, self.settings = history, Settings(history)
         self.keys = keys_of(history, self.settings)
         self.appends = [one for one in history.effects if isinstance(one, Append) and not one.is_deferred]
-        self.tables_with_logs = {key.table for key in self.keys.values() if key.entries}
+        self.appends_by_node_and_table = defaultdict(list)
+        for append in self.appends:
+            self.appends_by_node_and_table[append.call.node, table_of(append.topic)].append(append.call)
 
     def violations(self):
         if self.history.breakdown:
@@ -137,15 +139,15 @@ class Checker:
         for node in dict.fromkeys(copy.node for copy in self.history.copies):
             copies = [copy for copy in self.history.copies if copy.node == node]
             for subject, name, (before, after) in differences(copies) if copies[1:] else []:
-                if name:
-                    may_change = self.settings.has_unknown_outcome(subject, name)
-                else:
-                    may_change = subject not in self.keys or self.keys[subject].may_change(
-                        copies[0].began, copies[1].at
-                    )
-                if not may_change:
+                if not self.may_change(subject, name, copies[0].began, copies[1].at):
                     text = f"{node} had {before}, and {copies[1].stage} it has {after}"
                     yield Violation("divergence", subject, text, self.last_changes(subject, name))
+
+    def may_change(self, subject, name, since, until):
+        if name:
+            return self.settings.has_unknown_outcome(subject, name)
+        # The reads of a strong key are a part of its own history.
+        return subject in self.history.registers or self.keys[subject].may_change(since, until)
 
     def last_changes(self, subject, name):
         """Of a setting, with those of other settings that overlap the last one."""
@@ -245,11 +247,8 @@ class Checker:
         """Whether the call's node has acknowledged an append to the table, and can't have forgotten that."""
         strikes = [one for one in self.history.strikes if call.node in one.forgetful and one.began < call.ended]
         since = max((strike.ended for strike in strikes), default=-NEVER)
-        return any(
-            one.call.node == call.node and since < one.call.began and one.call.done_at < call.began
-            for one in self.appends
-            if table_of(one.topic) == table
-        )
+        appends = self.appends_by_node_and_table[call.node, table]
+        return any(since < append.began and append.done_at < call.began for append in appends)
 
     def binding_writes(self, key):
         is_alone = self.history.size == 1
@@ -279,11 +278,10 @@ class Checker:
         if number is not None and not causes:
             yield Violation("phantom", key.topic, text, list(filter(None, [key.refused_calls.get(number)])))
             return
-        binding = self.binding_writes(key) if self.history.size == 1 or key.table in self.tables_with_logs else []
-        # Without a fault, a plain PUT stays too, unless a later write or a log wins against it.
-        lasting = (
-            binding if self.history.strikes or key.entries else [one for one in key.writes if one.call.is_acknowledged]
-        )
+        lasting = binding = self.binding_writes(key)
+        if not self.history.strikes and not key.entries:
+            # Without a fault, a plain PUT stays too, unless a later write or a log wins against it.
+            lasting = [write for write in key.writes if write.call.is_acknowledged]
         if number is None and (key.may_expire(copy.at) or all(write.number is None for write in lasting)):
             return
         if all(self.successor(key, cause, binding) for cause in causes):
