@@ -139,6 +139,12 @@ class Inspector:
             settings = {place: self.setting(*place) for place in sorted({(one.subject, one.name) for one in changes})}
         return Copy(self.node.name, stage, began, self.workload.run.now(), records, settings)
 
+    def can_read(self, topic):
+        with suppress(OSError), closing(Connection(self.node, LONG_TIMEOUT_S)) as self.connection:
+            self.record(topic)
+            return True
+        return False
+
     def get(self, path, missing=(404,), token=None):
         reply = self.connection.request("GET", path, None, token or self.workload.admin_token, EVENTUAL)
         if reply.status != 200 and reply.status not in missing:

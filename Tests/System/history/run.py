@@ -25,7 +25,7 @@ from history.faults import Cluster, DoesNotHeal, is_ready
 from history.machines import FAKETIME, StatusWatcher, status_of
 from history.plan import PLAIN, SPREAD_SIZE, STRONG, Send, Step
 from history.readers import Inspector, Observer, hook_views
-from history.records import Change, Outcome, Strike, is_redis_database, table_of
+from history.records import Change, Outcome, Strike, table_of
 from history.report import transcript
 from history.schedule import POWER_CUTS, SCARCITY
 from history.threads import Run
@@ -98,13 +98,14 @@ def read_ready_nodes(workload):
     effects = [one for one in history.effects if not isinstance(one, Change)]
     skipped = {one.topic for one in effects if one.call.ended > idle_since or one.call.node == "postgres"}
     skipped |= {*history.registers}
-    # A log of a Redis database may have a hole that no node can read.
-    skipped |= {one.topic for one in effects if is_redis_database(table_of(one.topic))}
+    inspectors = [Inspector(node, workload) for node in filter(is_ready, workload.nodes)]
+    # One log with a hole must not hide what the others have lost.
+    skipped |= {topic for topic in {one.topic for one in effects} for one in inspectors if not one.can_read(topic)}
     for view in history.views:
         view.is_complete = False
-    for node in filter(is_ready, workload.nodes):
+    for inspector in inspectors:
         with suppress(OSError):
-            history.copies.append(Inspector(node, workload).read("after the breakdown", skipped))
+            history.copies.append(inspector.read("after the breakdown", skipped))
 
 
 def keep_files(nodes, home):
