@@ -23,8 +23,8 @@ KNOWN_TO_FAIL = [
     *["revocation", "accounts", "hook-change", "wrong-clock"],
     # A log can be written in two orders.
     *["strong-header", "logs-rule", "minority-writes", "put", "delete", "two-nodes", "force", "grow"],
-    # A log takes the number of its last call from the outbox with it. So a call comes twice if its reader is killed,
-    # and the log expires or is replaced before the next one starts. That holds for `put` and `delete`, and one node, too.
+    # A log that ends forgets which calls of the outbox it has got. So after a kill, the outbox can repeat a call.
+    # `put` and `delete` end a log too, and a single node has the same defect.
     "short-ttl",
 ]
 #: A random seed seldom has the first ones, because they have so many forms.
