@@ -67,6 +67,44 @@ struct ExpiryTests {
         #expect(shard.count == 0)
     }
 
+    @Test func `an agreed record is hidden by the node's clock, and removed by the cluster's`()
+        throws
+    {
+        let shard = try Shard()
+        let start = shard.now
+        shard.space.setAgreedRecords(of: 0, to: .all)
+        shard.space.setAgreedTime(ms: start)
+        shard.put("soon", "1", expiry: .at(start + 1000))
+        shard.put("late", "1", expiry: .at(start + 3_600_000))
+        shard.now = start + 7_200_000
+        while shard.runUpkeep(50) {}
+        #expect(shard.names().isEmpty)
+        #expect(shard.count == 2)
+        #expect(shard.nextUpkeepMs == nil)
+        shard.space.audit()
+
+        // The clock is corrected, and the cluster has confirmed it.
+        shard.now = start + 2000
+        shard.space.setAgreedTime(ms: shard.now)
+        for _ in 0..<2 {
+            while shard.runUpkeep(50) {}
+            shard.now += 32
+        }
+        #expect(shard.names() == ["late"])
+        #expect(shard.count == 1)
+        shard.space.audit()
+    }
+
+    @Test func `a plain value expires without the cluster, also beside agreed logs`() throws {
+        let shard = try Shard()
+        shard.space.setAgreedRecords(of: 0, to: .logs)
+        shard.space.setAgreedTime(ms: 0)
+        shard.put("k", "1", expiry: .at(shard.now + 100))
+        shard.now += 1000
+        while shard.runUpkeep(50) {}
+        #expect(shard.count == 0)
+    }
+
     @Test func `many records due at once go a few at a time`() throws {
         let shard = try Shard({ $0.tombstonesMax = 100_000 })
         for number in 0..<20_000 { shard.put("k\(number)", "1", expiry: .at(shard.now + 500)) }

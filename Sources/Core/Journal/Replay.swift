@@ -62,7 +62,9 @@ public import Keyspace
         // A later record may extend the expiry of any value but a short string without repeating
         // the value. So an expired one is still loaded: it is invisible, and the keyspace removes
         // it later.
-        if isExpired, record.isShortString { unsafe incoming.convertToTombstone() }
+        if isExpired, record.isShortString, record.isExpired(at: keyspace.agreedTimeMs) {
+            unsafe incoming.convertToTombstone()
+        }
         guard record.kind == .spliced, unsafe !incoming.isTombstone else {
             return unsafe keyspace.apply(incoming, at: now, isJournaled: false)
         }

@@ -33,7 +33,7 @@ import Safety
     /// How many empty segments are kept for reuse instead of being returned to the kernel.
     static let warmMax = 2
     /// The first addresses stay unused, so that small `Ref` values can mean other things: 0 means
-    /// no record, and the expiry wheel marks the heads of its lists with 1...1024.
+    /// no record, and the expiry wheel marks the heads of its lists with 1...1025.
     static let firstOffset = 16_384
 
     let base: UnsafeMutableRawPointer

@@ -1,7 +1,19 @@
+/// The records of a table that a majority has agreed on. A node neither evicts them, nor removes
+/// them because its own clock says so.
+public enum AgreedRecords: Sendable { case none, logs, all }
+
+extension UnsafeMutablePointer<Keyspace.TableState> {
+    func isAgreed(_ record: Record) -> Bool {
+        let (agreed, kind) = unsafe (self[Int(record.table)].agreed, record.kind)
+        return agreed == .all || (agreed == .logs && kind == .log)
+    }
+}
+
 extension Keyspace.Settings {
     /// Adjusts the settings for a cluster member, which must keep the tombstones that it loads.
-    public mutating func enableClusterMode(origin: UInt8) {
+    public mutating func enableClusterMode(origin: UInt8, agreedTimeMs: Int64) {
         self.origin = origin
+        self.agreedTimeMs = agreedTimeMs
         tombstonesMax = Keyspace.clusterTombstonesMax
         tombstoneLifeMs = Keyspace.clusterTombstoneLifeMs
     }
@@ -19,6 +31,12 @@ extension Keyspace {
         raiseTombstoneLimit()
         tombstoneLifeMs = Keyspace.clusterTombstoneLifeMs
         writtenBytesMax = Keyspace.clusterValueBytesMax
+    }
+
+    /// Lets the agreed records go that have expired by this time. `.max`: the node decides alone.
+    public mutating func setAgreedTime(ms: Int64) {
+        agreedTimeMs = ms
+        wheel.unparkRecords()
     }
 
     /// A record may be replicated whole, and a message between nodes has at most 16 MiB.

@@ -6,7 +6,8 @@ import Safety
 /// A record with an expiry is in exactly one list, so changing its expiry leaves no stale entries.
 /// A million records due at once share one list, which is processed a few records at a time. Four
 /// levels of 256 lists: ticks of 16 ms, then 4 s, 17 min and 3 days; a record due in more than two
-/// years waits in the last list and is rescheduled later.
+/// years waits in the last list and is rescheduled later. One more list has the parked records: they
+/// are due, but may not be removed yet.
 ///
 /// It is safe because it owns the heads of its lists, and reaches records only in calls that take
 /// the unsafe `RecordSpace`.
@@ -14,23 +15,26 @@ import Safety
     static let tickShift: Int64 = 4
     static let levels = 4
     static let listsPerLevel = 256
+    private static let parkedList = levels * listsPerLevel
+    private static let lists = parkedList + 1
 
     private let heads: UnsafeMutablePointer<Ref>
     /// One bit for each list that has a record. Every turn asks for the next of those.
-    private var occupied = InlineArray<16, UInt64>(repeating: 0)
+    private var occupied = InlineArray<17, UInt64>(repeating: 0)
     /// The tick being processed. All earlier ticks are done.
     private(set) var tick: Int64 = 0
     private(set) var count = 0
+    /// The parked records are on their way back into the wheel.
+    private var isUnparking = false
 
     init() {
-        let lists = ExpiryWheel.levels * ExpiryWheel.listsPerLevel
-        unsafe heads = .allocate(capacity: lists)
-        unsafe heads.initialize(repeating: 0, count: lists)
+        unsafe heads = .allocate(capacity: ExpiryWheel.lists)
+        unsafe heads.initialize(repeating: 0, count: ExpiryWheel.lists)
     }
 
     deinit { unsafe heads.deallocate() }
 
-    static let bytes = levels * listsPerLevel * MemoryLayout<Ref>.stride
+    static let bytes = lists * MemoryLayout<Ref>.stride
 
     // MARK: Linking
 
@@ -41,9 +45,10 @@ import Safety
         unsafe addToList(ref, in: records)
     }
 
-    private mutating func addToList(_ ref: Ref, in records: RecordSpace) {
-        let list = unsafe listIndex(forTick: records[ref].expiresAt >> ExpiryWheel.tickShift)
+    private mutating func addToList(_ ref: Ref, in records: RecordSpace, parks: Bool = false) {
         let record = unsafe records[ref]
+        let due = unsafe record.expiresAt >> ExpiryWheel.tickShift
+        let list = parks ? ExpiryWheel.parkedList : listIndex(forTick: due)
         let next = unsafe heads[list]
         unsafe record.wheelNext = next
         unsafe record.wheelPrevious = ExpiryWheel.headMark(ofList: list)
@@ -83,13 +88,21 @@ import Safety
     // MARK: Processing due records
 
     /// Returns the next expired record. It is still linked, and the caller removes it. Returns 0 if
-    /// there is none or the step budget is used up.
+    /// there is none or the step budget is used up. A record that `mustStay` is parked instead.
     ///
     /// If the clock steps back, so does the wheel. Lists are then visited too early, never too
     /// late. A record that is not yet due is moved to its proper list.
-    mutating func nextExpired(at now: Int64, in records: RecordSpace, budget: inout Int) -> Ref {
+    mutating func nextExpired(
+        at now: Int64, in records: RecordSpace, budget: inout Int, mustStay: (Ref) -> Bool
+    ) -> Ref {
         let nowTick = max(0, now) >> ExpiryWheel.tickShift
         tick = count == 0 ? nowTick : min(tick, nowTick)
+        while isUnparking, hasParkedRecords {
+            guard budget > 0 else { return 0 }
+            budget -= 1
+            unsafe relink(heads[ExpiryWheel.parkedList], in: records)
+        }
+        isUnparking = false
         while tick < nowTick {
             for level in (1..<ExpiryWheel.levels).reversed()
             where tick & (1 << Int64(level * 8) - 1) == 0 {
@@ -105,8 +118,9 @@ import Safety
                 guard budget > 0 else { return 0 }
                 budget -= 1
                 let ref = unsafe heads[list]
-                if unsafe records[ref].expiresAt <= now { return ref }
-                unsafe relink(ref, in: records)
+                let isDue = unsafe records[ref].expiresAt <= now
+                if isDue, !mustStay(ref) { return ref }
+                unsafe relink(ref, in: records, parks: isDue)
             }
             guard budget > 0 else { return 0 }
             budget -= 1
@@ -115,10 +129,16 @@ import Safety
         return 0
     }
 
+    /// Lets `nextExpired` look at the parked records again.
+    mutating func unparkRecords() { isUnparking = hasParkedRecords }
+
+    private var hasParkedRecords: Bool { occupied[ExpiryWheel.parkedList >> 6] != 0 }
+
     /// When to call `nextExpired` again, in milliseconds: at or shortly before the next expiry. nil
-    /// if no record has an expiry.
+    /// if no record has an expiry, or all of them are parked.
     @inline(always) var nextDueMs: Int64? {
         guard count > 0 else { return nil }
+        if isUnparking { return tick << ExpiryWheel.tickShift }
         var earliest = Int64.max
         for level in 0..<ExpiryWheel.levels {
             let shift = Int64(level * 8)
@@ -131,14 +151,14 @@ import Safety
             }
             earliest = min(earliest, (first + Int64(ahead)) << shift + 1)
         }
-        return earliest << ExpiryWheel.tickShift
+        return earliest == .max ? nil : earliest << ExpiryWheel.tickShift
     }
 
     // MARK: Private parts
 
-    private mutating func relink(_ ref: Ref, in records: RecordSpace) {
+    private mutating func relink(_ ref: Ref, in records: RecordSpace, parks: Bool = false) {
         unsafe unlink(ref, in: records)
-        unsafe addToList(ref, in: records)
+        unsafe addToList(ref, in: records, parks: parks)
     }
 
     @inline(always)
@@ -188,13 +208,13 @@ import Safety
     private static func headMark(ofList list: Int) -> Ref { Ref(truncatingIfNeeded: list + 1) }
 
     private static func listIndex(ofHeadMark mark: Ref) -> Int? {
-        mark <= Ref(levels * listsPerLevel) ? Int(mark) - 1 : nil
+        mark <= Ref(lists) ? Int(mark) - 1 : nil
     }
 
     /// Checks the links of every list and visits each ref; for the audit.
     func audit(_ records: RecordSpace, _ visit: (Ref) -> Void) {
         var seen = 0
-        for list in 0..<ExpiryWheel.levels * ExpiryWheel.listsPerLevel {
+        for list in 0..<ExpiryWheel.lists {
             var previous = ExpiryWheel.headMark(ofList: list)
             var ref = unsafe heads[list]
             let isMarked = occupied[list >> 6] >> UInt64(list & 63) & 1 == 1

@@ -62,6 +62,8 @@ public struct ReservationRefused: Error, CustomStringConvertible {
         /// How long a tombstone is kept. It must outlast a node's time offline, or that node could
         /// bring back deleted records.
         public var tombstoneLifeMs: Int64 = 24 * 3_600_000
+        /// The first value of `Keyspace.agreedTimeMs`.
+        public var agreedTimeMs = Int64.max
 
         public init(seed: UInt64) { self.seed = seed }
     }
@@ -87,8 +89,7 @@ public struct ReservationRefused: Error, CustomStringConvertible {
         var expirySecondsSum: Int64 = 0
         /// The table's records are never evicted.
         var isEvictionExempt = false
-        /// Its logs are never evicted.
-        var keepsLogs = false
+        var agreed = AgreedRecords.none
     }
 
     var settings: Settings
@@ -132,6 +133,9 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     var isOverfull = false
     /// A member evicts no log until it knows the rules of its tables.
     public var keepsAllLogs: Bool
+    /// The time of day that a majority has confirmed. An agreed record that expires later stays
+    /// here, although this node's clock may already hide it. `.max` on a single node.
+    public internal(set) var agreedTimeMs: Int64
     /// While this is set, a write to one of the node's own tables leaves half of their reserve.
     public var sparesReserve = false
     /// The client whose request runs, for the quota and the memory limit.
@@ -222,6 +226,7 @@ public struct ReservationRefused: Error, CustomStringConvertible {
         unsafe logBookkeeping.initialize(to: LogBookkeeping())
         tracksRecency = settings.eviction == .lru
         keepsAllLogs = settings.origin != 0
+        agreedTimeMs = settings.agreedTimeMs
         random = settings.seed | 1
     }
 

@@ -15,7 +15,7 @@ extension Keyspace {
         // Rescheduling a record in the wheel is cheaper than removing one, so allow more steps.
         var steps = left * 4
         while left > 0, wheel.count > 0 {
-            let ref = unsafe wheel.nextExpired(at: now, in: records, budget: &steps)
+            let ref = nextRemovableExpiredRecord(at: now, steps: &steps)
             guard ref != 0 else { break }
             unsafe removeExpired(ref, hash: index.hash(of: records[ref]), at: now)
             left -= 1
@@ -36,6 +36,13 @@ extension Keyspace {
         let isCleaning = arena.wantsCleaning && !isCleanerStuck
         return left <= 0 || steps <= 0 || isCleaning || pages.needsCompaction
             || arena.holdsDeadLarge
+    }
+
+    private mutating func nextRemovableExpiredRecord(at now: Int64, steps: inout Int) -> Ref {
+        let (records, tables, agreedTimeMs) = unsafe (records, tables, agreedTimeMs)
+        return unsafe wheel.nextExpired(at: now, in: records, budget: &steps) {
+            unsafe records[$0].expiresAt > agreedTimeMs && tables.isAgreed(records[$0])
+        }
     }
 
     /// Moves the listings' blocks out of sparsely used pages, so that those pages can be freed.
@@ -124,6 +131,14 @@ extension Keyspace {
     public mutating func bytesWithheld(from caller: Caller) -> Int {
         let isUser = caller.isSignedIn && !caller.isPrivileged
         return isUser && settings.eviction == .none ? settings.memoryBytesMax / 32 : 0
+    }
+
+    /// Whether `bytes` more live bytes fit in one of the node's own tables. See `sparesReserve`.
+    public mutating func hasInternalCapacity(for bytes: Int, sparingReserve: Bool) -> Bool {
+        sparesReserve = sparingReserve
+        defer { sparesReserve = false }
+        return bytes <= 0 || settings.memoryBytesMax == 0 || evicts
+            || arena.live + bytes <= liveBytesMax + internalReserveBytes
     }
 
     /// Whether `bytes` more live bytes fit in a table. Evicts records other than `ref`, if eviction
@@ -224,10 +239,10 @@ extension Keyspace {
         if Int(table) < tablesCapacity { unsafe tables[Int(table)].isEvictionExempt = isKept }
     }
 
-    /// The same for a table's logs.
-    public mutating func setLogsEvictionExempt(in table: TableNumber, to areKept: Bool) {
-        if areKept { ensureTable(table) }
-        if Int(table) < tablesCapacity { unsafe tables[Int(table)].keepsLogs = areKept }
+    /// Says which of a table's records only the cluster may remove.
+    public mutating func setAgreedRecords(of table: TableNumber, to agreed: AgreedRecords) {
+        if agreed != .none { ensureTable(table) }
+        if Int(table) < tablesCapacity { unsafe tables[Int(table)].agreed = agreed }
     }
 
     /// Advances the recency counter each time a 64th of the memory limit has been written. A record
@@ -257,8 +272,8 @@ extension Keyspace {
         @unsafe func isEvictable(_ candidate: Ref) -> Bool {
             let record = unsafe space[candidate]
             return unsafe candidate != ref && !record.isTombstone && record.table >= internalTables
-                && !tables[Int(record.table)].isEvictionExempt
-                && !(record.kind == .log && (keepsAllLogs || tables[Int(record.table)].keepsLogs))
+                && !tables[Int(record.table)].isEvictionExempt && !tables.isAgreed(record)
+                && !(record.kind == .log && keepsAllLogs)
         }
         for _ in 0..<32 where sampled < 24 {
             random ^= random << 13

@@ -66,7 +66,10 @@ struct Setup {
         self.configuration = configuration
         var keyspace = try Self.keyspaceSettings(
             configuration, shardCount: shardCount, seed: KeyspaceSeed.loadOrCreate(in: path))
-        if let cluster { keyspace.enableClusterMode(origin: cluster.origin) }
+        if let cluster {
+            keyspace.enableClusterMode(
+                origin: cluster.origin, agreedTimeMs: cluster.committedStamp.milliseconds)
+        }
         if keyspace.memoryBytesMax > 0 {
             // A cluster keeps more: a member that missed a dropped deletion brings its key back.
             keyspace.tombstoneBytesMax = keyspace.memoryBytesMax / (cluster == nil ? 16 : 4)

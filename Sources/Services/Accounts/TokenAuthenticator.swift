@@ -53,9 +53,9 @@ public struct SharedCredentials: Sendable {
 
     /// Takes over the logins and API keys of earlier runs.
     public func restore(from loaded: Loading.Loaded) {
-        let nowS = Clock.wallMs() / 1000
         for account in loaded.shards[0].value.accounts { revocations.updatePassword(of: account) }
-        for end in loaded.found.endedLogins { _ = revocations.apply(end, nowS: nowS) }
+        // Loading has left out those that have expired.
+        for end in loaded.found.endedLogins { _ = revocations.apply(end, nowS: 0) }
         for key in loaded.found.apiKeys { keys.add(key) }
     }
 }

@@ -45,7 +45,7 @@ public struct ClusterFile: Equatable, Sendable {
     var horizon = Stamp(rawValue: 0)
     /// The last message of the strong log that is on the disk. Later ones have greater stamps.
     var committed = LogPosition.start
-    var committedStamp = Stamp(rawValue: 0)
+    public internal(set) var committedStamp = Stamp(rawValue: 0)
     /// The journals were synced up to here. The file would claim records that shorter ones lack.
     public internal(set) var journalEnds = JournalEnds()
     /// The members have started empty engines, and this node may still lack records of the others.

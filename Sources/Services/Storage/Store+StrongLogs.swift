@@ -24,8 +24,10 @@ extension Store {
             && !isStrong(table)
     }
 
+    /// A log counts until the cluster's time has passed its expiry.
     public mutating func holdsStrongLog(_ key: Key) -> Bool {
-        unsafe hasStrongLogs(key.table) && keyspace.get(key, at: wallMs)?.kind == .log
+        let timeMs = min(wallMs, keyspace.agreedTimeMs)
+        return unsafe hasStrongLogs(key.table) && keyspace.get(key, at: timeMs)?.kind == .log
     }
 
     /// The record or tombstone that the key has, even if it has expired.
@@ -75,11 +77,12 @@ extension Store {
         }
     }
 
-    /// Tells eviction whether to skip the table's logs.
-    public mutating func updateLogEvictionProtection(of table: TableNumber) {
-        guard limits.evicts else { return }
-        let areStrong = hasStrongLogs(table)
-        keyspace.setLogsEvictionExempt(in: table, to: areStrong)
+    /// Tells eviction and expiry which of the table's records they must leave to the cluster.
+    public mutating func updateAgreedRecords(of table: TableNumber) {
+        let isWhole =
+            table < ReservedTable.count ? ReservedTable.hasAgreedRecords(table) : isStrong(table)
+        let agreed: AgreedRecords = isWhole ? .all : hasStrongLogs(table) ? .logs : .none
+        keyspace.setAgreedRecords(of: table, to: agreed)
     }
 
     /// Two nodes have the same digest if they treat the logs of all tables alike. It is empty if
@@ -92,7 +95,7 @@ extension Store {
             guard info.logs != .inherited, info.logs != defaultLogConsistency(of: info) else {
                 continue
             }
-            exceptions.append(unsafe Array(tableName(table)))
+            exceptions.append(name(of: table))
         }
         var packer = Packer()
         packer.put(acceptsMinorityWrites)

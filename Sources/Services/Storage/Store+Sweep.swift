@@ -22,7 +22,7 @@ extension Store {
     public mutating func spaceAndName(of table: TableNumber) -> [UInt8] {
         var packer = Packer()
         packer.put(space(of: table).rawValue)
-        return unsafe packer.bytes + tableName(table)
+        return packer.bytes + name(of: table)
     }
 
     /// Whether a record belongs to a spread table. So does a part of a log whose anchor is gone.

@@ -40,7 +40,7 @@ extension Store {
             if limits.evicts {
                 keyspace.setEvictionExempt(table, to: isStrong || tables[table].own.isFiles)
             }
-            updateLogEvictionProtection(of: table)
+            updateAgreedRecords(of: table)
         }
     }
 
@@ -80,6 +80,9 @@ extension Store {
     public mutating func tableName(_ table: TableNumber) -> UnsafeRawBufferPointer {
         unsafe tables.name(of: table) ?? UnsafeRawBufferPointer(start: nil, count: 0)
     }
+
+    /// A copy of a table's name.
+    public mutating func name(of table: TableNumber) -> [UInt8] { unsafe Array(tableName(table)) }
 
     /// The shard that has a key.
     @inlinable

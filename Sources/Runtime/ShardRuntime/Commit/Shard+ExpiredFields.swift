@@ -10,12 +10,20 @@ extension Shard {
     /// The retry delay for a hash that is locked, or whose update found no memory.
     private static var expiringRetryMs: Int64 { 10 }
 
+    private static var agreedTimeLagMsMax: Int64 { 3000 }
+
     /// Runs before the requests of a turn, so that they see no expired field unless many expire at once.
     @inline(never)
     mutating func runDueKeyspaceTasks() {
         expireDueHashFields()
         if store.keyspace.sweepDueMs <= turn.wallMs { sweepLogs() }
         announceKeyChangesIfAny()
+    }
+
+    /// The strong log tells the time every second. If it has not for much longer, the node is cut
+    /// off or its clock is ahead, and the fields of strong tables stay.
+    private mutating func awaitsAgreedTime(_ table: TableNumber) -> Bool {
+        store.isStrong(table) && turn.wallMs - Self.agreedTimeLagMsMax > store.keyspace.agreedTimeMs
     }
 
     private mutating func expireDueHashFields() {
@@ -26,7 +34,9 @@ extension Shard {
             if !waits,
                 let record = unsafe store.keyspace.hashWithExpiringFields(hash, at: turn.wallMs)
             {
-                waits = unsafe store.expireFields(of: record) == .refused
+                waits =
+                    unsafe awaitsAgreedTime(record.table)
+                    || store.expireFields(of: record) == .refused
             }
             store.keyspace.scheduleFieldExpiry(
                 hash, notBeforeMs: turn.wallMs + (waits ? Self.expiringRetryMs : 0),

@@ -172,7 +172,9 @@ public struct ShardLoader: ~Copyable {
             let name = value.extracting(1..<value.count - 1)
             _ = loader.owners.number(adding: id, name: name)
         }
-        forEachRecord(in: ReservedTable.logins, at: nowMs) { loader, key, value in
+        // A clock that is ahead must not end a revocation.
+        forEachRecord(in: ReservedTable.logins, at: min(nowMs, keyspace.agreedTimeMs)) {
+            loader, key, value in
             if let id = Identifier(key), let end = EndedLogins.End(id, encoded: value) {
                 loader.found.endedLogins.append(end)
             }

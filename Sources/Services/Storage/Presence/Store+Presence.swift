@@ -69,7 +69,7 @@ extension Store {
         let slot = Slot.forKey(name.key.bytes, offset: offset)
         let tag = Self.tags[Int(slot)]
         var key: [UInt8] = [0x7B, UInt8(tag >> 8), UInt8(tag & 255), 0x7D, origin]
-        let path = unsafe Array(tableName(name.table)) + [UInt8(ascii: "/")] + name.key
+        let path = self.name(of: name.table) + [UInt8(ascii: "/")] + name.key
         Digest.sha256(path.bytes).append(to: &key)
         return Array(key.prefix(21))
     }
