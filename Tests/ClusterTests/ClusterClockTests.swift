@@ -25,7 +25,8 @@ import Testing
     ) {
         var clock = Self.clock(withPeersAheadMs: others)
         let usedMs = clock.tick(
-            systemMs: Self.dayMs + 100 + stepMs, stampMs: Self.dayMs, at: 100, silenceMs: 1500)
+            systemMs: Self.dayMs + 100 + stepMs, stampMs: Self.dayMs, memberCount: 3, at: 100,
+            silenceMs: 1500)
         #expect(usedMs == Self.dayMs + 100 + takenMs)
     }
 
@@ -39,9 +40,38 @@ import Testing
     ) {
         var clock = Self.clock(withPeersAheadMs: others)
         let stampMs = Self.dayMs + stampAheadMs
-        _ = clock.tick(systemMs: Self.dayMs, stampMs: stampMs, at: 0, silenceMs: 1500)
+        _ = clock.tick(
+            systemMs: Self.dayMs, stampMs: stampMs, memberCount: 3, at: 0, silenceMs: 1500)
         #expect(clock.isFar == isFar)
-        _ = clock.tick(systemMs: Self.dayMs + 2000, stampMs: stampMs, at: 2000, silenceMs: 1500)
+        _ = clock.tick(
+            systemMs: Self.dayMs + 2000, stampMs: stampMs, memberCount: 3, at: 2000, silenceMs: 1500
+        )
         #expect(!clock.isFar)
+    }
+
+    @Test(
+        arguments: [
+            ([], 2, false), ([0], 2, true), ([0], 3, true), ([0], 4, false), ([hourMs], 3, false),
+            ([59_000, hourMs], 3, true), ([0, hourMs], 5, false), ([0, 0], 5, true),
+        ] as [([Int64], Int, Bool)])
+    func `is confirmed by a majority of all members, and stays so without them`(
+        others: [Int64], memberCount: Int, isConfirmed: Bool
+    ) {
+        var clock = Self.clock(withPeersAheadMs: others)
+        for now: Int64 in [0, 10_000] {
+            _ = clock.tick(
+                systemMs: Self.dayMs + now, stampMs: Self.dayMs, memberCount: memberCount, at: now,
+                silenceMs: 1500)
+            #expect(clock.isConfirmed == isConfirmed)
+        }
+    }
+
+    @Test func `a step that only a minority has taken ends the confirmation`() {
+        var clock = Self.clock(withPeersAheadMs: [0, 0])
+        _ = clock.tick(systemMs: Self.dayMs, stampMs: 0, memberCount: 5, at: 0, silenceMs: 1500)
+        let wrongMs = Self.dayMs + Self.hourMs
+        clock.record(.init(systemMs: wrongMs, usedMs: wrongMs, stampMs: wrongMs), of: 2, at: 5000)
+        _ = clock.tick(systemMs: wrongMs, stampMs: 0, memberCount: 5, at: 5000, silenceMs: 1500)
+        #expect(!clock.isConfirmed)
     }
 }

@@ -25,6 +25,8 @@ public struct ClusterClock: Sendable {
     public private(set) var offsetMs: Int64
     /// Most members that this node can reach have another time, by more than a minute.
     public private(set) var isFar = false
+    /// A majority of all members has had the time in use, since the start or the last step.
+    public private(set) var isConfirmed = false
     private var readings: [Origin: (reading: Reading, atMs: Int64)] = [:]
 
     public init(systemMs: Int64, at now: Int64) { offsetMs = systemMs - now }
@@ -40,7 +42,7 @@ public struct ClusterClock: Sendable {
 
     /// Returns the time to use. Readings older than `silenceMs` no longer count.
     public mutating func tick(
-        systemMs: Int64, stampMs: Int64, at now: Int64, silenceMs: Int64
+        systemMs: Int64, stampMs: Int64, memberCount: Int, at now: Int64, silenceMs: Int64
     ) -> Int64 {
         let fresh = readings.values.filter { now - $0.atMs <= silenceMs }
         func isMajority(_ predicate: (Reading, _ ageMs: Int64) -> Bool) -> Bool {
@@ -50,8 +52,11 @@ public struct ClusterClock: Sendable {
         if isMajority({ abs($0.systemMs + $1 - systemMs) < abs($0.systemMs + $1 - usedMs) }) {
             usedMs = systemMs
         }
-        offsetMs = usedMs - now
         let farMs = HybridClock.driftMaxMs
+        if abs(usedMs - now - offsetMs) > farMs { isConfirmed = false }
+        offsetMs = usedMs - now
+        let agreeing = fresh.count { abs($0.reading.usedMs + now - $0.atMs - usedMs) <= farMs }
+        if 2 * (agreeing + 1) > memberCount { isConfirmed = true }
         isFar = isMajority {
             abs($0.usedMs + $1 - systemMs) > farMs || stampMs - $0.stampMs - $1 > farMs
         }

@@ -43,6 +43,12 @@ public struct Entry: Equatable, Sendable {
         case regrouping
     }
 
+    /// The `key` of a guard's record.
+    public static let guardMark = Array("guard".utf8)
+
+    /// Whether the record must be in effect before any later one is merged. See `GuardOrder`.
+    public var isGuard: Bool { key == Self.guardMark }
+
     /// The approximate size in a message, in bytes.
     var size: Int { key.count + value.count }
 

@@ -1,0 +1,70 @@
+import Cluster
+import Keyspace
+import Testing
+
+@Suite("Guards come before the data of other nodes") struct GuardOrderTests {
+    private static func stamp(_ number: UInt64) -> Stamp { Stamp(rawValue: number) }
+
+    @Test func `a message carries its stamp, and one of an earlier version has none`() {
+        let message = GuardedMessage([1, 2, 3], guardStamp: Self.stamp(7))
+        #expect(GuardedMessage(packed: message.packed) == message)
+        let bare = GuardedMessage(packed: [1, 2, 3])
+        #expect(bare == GuardedMessage([1, 2, 3], guardStamp: Self.stamp(0)))
+    }
+
+    @Test func `a message waits until the log has brought its sender's guards`() {
+        var order = GuardOrder<String>()
+        order.didSendLog(upTo: Self.stamp(10), fence: nil)
+        #expect(!order.mustHold(from: 2, guardStamp: Self.stamp(10)))
+        #expect(order.mustHold(from: 2, guardStamp: Self.stamp(11)))
+        order.hold("write", bytes: 1, from: 2, guardStamp: Self.stamp(11))
+        #expect(order.release(afterFence: 0) == [])
+        order.didSendLog(upTo: Self.stamp(12), fence: nil)
+        #expect(order.release(afterFence: 0) == ["write"])
+        #expect(order.senders == [])
+    }
+
+    @Test func `guards count only once the shards have passed their fence`() {
+        var order = GuardOrder<String>()
+        order.didSendLog(upTo: Self.stamp(10), fence: nil)
+        order.didSendLog(upTo: Self.stamp(20), fence: 2)
+        order.didSendLog(upTo: Self.stamp(30), fence: 3)
+        #expect(!order.mustHold(from: 2, guardStamp: Self.stamp(10)))
+        order.hold("first", bytes: 1, from: 2, guardStamp: Self.stamp(20))
+        order.hold("second", bytes: 1, from: 2, guardStamp: Self.stamp(30))
+        #expect(order.release(afterFence: 1) == [])
+        #expect(order.release(afterFence: 2) == ["first"])
+        #expect(order.release(afterFence: 3) == ["second"])
+    }
+
+    @Test func `a sender's messages keep their order, and hold up no other sender`() {
+        var order = GuardOrder<String>()
+        order.hold("late", bytes: 1, from: 2, guardStamp: Self.stamp(5))
+        #expect(order.mustHold(from: 2, guardStamp: Self.stamp(0)))
+        #expect(!order.mustHold(from: 3, guardStamp: Self.stamp(0)))
+    }
+
+    @Test func `a sender's oldest messages are dropped when too many wait`() {
+        var order = GuardOrder<Int>()
+        let bytes = GuardOrder<Int>.heldBytesMax / 2
+        for number in 1...5 { order.hold(number, bytes: bytes, from: 2, guardStamp: Self.stamp(5)) }
+        order.didSendLog(upTo: Self.stamp(5), fence: nil)
+        #expect(order.release(afterFence: 0) == [4, 5])
+    }
+
+    @Test func `a request is refused only if its user was revoked after its node's position`() {
+        var revoked = RevokedUsers<Int>()
+        revoked.recordRevocation(of: 1, at: Self.stamp(20))
+        revoked.recordRevocation(of: 1, at: Self.stamp(15))
+        #expect(revoked.mayBeRevoked(1, after: Self.stamp(19)))
+        #expect(!revoked.mayBeRevoked(1, after: Self.stamp(20)))
+        #expect(!revoked.mayBeRevoked(2, after: Self.stamp(0)))
+    }
+
+    @Test func `a revocation that is forgotten still refuses the requests before it`() {
+        var revoked = RevokedUsers<UInt64>()
+        for user: UInt64 in 1...100_000 { revoked.recordRevocation(of: user, at: Self.stamp(user)) }
+        #expect(revoked.mayBeRevoked(5, after: Self.stamp(4)))
+        #expect(!revoked.mayBeRevoked(5, after: Self.stamp(90_000)))
+    }
+}
