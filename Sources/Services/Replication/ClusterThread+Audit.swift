@@ -67,13 +67,13 @@ final class AuditScan {
         return row.stamp <= scope.horizon && row.sum != 0 ? repairs[name] ?? [] : []
     }
 
-    /// nil for the node's own tables, some of which rightly differ. A record that is about to
-    /// expire counts as deleted.
+    /// A record that is about to expire counts as deleted. nil: the record is the part of a log
+    /// that has ended, and only some of its former replicas may have it.
     private func row(of entry: Entry) -> (name: [UInt8], row: Audit.Row)? {
         unsafe entry.value.withUnsafeBytes { bytes in
             guard let record = unsafe JournalRecord(encoded: bytes) else { return nil }
             let table = unsafe Array(record.table)
-            if record.space == .shared, table.first == UInt8(ascii: "_") { return nil }
+            if map != nil, ReplicaJournal.isLogPartWithoutTable(entry) { return nil }
             var name = Packer()
             name.put(record.space.rawValue)
             name.put(table)
@@ -91,7 +91,7 @@ final class AuditScan {
                     record.valueKind == .hash ? unsafe Members(record.value).earliestExpiryMs : 0
                 if endMs != 0, endMs <= scope.expiryMs { stamp = Stamp(rawValue: .max) }
             }
-            let isSpread = map?.isSpread(record.space, table: table) ?? false
+            let isSpread = map?.group(of: entry) != nil
             let bucket = Audit.bucketIndex(slot: record.slot, isSpread: isSpread)
             return (name.bytes, Audit.Row(bucket: bucket, stamp: stamp, sum: sum))
         }
@@ -195,8 +195,9 @@ extension ClusterThread {
     private func logRepair(_ repair: Audit.Repair) {
         var name = Unpacker(repair.name)
         _ = name.read(UInt64.self)
+        let (table, key) = (name.readText(), name.readText())
         log.warn(
-            "a copy differs", ("table", name.readText()), ("key", name.readText()),
+            "a copy differs", ("table", table), ("key", table == "_logs" ? "a part of a log" : key),
             ("addr", journal.next.membership[repair.outlier]?.address ?? ""),
             ("hint", "it is replaced by what most replicas have: check that machine's memory"))
     }

@@ -13,7 +13,8 @@ extension Shard {
     mutating func repairRecordUnlessCommitted(_ entry: Entry, seen: Stamp, drops: Bool) {
         guard drops || entry.stamp < seen, let name = store.recordName(of: entry),
             let own = store.version(of: name), own.stamp == seen,
-            store.isStrong(name.table) || (own.isLog && store.hasStrongLogs(name.table))
+            entry.isGuard || name.table == ReservedTable.logs || store.isStrong(name.table)
+                || (own.isLog && store.hasStrongLogs(name.table))
         else { return repairRecord(entry, seen: seen, drops: drops) }
         log.warn(
             "agreed record kept", ("table", displayName(of: name.table)),
