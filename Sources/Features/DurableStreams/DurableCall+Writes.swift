@@ -1,3 +1,4 @@
+import Accounts
 import Buffers
 import HTTPAPI
 import Keyspace
@@ -8,6 +9,7 @@ import Wire
 /// PUT and POST.
 extension DurableCall {
     func execute(_ request: borrowing Request, on shard: inout Shard) {
+        author = shard.author(of: credential.caller(atMs: shard.turn.wallMs))
         switch request.method {
         case .put: createLog(on: &shard)
         case .post: appendEntries(request.bodySpan, on: &shard)

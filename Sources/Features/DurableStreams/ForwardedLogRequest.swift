@@ -114,7 +114,7 @@ final class ForwardedLogRequest: LiveResponse {
     ) -> ForwardedLogRequest? {
         var packer = Packer()
         packer.put(call.name.stored)
-        shard.packCaller(call.credential.caller(atMs: shard.turn.wallMs), into: &packer)
+        shard.packAuthor(call.credential.caller(atMs: shard.turn.wallMs), into: &packer)
         packer.put(call.credential.endsAtMs)
         packer.put(call.credential.login)
         packer.put(call.network)

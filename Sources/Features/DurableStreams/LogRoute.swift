@@ -151,7 +151,7 @@ enum LogRoute {
         let writes = outer.readStamps()
         var unpacker = Unpacker(outer.readBytes())
         guard shard.servesKey(target), let name = LogName(stored: unpacker.readBytes()[...]),
-            let caller = shard.unpackCaller(from: &unpacker, for: flow),
+            let caller = shard.unpackAuthor(from: &unpacker, for: flow),
             let connection = shard.admitHTTPProxiedSession(on: flow)
         else { return shard.refuseFlow(flow) }
         let credential = Credential(

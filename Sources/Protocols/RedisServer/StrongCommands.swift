@@ -239,7 +239,7 @@ enum StrongCommands {
         _ queue: CommandQueue, watched: [WatchedKey]?, names: [RecordName],
         context: RESPContext, for caller: Int, ticket: UInt64, on shard: inout Shard
     ) -> StrongRequest {
-        StrongRequest(
+        let request = StrongRequest(
             names, writes: queue.entries.contains { mayWrite($0.metadata) },
             growthBytes: queue.entries.contains {
                 $0.metadata.flags.contains(.denyoom) && !$0.metadata.command.runsScript
@@ -258,6 +258,8 @@ enum StrongCommands {
                     LongText(Array(Self.errorReply(for: $1).utf8)), to: caller, ticket: ticket,
                     on: &$0)
             })
+        request.author = shard.author(of: context.caller)
+        return request
     }
 
     /// The limits for one strong request, which must run within one turn.
@@ -347,6 +349,7 @@ enum StrongCommands {
         case .unconfirmed: "-UNCONFIRMED \(Shard.unconfirmed)\r\n"
         case .notHere: Shard.notHereReply
         case .missingHead: "-TRYAGAIN A part of the stream has not reached this node yet\r\n"
+        case .revoked: "-TRYAGAIN \(Shard.revokedMeanwhile)\r\n"
         case .logRuleChanged:
             "-TRYAGAIN The table rule \"logs\" is changing: nothing was changed\r\n"
         case .outOfMemory: "-OOM command not allowed when used memory > 'maxmemory'.\r\n"

@@ -25,12 +25,22 @@ public final class ClusterExchange: @unchecked Sendable {
         case open(after: Stamp)
         /// Records from other nodes, to be merged.
         case merge([Entry])
+        /// Guards to be merged, as of this stamp of the strong log. Once they are in effect on all
+        /// shards, `didApplyGuardBatch` is called.
+        case guards([Entry], stamp: Stamp)
+        /// Later messages wait until `appliedGuardBatches` has reached this number.
+        case fence(UInt64, stamp: Stamp)
+        /// `appliedGuardBatches` has grown. It overtakes the other messages.
+        case guardsApplied
+        /// The shard has got the strong log up to this stamp, and the log has confirmed this time.
+        case logProgress(Stamp, timeMs: Int64)
         /// Later messages wait until `fileWriter` has ended the write of this version.
         case awaitFile(number: UInt64)
         /// Later messages wait until this snapshot has ended. See `BackupCut`.
         case cut(snapshot: UInt64)
-        /// The shard replies `synced` once all earlier changes are durable.
-        case sync(number: UInt64)
+        /// The shard replies `synced` once all earlier changes are durable, with a stamp of this time
+        /// or later.
+        case sync(number: UInt64, atMs: Int64)
         /// Requests the next slice of a scan of the shard's records. The first request starts the
         /// scan.
         case walk(ClusterWalk)
@@ -39,9 +49,6 @@ public final class ClusterExchange: @unchecked Sendable {
         case drop(GroupSet, ClusterWalk)
         /// Every node has the deletions up to this stamp, so their tombstones can be dropped.
         case dropTombstones(upTo: Stamp)
-        /// Accounts that another node created or changed, in their stored encoding. Sent to shard
-        /// 0.
-        case adopt([[UInt8]])
         case reply(ticket: UInt64, body: [UInt8])
         case refusal(ticket: UInt64, status: UInt16, reason: String)
         /// A message that was published on another node.
@@ -80,7 +87,7 @@ public final class ClusterExchange: @unchecked Sendable {
         /// Ends a query for connections, with the replies that came in time.
         case connectionsListed(number: UInt64, [Origin: ConnectionRows])
         /// The shard answers with `drafted`. `replicas`: how many other members make a majority.
-        case draft(number: UInt64, after: Stamp, replicas: Int)
+        case draft(number: UInt64, after: Stamp, atMs: Int64, replicas: Int)
         /// The outcome of the shard's last draft: a majority has stored it, or the outcome will
         /// never be known.
         case verdict(isCommitted: Bool)
@@ -147,6 +154,11 @@ public final class ClusterExchange: @unchecked Sendable {
     let waker: Waker
     /// Bytes of records and published messages that wait for the shards.
     public let mergingBytes = Atomic(0)
+    /// How many messages `guards` the shards have got, and how many of them are in effect.
+    let sentGuardBatches = Atomic<UInt64>(0)
+    public let appliedGuardBatches = Atomic<UInt64>(0)
+    /// When the strong log last had a record that is no guard, by the monotonic clock.
+    public let lastStrongWriteMs = Atomic<UInt64>(0)
     /// The end of the lease under which the shards may run read-modify-write commands (see `WriteLease`),
     /// by the monotonic clock.
     public let leaseUntilMs = Atomic<UInt64>(0)
@@ -227,6 +239,13 @@ public final class ClusterExchange: @unchecked Sendable {
 
     func setLeaseDeadline(of group: Int, untilMs: UInt64) {
         groupLeasesUntilMs[group].store(untilMs, ordering: .releasing)
+    }
+
+    /// The guards of one message `guards` are in effect, so all that waits for them looks again.
+    public func didApplyGuardBatch() {
+        appliedGuardBatches.add(1, ordering: .releasing)
+        sendToAllShards(.guardsApplied)
+        wakeThread()
     }
 
     public func setLogRulesDigest(_ digest: [UInt8], of shard: Int) {
@@ -360,6 +379,8 @@ public struct ClusterWalk: Sendable {
     public var after: Stamp
     public var origin: Origin?
     public var scope = Scope.all
+    /// The first pass of a scan whose records go to a node that may lack the guards.
+    public var isOnlyForGuards = false
 
     public enum Scope: Sendable {
         case all

@@ -24,6 +24,8 @@ struct ActiveWalk {
     var usedMs: Int64 = 0
     /// What a copy promises to cover.
     var head: CopyHead?
+    /// Guards that came after the copy began. They go before the next slice, which may be newer.
+    var laterGuards: [Entry] = []
 }
 
 /// A full copy that this node is receiving from another member.
@@ -65,10 +67,19 @@ extension ClusterThread {
     @discardableResult
     func startWalk(for purpose: ActiveWalk.Purpose, after stamp: Stamp, origin: Origin?) -> UInt64 {
         lastTicket += 1
-        walks[lastTicket] = ActiveWalk(
-            purpose: purpose,
-            request: ClusterWalk(number: lastTicket, after: stamp, origin: origin), usedMs: nowMs)
+        var request = ClusterWalk(number: lastTicket, after: stamp, origin: origin)
+        switch purpose {
+        case .copy, .relay: request.isOnlyForGuards = true
+        case .repeating, .audit, .sweep: break
+        }
+        walks[lastTicket] = ActiveWalk(purpose: purpose, request: request, usedMs: nowMs)
         return lastTicket
+    }
+
+    func addToRunningCopies(_ guards: [Entry]) {
+        for (number, walk) in walks where walk.shard < exchange.shardCount {
+            if case .copy = walk.purpose { walks[number]?.laterGuards += guards }
+        }
     }
 
     private func requestSlice(ofWalk number: UInt64) {
@@ -95,6 +106,10 @@ extension ClusterThread {
         guard var walk = walks[number] else { return }
         walk.isSliceRequested = false
         if isEnd { walk.shard += 1 }
+        if walk.shard == exchange.shardCount, walk.request.isOnlyForGuards {
+            walk.request.isOnlyForGuards = false
+            walk.shard = 0
+        }
         let isDone = walk.shard == exchange.shardCount
         walks[number] = walk
         switch walk.purpose {
@@ -128,7 +143,8 @@ extension ClusterThread {
             packer.put(number)
             packer.put(next)
             packer.put(isDone)
-            packer.put(entries.filter(fitsInMessage))
+            packer.put(walk.laterGuards + entries.filter(fitsInMessage))
+            walks[number]!.laterGuards = []
             walks[number]!.purpose = .copy(inbox: inbox, next: next + 1, last: packer.bytes)
             link?.publish(inbox, packer.bytes)
         }
@@ -154,6 +170,8 @@ extension ClusterThread {
             walks[walk]!.head = head
             if let part = head.part, let map = ownReplica.map {
                 walks[walk]!.request.scope = .copy(part.requested, withUnspread: !part.isGain, map)
+                // A node shows the groups that it gains only after a later map in the strong log.
+                walks[walk]!.request.isOnlyForGuards = !part.isGain
             }
             var packer = Packer()
             packer.put(Batch.format)

@@ -71,11 +71,18 @@ extension ClusterThread {
     }
 
     private func receiveLiveBatch(_ payload: [UInt8]) {
-        guard replica != nil, let batch = Batch(packed: payload),
+        let message = GuardedMessage(packed: payload)
+        guard replica != nil, let batch = Batch(packed: message.bytes),
             batch.origin != journal.next.origin
         else { return }
         markAlive(batch.origin)
         lastSeen[batch.origin] = (wallMs, batch.claim)
+        afterGuards(of: batch.origin, upTo: message.guardStamp, bytes: payload.count) {
+            $0.mergeLiveBatch(batch)
+        }
+    }
+
+    private func mergeLiveBatch(_ batch: Batch) {
         unread.remove(batch.origin)
         guard !isMergeBacklogFull, !shouldHoldBack(batch) else { return }
         trackingChanges(from: batch.origin) { ownReplica.receiveLiveBatch(batch, &journal) }
@@ -107,39 +114,63 @@ extension ClusterThread {
         of request: EngineRequest?, messages: [StoredMessage], isWhole: Bool
     ) {
         switch request {
-        case .chain(let origin):
-            // The messages stay in the engine until the shards have capacity.
-            if isMergeBacklogFull { return }
-            var batches = messages.compactMap { message in
-                Batch(packed: message.payload).map { (sequence: message.sequence, batch: $0) }
-            }
-            if isWhole { unread.remove(origin) }
-            if isWhole { markChainRead(of: origin) }
-            if journal.next.membership[origin] == nil {
-                // Nobody waits for the time of a removed member's wrong clock.
-                for index in batches.indices {
-                    batches[index].batch.entries.removeAll {
-                        isFarInFuture(ms: $0.stamp.milliseconds)
-                    }
-                }
-            } else if origin != journal.next.origin,
-                let end = batches.firstIndex(where: { isFarInFuture($0.batch) })
-            {
-                markChainRead(of: origin)
-                return trackingChanges(from: origin) {
-                    ownReplica.receiveStoredBatches(
-                        Array(batches[..<end]), of: origin, at: nowMs, &journal)
-                }
-            }
-            trackingChanges(from: origin) {
-                ownReplica.receiveStoredBatches(batches, of: origin, at: nowMs, &journal)
-            }
-            if !isWhole, let last = messages.last { readChain(of: origin, after: last.sequence) }
+        case .chain(let origin): receiveStoredBatches(messages, of: origin, isWhole: isWhole)
         case .members: didReadMembership(last: messages.last, isWhole: isWhole)
         case .proposals: didReadProposals(messages, isWhole: isWhole)
         case nil, .batch, .strong, .probe, .end, .membership, .provision, .replicaCheck, .trim:
             break
         }
+    }
+
+    private func receiveStoredBatches(_ messages: [StoredMessage], of origin: Origin, isWhole: Bool)
+    {
+        var batches: [(sequence: UInt64, batch: Batch)] = []
+        var guardStamp = Stamp(rawValue: 0)
+        for stored in messages {
+            let message = GuardedMessage(packed: stored.payload)
+            guardStamp = max(guardStamp, message.guardStamp)
+            if let batch = Batch(packed: message.bytes) { batches.append((stored.sequence, batch)) }
+        }
+        let next = isWhole ? nil : messages.last?.sequence
+        let merge = { (thread: ClusterThread) in
+            thread.mergeStoredBatches(batches, of: origin, isWhole: isWhole, continuingAfter: next)
+        }
+        guard origin != journal.next.origin else { return merge(self) }
+        // One of two members must become ready, although the log may need the other.
+        if lacksGuards(of: origin, upTo: guardStamp), isStrongLogUnreadable {
+            markChainRead(of: origin)
+        }
+        let bytes = messages.reduce(0) { $0 + $1.payload.count }
+        afterGuards(of: origin, upTo: guardStamp, bytes: bytes, merge)
+    }
+
+    private func mergeStoredBatches(
+        _ batches: [(sequence: UInt64, batch: Batch)], of origin: Origin, isWhole: Bool,
+        continuingAfter next: UInt64?
+    ) {
+        // The messages stay in the engine until the shards have capacity.
+        if isMergeBacklogFull { return }
+        var batches = batches
+        if isWhole { unread.remove(origin) }
+        if isWhole { markChainRead(of: origin) }
+        if journal.next.membership[origin] == nil {
+            // Nobody waits for the time of a removed member's wrong clock.
+            for index in batches.indices {
+                batches[index].batch.entries.removeAll { isFarInFuture(ms: $0.stamp.milliseconds) }
+            }
+        } else if origin != journal.next.origin,
+            let end = batches.firstIndex(where: { isFarInFuture($0.batch) })
+        {
+            markChainRead(of: origin)
+            return trackingChanges(from: origin) {
+                ownReplica.receiveStoredBatches(
+                    Array(batches[..<end]), of: origin, at: nowMs, &journal)
+            }
+        }
+        trackingChanges(from: origin) {
+            ownReplica.receiveStoredBatches(batches, of: origin, at: nowMs, &journal)
+        }
+        if let next { readChain(of: origin, after: next) }
     }
 
     /// Longer than an election, during which the engine may answer no reads.
@@ -175,11 +206,11 @@ extension ClusterThread {
     func execute(_ outputs: [Output]) {
         for output in outputs {
             switch output {
-            case .publish(let batch): link?.publish("l.\(batch.origin)", batch.packed)
-            case .send(let batch, let member): link?.publish("m.\(member)", batch.packed)
+            case .publish(let batch): link?.publish("l.\(batch.origin)", guarded(batch.packed))
+            case .send(let batch, let member): link?.publish("m.\(member)", guarded(batch.packed))
             case .append(let batch, let expected):
                 link?.append(
-                    "e.\(batch.origin)", batch.packed, expecting: expected,
+                    "e.\(batch.origin)", guarded(batch.packed), expecting: expected,
                     ticket: makeTicket(for: batch.isEnd ? .end : .batch(expected: expected)))
                 if !batch.isEnd { appends.recordSend(atNs: Clock.monotonicNs()) }
             case .read(let origin, let sequence): readChain(of: origin, after: sequence)

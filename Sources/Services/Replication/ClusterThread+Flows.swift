@@ -13,10 +13,14 @@ extension ClusterThread {
     }
 
     func receiveFlows(_ payload: [UInt8]) {
-        guard let batch = FlowBatch(packed: payload), journal.next.membership[batch.origin] != nil
+        let message = GuardedMessage(packed: payload)
+        guard let batch = FlowBatch(packed: message.bytes),
+            journal.next.membership[batch.origin] != nil
         else { return }
         markAlive(batch.origin)
-        execute(flows: flows.receive(batch, at: nowMs))
+        afterGuards(of: batch.origin, upTo: message.guardStamp, bytes: payload.count) {
+            $0.execute(flows: $0.flows.receive(batch, at: $0.nowMs))
+        }
     }
 
     func pollFlows() {
@@ -29,7 +33,7 @@ extension ClusterThread {
     private func execute(flows outputs: [FlowLinks.Output]) {
         for output in outputs {
             switch output {
-            case .send(let batch, let peer): link?.publish("f.\(peer)", batch.packed)
+            case .send(let batch, let peer): link?.publish("f.\(peer)", guarded(batch.packed))
             case .deliver(let packets, let peer): exchange.deliverToShards(packets, from: peer)
             case .broke(let peer, let generation):
                 exchange.sendToAllShards(.flows(.broke(peer, generation: generation)))

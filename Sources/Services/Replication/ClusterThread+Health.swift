@@ -20,8 +20,6 @@ struct MemberHealth {
     var block: WriteBlock?
     /// The members whose changes wait because of their stamps.
     var heldBack: Set<Origin> = []
-    /// From this time on, the node's clock has been compared with another member's.
-    var clockCheckedMs = Int64.max
     var hadMajority = true
     var hasNamedAbsent = false
     var lostCount: UInt64 = 0
@@ -38,10 +36,13 @@ extension ClusterThread {
     // MARK: Clocks
 
     /// The time in the newest stamp that this node has given or seen.
-    var stampMs: Int64 {
+    var writtenStampMs: Int64 {
         let own = Stamp(rawValue: exchange.newestStamp.value.load(ordering: .relaxed))
-        return max(wallMs, own.milliseconds, replica?.newestStamp.milliseconds ?? 0)
+        return max(own.milliseconds, replica?.newestStamp.milliseconds ?? 0)
     }
+
+    /// The time in the next stamp.
+    var stampMs: Int64 { max(wallMs, writtenStampMs) }
 
     /// Called at the beginning of a turn.
     func updateClocks() {
@@ -51,7 +52,9 @@ extension ClusterThread {
         // Without other members, there is no better time than the system's.
         if replica == nil { clock = ClusterClock(systemMs: systemMs, at: nowMs) }
         wallMs = clock.tick(
-            systemMs: systemMs, stampMs: stampMs, at: nowMs, silenceMs: settings.silenceMaxMs)
+            systemMs: systemMs, stampMs: stampMs,
+            memberCount: max(2, journal.next.membership.members.count), at: nowMs,
+            silenceMs: settings.silenceMaxMs)
         exchange.clockOffsetMs.store(clock.offsetMs, ordering: .relaxed)
         guard clock.isFar != wasFar else { return }
         guard clock.isFar else { return log.info("clock agrees with the other members") }
@@ -68,7 +71,7 @@ extension ClusterThread {
     func isFarInFuture(ms: Int64) -> Bool { ms - stampMs > HybridClock.driftMaxMs }
 
     /// Whether other members may follow this node's stamps.
-    var hasTrustedClock: Bool { nowMs >= health.clockCheckedMs && !clock.isFar }
+    var hasTrustedClock: Bool { clock.isConfirmed && !clock.isFar }
 
     /// Such a batch waits until its time has come.
     func isFarInFuture(_ batch: Batch) -> Bool {
@@ -112,7 +115,7 @@ extension ClusterThread {
     func sendHealth() {
         guard let replica else { return }
         let isBehind =
-            isMergeBacklogFull || !health.heldBack.isDisjoint(with: alive)
+            isMergeBacklogFull || !health.heldBack.union(guardOrder.senders).isDisjoint(with: alive)
             || (!isClosed && !replica.isCaughtUp(with: alive))
         health.behindSinceMs = isBehind ? health.behindSinceMs ?? nowMs : nil
         let own = ownHealth

@@ -10,6 +10,8 @@ public struct PeerQuery: Sendable {
         case allWrites
         /// The same, once their rules `logs`, and those of all shards here, have this digest.
         case logRules([UInt8])
+        /// Succeeds once every member has applied the strong log as far as this node has now.
+        case strongLogOnAll
         /// Adds up the subscribers of a key in the shared space.
         case subscribers(table: [UInt8], key: [UInt8])
         /// Succeeds if every member has these versions on its disk.
@@ -30,6 +32,8 @@ public struct PeerQuery: Sendable {
     public var number: UInt64
 
     var beganMs: Int64 = 0
+    /// How far this node had applied the strong log then.
+    var ownSequence: UInt64 = 0
     var repeatMs: Int64 = 0
     var counts: [Origin: Int] = [:]
     var connections: [Origin: ConnectionRows] = [:]
@@ -59,6 +63,7 @@ extension ClusterThread {
     func begin(_ query: PeerQuery) {
         var query = query
         query.beganMs = nowMs
+        query.ownSequence = journal.sequence
         // The id is random, so that a late reply from before a restart cannot match.
         queries[UInt64.random(in: 0 ... .max)] = query
     }
@@ -95,6 +100,11 @@ extension ClusterThread {
                 // Another shard of this node may still have strong writes under the former rules.
                 let hasChangedHere = exchange.allShardsHave(logRules: digest)
                 result = hasChangedHere && hasAllWrites(of: writers, for: query) ? 0 : nil
+            case .strongLogOnAll:
+                request = .requestEnd(id: id)
+                repeatMs = Self.soonMs
+                silent = others.filter { query.sequences[$0] ?? 0 < query.ownSequence }
+                result = silent.isEmpty ? 0 : nil
             case .spread(let table, let rule):
                 request = .requestEnd(id: id)
                 result = replica?.map?.isSpread(.shared, table: table) ?? rule == rule ? 0 : nil
@@ -163,15 +173,15 @@ extension ClusterThread {
     }
 
     func sendChainEndAfterBarrier(id: UInt64, to caller: Origin) {
-        awaitShardBarrier(.sent) { thread in
+        awaitShardBarrier(.sent) { [sequence = journal.sequence] thread in
             // While the replica resends its writes from earlier runs, its chain is incomplete.
             guard let replica = thread.replica, !replica.isRepeating else { return }
-            thread.sendChainEnd(replica.end, id: id, to: caller)
+            thread.sendChainEnd(replica.end, sequence: sequence, id: id, to: caller)
         }
     }
 
-    func sendChainEnd(_ end: Mark, id: UInt64, to caller: Origin) {
-        send(.applied(id: id, sequence: journal.sequence), to: caller)
+    func sendChainEnd(_ end: Mark, sequence: UInt64, id: UInt64, to caller: Origin) {
+        send(.applied(id: id, sequence: sequence), to: caller)
         send(.end(id: id, end), to: caller)
     }
 }

@@ -84,15 +84,19 @@ extension ClusterThread {
         file.journalEnds = JournalEnds(
             epoch: settings.journalEpoch() ?? 0,
             positions: Array(repeating: 0, count: exchange.shardCount))
+        // A clock that nobody has confirmed may be hours ahead. Only writes may take stamps from it.
+        let timeMs = clock.isConfirmed ? wallMs : writtenStampMs
         syncing = ActiveSync(
-            number: lastSync, point: replica.beginSync(at: wallMs), file: file,
+            number: lastSync, point: replica.beginSync(at: timeMs), file: file,
             left: exchange.shardCount, opens: isClosed && !replica.isNew)
-        exchange.sendToAllShards(.sync(number: lastSync))
+        exchange.sendToAllShards(.sync(number: lastSync, atMs: timeMs))
     }
 
     func shardDidSync(number: UInt64, upTo stamp: Stamp, shard: Int, position: CommitPosition) {
         guard var sync = syncing, sync.number == number else { return }
         sync.clock = min(sync.clock, stamp)
+        // A shard whose stamps are far ahead must not draft, even if it has replicated none of them.
+        ownReplica.advanceClock(to: stamp)
         sync.file.journalEnds.positions[shard] = position
         sync.left -= 1
         syncing = sync

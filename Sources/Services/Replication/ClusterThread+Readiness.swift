@@ -51,6 +51,11 @@ extension ClusterThread {
 
     var isReady: Bool { health.own == .well && !readiness.isReturning }
 
+    /// Whether a node that catches up has waited for the strong log in vain.
+    var isStrongLogUnreadable: Bool {
+        nowMs >= max(readiness.graceUntilMs, strong.lastReadMs) + Self.unreadableMsMax
+    }
+
     /// This node may have missed changes of any member.
     func markFallenBehind() {
         guard replica != nil else { return }
@@ -107,9 +112,7 @@ extension ClusterThread {
             alive.contains($0) ? !health.heldBack.contains($0) : isConnected
         }
         let silent = awaited.filter { round.ends[$0] == nil }
-        let awaitsStrongLog =
-            !hasAppliedStrongLog(upTo: round.sequences)
-            && nowMs < max(readiness.graceUntilMs, strong.lastReadMs) + Self.unreadableMsMax
+        let awaitsStrongLog = !hasAppliedStrongLog(upTo: round.sequences) && !isStrongLogUnreadable
         if nowMs >= round.requestDueMs {
             round.requestDueMs = nowMs + Self.requestEveryMs
             if awaitsStrongLog { readStrongLog() }
@@ -152,7 +155,8 @@ extension ClusterThread {
             readiness.withholdsSinceMs = sinceMs
             if nowMs < sinceMs + Self.withholdMsMax { return }
         }
-        if let end = replica?.end { sendChainEnd(end, id: id, to: caller) }
+        guard let end = replica?.end else { return }
+        sendChainEnd(end, sequence: journal.sequence, id: id, to: caller)
     }
 
     /// The engine has nothing more of a member's chain, or cannot say.

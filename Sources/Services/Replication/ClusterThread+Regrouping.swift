@@ -91,6 +91,7 @@ extension ClusterThread {
         for report in reports.values where report.position == .start {
             journal.next.committedStamp = max(journal.next.committedStamp, report.stamp)
         }
+        journal.guardStamp = journal.next.committedStamp
         logWatch.progressMs = nowMs
         log.info("regrouped", ("members", others.count + 1))
     }

@@ -16,6 +16,8 @@ public struct StrongLog {
     struct Round {
         var number: UInt64
         var sequence: UInt64
+        /// The time of day at which the requests run.
+        var timeMs: Int64
         var drafts: [(shard: Int, entries: [Entry])] = []
     }
 
@@ -39,6 +41,8 @@ public struct StrongLog {
     var lastReadMs: Int64 = 0
     /// The last sequence that `LogWatch` knows to be applied.
     var recordedSequence: UInt64 = 0
+    /// The log's stamp that the shards were last told, and when they may be told another.
+    var announced = (stamp: Stamp(rawValue: 0), dueMs: Int64(0))
     /// Requests are refused, because the node reaches no majority or can't trust the log.
     var isRefusing = false
     /// The last sequence of the log that each member has on its disk.
@@ -123,11 +127,13 @@ extension ClusterThread {
             shards.append(shard)
         }
         if let map = mapToPropose() { entries.append(Entry(map)) }
-        // The last entry carries only a stamp. All later strong writes have greater stamps.
+        // All later strong writes have greater stamps than the last entry.
         var clock = HybridClock(
             origin: journal.next.origin,
             last: entries.reduce(journal.next.committedStamp) { max($0, $1.stamp) })
-        entries.append(Entry(key: [], value: [], stamp: clock.next(at: wallMs)))
+        // A new hook begins with the millisecond after its round, whichever node appends next.
+        let stampMs = entries.contains(where: \.isGuard) ? max(wallMs, round.timeMs + 1) : wallMs
+        entries.append(Entry(endingProposalAt: clock.next(at: stampMs), timeMs: round.timeMs))
         return .init(entries: entries, replies: [shards])
     }
 
@@ -146,10 +152,15 @@ extension ClusterThread {
         guard isTurn else { return }
         flushToShards()
         lastTicket += 1
-        strong.round = StrongLog.Round(number: lastTicket, sequence: journal.sequence)
+        // A renewal must not find a log that a node with a faster clock has let expire. But a time
+        // that a majority has corrected since does not count.
+        let isAgreedTimeNear = journal.agreedTimeMs - wallMs <= HybridClock.driftMaxMs
+        let timeMs = isAgreedTimeNear ? max(wallMs, journal.agreedTimeMs) : wallMs
+        strong.round = StrongLog.Round(
+            number: lastTicket, sequence: journal.sequence, timeMs: timeMs)
         exchange.sendToAllShards(
             .draft(
-                number: lastTicket, after: journal.next.committedStamp,
+                number: lastTicket, after: journal.next.committedStamp, atMs: timeMs,
                 replicas: min(others.count + 1, EngineLink.replicasMax) / 2))
     }
 
@@ -163,6 +174,10 @@ extension ClusterThread {
         if journal.sequence > strong.recordedSequence {
             strong.recordedSequence = journal.sequence
             recordStrongProgress()
+        }
+        if journal.hasStrongWrites {
+            journal.hasStrongWrites = false
+            exchange.lastStrongWriteMs.store(UInt64(nowMs), ordering: .relaxed)
         }
         adoptPendingMaps()
         for output in outputs {
@@ -282,14 +297,39 @@ extension ReplicaJournal: GroupRecords {
         if untrimmedBytes < ClusterThread.trimEveryBytes { trimmableSequence = position.sequence }
         // The engine stores a subject and headers with each message.
         untrimmedBytes += StrongLog.bytes(of: proposal.entries) + 200
-        replace(with: GroupCopy(position: position, entries: proposal.entries.suffix(1)))
+        advance(to: position, stamp: proposal.entries.last?.stamp)
+        if let timeMs = proposal.entries.last?.proposalTimeMs { agreedTimeMs = timeMs }
+        let guardCount = proposal.entries.count(where: \.isGuard)
+        if guardCount > 0 { guardStamp = next.committedStamp }
+        if proposal.entries.count > guardCount + 1 { hasStrongWrites = true }
     }
 
     /// Takes only the log's position and stamp from the copy. The records came with the full copy
     /// of all tables.
     mutating func replace(with copy: GroupCopy) {
-        invariant(copy.sequence > sequence, "the strong log was applied twice")
-        next.committed = copy.position
-        for entry in copy.entries { next.committedStamp = max(next.committedStamp, entry.stamp) }
+        advance(to: copy.position, stamp: copy.entries.last?.stamp)
+        guardStamp = next.committedStamp
+    }
+
+    private mutating func advance(to position: LogPosition, stamp: Stamp?) {
+        invariant(position.sequence > sequence, "the strong log was applied twice")
+        next.committed = position
+        next.committedStamp = max(next.committedStamp, stamp ?? next.committedStamp)
+    }
+}
+
+extension Entry {
+    /// The last entry of a proposal is no record. Its time of day comes from a clock that a majority
+    /// has confirmed. Its stamp may be seconds ahead of that.
+    fileprivate init(endingProposalAt stamp: Stamp, timeMs: Int64) {
+        var packer = Packer()
+        packer.put(timeMs)
+        self.init(key: [], value: packer.bytes, stamp: stamp)
+    }
+
+    fileprivate var proposalTimeMs: Int64? {
+        var unpacker = Unpacker(value)
+        let timeMs = unpacker.read(Int64.self)
+        return unpacker.isValid ? timeMs : nil
     }
 }

@@ -50,8 +50,6 @@ extension ClusterThread {
         doubtUntilMs = min(doubtUntilMs, nowMs + 2 * settings.silenceMaxMs)
         guard awaitsContact else { return }
         awaitsContact = false
-        // The wait for a member's report of its clocks has an end.
-        health.clockCheckedMs = min(health.clockCheckedMs, nowMs + settings.silenceMaxMs)
         // Until now no member could answer, and this node could not see which changes it lacks.
         // So its request for the lease starts again, with the whole timeout.
         lease.markInDoubt(at: nowMs)
@@ -136,7 +134,6 @@ extension ClusterThread {
         case .health(let reported, let clocks, let ballot):
             readiness.ballots[sender] = ballot
             clock.record(clocks, of: sender, at: nowMs)
-            health.clockCheckedMs = min(health.clockCheckedMs, nowMs + 1)
             self.recordHealth(reported, of: sender)
         case .check(let wanted):
             guard let mark = replica?.marks(of: nil)[sender], mark >= wanted else { return }

@@ -172,6 +172,7 @@ final class ClusterThread {
     var queries: [UInt64: PeerQuery] = [:]
 
     var strong = StrongLog()
+    var guardOrder = GuardOrder<(ClusterThread) -> Void>()
     var logWatch = LogWatch(monitor: LogMonitor(0, silenceMaxMs: 0), progressMs: 0)
     var flows = FlowLinks(0, silenceMs: 0, firstNumber: 0)
     var moves = Moves()
@@ -308,6 +309,7 @@ final class ClusterThread {
         guard saveAndWait(journal.withNextEpoch) else { return terminateProcess() }
         beginEpoch()
         beginStrongLog()
+        guardOrder.dropHeldMessages()
         beginLogWatch()
         beginFlows()
         members = Cluster.Members(file.origin, silenceMaxMs: settings.silenceMaxMs)
@@ -444,6 +446,7 @@ final class ClusterThread {
         if replica != nil {
             pollElection()
             pollStrongLog()
+            releaseGuardedMessages()
             execute(ownReplica.tick(at: nowMs, &journal))
             flushToShards()
             if isRepeatDue, ownReplica.isFenced {
@@ -508,6 +511,7 @@ final class ClusterThread {
             let number = beginSaving(journal.addingNewEpochs(to: journal.latest))
             exchange.sendToAllShards(.awaitFile(number: number))
         }
+        sendGuardsToShards()
         if journal.hasMerges {
             for (shard, entries) in journal.takeMerges().enumerated() where !entries.isEmpty {
                 exchange.mergingBytes.add(
@@ -515,6 +519,7 @@ final class ClusterThread {
                 exchange.send(.merge(entries), to: shard)
             }
         }
+        sendLogProgressIfDue()
         if let horizon = journal.horizon {
             journal.horizon = nil
             exchange.sendToAllShards(.dropTombstones(upTo: horizon))

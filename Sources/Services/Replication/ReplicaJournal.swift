@@ -16,6 +16,14 @@ struct ReplicaJournal: Records {
     /// The records to merge, for each shard.
     private(set) var merges: [[Entry]]
     private(set) var hasMerges = false
+    /// The guards to merge, which go before those records.
+    private var guards: [Entry] = []
+    /// A stamp of the strong log that covers all guards of this node. See `GuardOrder`.
+    var guardStamp: Stamp
+    /// A proposal has brought a record that is no guard.
+    var hasStrongWrites = false
+    /// The time of day in the last proposal; 0: this run has seen none.
+    var agreedTimeMs: Int64 = 0
     /// This node has begun to follow a new epoch of a member. The file must record that before any
     /// record of the epoch is merged.
     var isEpochNew = false
@@ -40,6 +48,7 @@ struct ReplicaJournal: Records {
         next = file
         written = file
         latest = file
+        guardStamp = file.committedStamp
         merges = Array(repeating: [], count: shards)
     }
 
@@ -47,8 +56,12 @@ struct ReplicaJournal: Records {
         guard let shard = shard(of: entry) else { return }
         var entry = entry
         if entry.route == .chain, entry.stamp > next.committedStamp { entry.route = laterRoute }
-        merges[shard].append(entry)
-        hasMerges = true
+        if entry.isGuard {
+            guards.append(entry)
+        } else {
+            merges[shard].append(entry)
+            hasMerges = true
+        }
         mergedCount += 1
         guard next.inventory != nil else { return }
         if Self.isLogPartWithoutTable(entry) { hasLeftovers = true }
@@ -67,7 +80,7 @@ struct ReplicaJournal: Records {
         merge(entry)
     }
 
-    private static func isLogPartWithoutTable(_ entry: Entry) -> Bool {
+    static func isLogPartWithoutTable(_ entry: Entry) -> Bool {
         unsafe entry.key.isEmpty && !entry.isTombstone
             && entry.value.withUnsafeBytes {
                 unsafe JournalRecord(encoded: $0)?.table.elementsEqual("_logs".utf8) == true
@@ -143,6 +156,11 @@ struct ReplicaJournal: Records {
         file.epoch = next.epoch + 1
         if next.hasPendingRelay { file.hasPendingRelay = true }
         return file
+    }
+
+    mutating func takeGuards() -> [Entry] {
+        defer { guards = [] }
+        return guards
     }
 
     mutating func takeMerges() -> [[Entry]] {

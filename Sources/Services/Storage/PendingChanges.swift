@@ -155,9 +155,14 @@ extension Store {
             table: tables.name(of: record.table) ?? empty, contentType: types.storedText(of: record)
         )
         if !withValue { unsafe journaled.value = empty }
+        let mark = unsafe isGuard(record) ? Entry.guardMark : []
         return unsafe Entry(
-            key: [], value: journaled.encoded, stamp: record.stamp,
+            key: mark, value: journaled.encoded, stamp: record.stamp,
             isTombstone: record.isTombstone)
+    }
+
+    public static func isGuard(_ record: Record) -> Bool {
+        unsafe isGuard(key: record.key.bytes, in: record.table)
     }
 
     public mutating func lastVersion(of name: RecordName) -> Record? {
@@ -170,11 +175,11 @@ extension Store {
     /// stay on the other nodes.
     public mutating func replicationEntry(of name: RecordName, withValue: Bool = true) -> Entry? {
         guard let record = unsafe lastVersion(of: name) else { return nil }
-        unsafe ensureTableIsKnown(record.table)
+        ensureTableIsKnown(name.table)
         var entry = unsafe Self.replicationEntry(
             of: record, tables: tables, owners: owners, contentTypes: contentTypes,
             withValue: withValue)
-        entry.key = unsafe spaceAndTableOfLog(owning: record.key.bytes, in: record.table)
+        entry.key = entryKey(of: name)
         return entry
     }
 }

@@ -63,6 +63,10 @@ import Storage
     /// Strong requests, each tenant's oldest first. The last draft covers a prefix of this list.
     var requests: [StrongRequest] = []
     var wantsRound = false
+    /// A timer will ask for the round that patient requests wait for.
+    var hasRoundTimer = false
+    /// All guards of the strong log up to this stamp are in effect on this shard.
+    var guardStamp = Stamp(rawValue: 0)
     /// The last draft could not hold all of them.
     var hasBacklog = false
     var logCleanup = LogCleanupTasks()
@@ -80,7 +84,7 @@ import Storage
     var mergedCount = 0
     /// The lock that the next record to merge waits for, or holds.
     var mergeLock: UInt64?
-    /// Those messages wait until this time; `.max` while the wait list retries them.
+    /// Those messages wait until this time; `.max` until the wait list or a message ends the pause.
     var retryMs: UInt64 = 0
     /// The last cut that this shard has asked the cluster thread for, and its deadline.
     var cut: (snapshot: UInt64, endMs: UInt64)?

@@ -68,6 +68,8 @@ extension Shard {
                     if peers.isNotReady { streamServer.disconnectSubscribers(on: &self) }
                 } else if case .missed(let counts) = clusterMessage {
                     streamServer.reportLostMessages(counts, on: &self)
+                } else if case .guardsApplied = clusterMessage {
+                    peers.retryMs = 0
                 } else if case .hooks = clusterMessage {
                     runHookService()
                 } else if case .flows(let news) = clusterMessage {
@@ -101,7 +103,7 @@ extension Shard {
     /// Sends the accounts that have arrived to the account service.
     mutating func sendArrivedAccountsToService() {
         guard !peers.accounts.isEmpty else { return }
-        peers.exchange.send(.adopt(peers.accounts), to: 0)
+        runLater(onShard: 0) { [arrived = peers.accounts] in $0.applyRemoteAccounts(arrived) }
         peers.accounts = []
     }
 
@@ -112,6 +114,7 @@ extension Shard {
         switch clusterMessage {
         case .share(let origin, let stamp, let isNew):
             store.keyspace.enableClusterMode(origin: origin, after: stamp)
+            store.keyspace.setAgreedTime(ms: 0)
             store.pendingChanges.isReplicating = true
             store.pendingChanges.origin = origin
             commandServer?.membershipDidChange(on: &self)
@@ -121,9 +124,14 @@ extension Shard {
             streamServer.didJoinCluster(on: &self)
         case .open(let stamp): finishInitialSync(after: stamp)
         case .merge(let entries): return mergeRemoteEntries(entries, until: endNs)
+        case .guards(let entries, let stamp): return mergeGuards(entries, at: stamp, until: endNs)
+        case .fence(let number, let stamp): return passFence(number, at: stamp)
+        case .logProgress(let stamp, let timeMs):
+            peers.guardStamp = stamp
+            store.keyspace.setAgreedTime(ms: timeMs)
         case .awaitFile(let number): return pollClusterFileIsWritten(number: number)
         case .cut(let snapshot): return mayMergePastBackupCut(ofSnapshot: snapshot)
-        case .sync(let number): beginJournalSyncForCluster(number: number)
+        case .sync(let number, let timeMs): beginJournalSyncForCluster(number: number, atMs: timeMs)
         case .walk(let request):
             guard case .sweep(let groups, let stamp) = request.scope else {
                 return sendNextScanSlice(request)
@@ -140,7 +148,6 @@ extension Shard {
             store.pendingChanges.flushes = store.pendingChanges.flushes.filter { $0.value > stamp }
             return !store.keyspace.dropTombstones(
                 upTo: stamp, madeByMs: hooks.tombstoneCutoffMs(at: turn.wallMs), budget: 256)
-        case .adopt(let accounts): applyRemoteAccounts(accounts)
         case .reply(let ticket, let body):
             sendReply(status: .ok, extras: .none, body: .json(body), ticket: ticket)
         case .refusal(let ticket, let status, let reason):
@@ -154,7 +161,9 @@ extension Shard {
         case .groupLeases(let groups, let stamp):
             store.keyspace.advanceClock(to: stamp)
             didAcquireLeases(of: groups)
-        case .block, .groupBlocks, .flows, .hooks, .noMajority, .readinessChanged, .missed: break
+        case .block, .groupBlocks, .flows, .hooks, .noMajority, .readinessChanged, .missed,
+            .guardsApplied:
+            break
         case .overtaken(let groups):
             peers.overtakenCount += 1
             commandServer?.leasesWereOvertaken(of: groups, on: &self)
@@ -179,9 +188,9 @@ extension Shard {
                 shard.peers.exchange.sendToThread(
                     .sendMessage(.connections(id: id, rows), to: caller))
             }
-        case .draft(let round, let stamp, let replicas):
+        case .draft(let round, let stamp, let timeMs, let replicas):
             peers.replicas = replicas
-            draftStrongRequests(round: round, after: stamp)
+            draftStrongRequests(round: round, after: stamp, atMs: timeMs)
         case .verdict(let isCommitted): completeDraftedRequests(isCommitted: isCommitted)
         case .repair(let entry, let seen, let drops):
             repairRecordUnlessCommitted(entry, seen: seen, drops: drops)
@@ -230,7 +239,7 @@ extension Shard {
 
     // MARK: Merging
 
-    private mutating func mergeRemoteEntries(_ entries: [Entry], until endNs: UInt64) -> Bool {
+    mutating func mergeRemoteEntries(_ entries: [Entry], until endNs: UInt64) -> Bool {
         var bytes = 0
         defer { peers.exchange.mergingBytes.subtract(bytes, ordering: .relaxed) }
         while peers.mergedCount < entries.count {
@@ -324,10 +333,10 @@ extension Shard {
         let absence = peers.absences[record.stamp.origin]
         if let absence { unsafe countLostWrite(of: key, replacedBy: record.stamp, during: absence) }
         var flush = absence.flatMap { lastTableFlushStamp(of: table, before: $0.upperBound) }
-        if record.valueKind == .log {
-            store.updateLogEvictionProtection(of: table)
-            if store.hasStrongLogs(table) { flush = nil }
-        }
+        let isLog = record.valueKind == .log
+        let expires = record.expiresAt != 0
+        if isLog || expires { store.updateAgreedRecords(of: table) }
+        if isLog, store.hasStrongLogs(table) { flush = nil }
         if let cleared = store.keyspace.pendingClearingStamp(of: table) ?? flush {
             unsafe store.keyspace.removeIfCleared(key, at: turn.wallMs)
             store.pendingChanges.isMerging = false
@@ -360,9 +369,15 @@ extension Shard {
                 store.indexPresenceMarker(mark, isStored: true)
             }
         }
-        if applied == .applied, table < ReservedTable.count {
-            unsafe applyInternalRecord(record, in: table)
+        guard applied == .applied, table < ReservedTable.count else { return }
+        let isUpdate = record.kind == .updated
+        if table == ReservedTable.logs {
+            if isUpdate { store.scheduleLogSweep() }
+            return
         }
+        let (name, value) = unsafe (Array(record.key), Array(record.value))
+        applyInternalRecord(
+            RecordName(table: table, key: name), value: isUpdate ? value : nil, at: record.stamp)
     }
 
     /// A flush could not delete the keys that only an absent member had.
@@ -387,60 +402,57 @@ extension Shard {
         peers.exchange.lostWrites.add(1, ordering: .relaxed)
     }
 
-    /// Applies a record of an internal table as soon as it arrives.
-    @unsafe mutating func applyInternalRecord(
-        _ record: borrowing JournalRecord, in table: TableNumber
-    ) {
-        let recordKey = unsafe RawSpan(unsafeBuffer: record.key)
-        let stored = unsafe RawSpan(unsafeBuffer: record.value)
-        if table == ReservedTable.hooks { return didReceiveHookRecord(key: Array(recordKey)) }
-        if table == ReservedTable.apiKeys, let id = Identifier(recordKey) {
-            if record.kind == .updated {
-                if let key = StoredKey(encoded: Array(stored)) {
-                    accounts.keyRing.add(key)
-                }
-            } else if let key = accounts.keyRing.key(id) {
-                accounts.keyRing.remove(id)
-                accounts.authenticator.revoke(key: key)
-                nodeState.wakeAllShards()
-            }
-        }
-        guard record.kind == .updated else { return }
-        switch table {
-        case ReservedTable.accounts: peers.accounts.append(Array(stored))
-        case ReservedTable.logs: store.scheduleLogSweep()
-        case ReservedTable.owners:
-            store.limits.quota?.markBackend(fromRecordKey: recordKey, owners: store.owners)
-            guard let id = Identifier(recordKey), stored.count > 2 else {
-                return
-            }
-            let name = stored.extracting(1..<stored.count - 1)
-            _ = store.owners.number(adding: id, name: name)
-        case ReservedTable.logins:
-            if let id = Identifier(recordKey), let end = EndedLogins.End(id, encoded: stored) {
+    /// Puts a record of an internal table into effect. `value` is nil if it was deleted.
+    mutating func applyInternalRecord(_ name: RecordName, value: [UInt8]?, at stamp: Stamp) {
+        let key = name.key
+        switch (name.table, value) {
+        case (ReservedTable.hooks, _): didReceiveHookRecord(key: key)
+        case (ReservedTable.apiKeys, _):
+            if let id = Identifier(key.bytes) { applyAPIKey(id, encoded: value) }
+        case (ReservedTable.accounts, let value?): peers.accounts.append(value)
+        case (ReservedTable.owners, let value?):
+            store.limits.quota?.markBackend(fromRecordKey: key.bytes, owners: store.owners)
+            guard let id = Identifier(key.bytes), value.count > 2 else { return }
+            _ = store.owners.number(adding: id, name: value.bytes.extracting(1..<value.count - 1))
+        case (ReservedTable.logins, let value?):
+            if let id = Identifier(key.bytes), let end = EndedLogins.End(id, encoded: value.bytes) {
                 applyRevocation(end)
             }
-        case ReservedTable.settings
-        where Array(recordKey).elementsEqual(StoredSetting.functionsName):
-            guard let texts = try? RDBPayload.decodeLibraries(stored) else {
-                return
-            }
+        case (ReservedTable.settings, let value?): applySetting(key, value: value, at: stamp)
+        default: break
+        }
+    }
+
+    private mutating func applyAPIKey(_ id: Identifier, encoded: [UInt8]?) {
+        // A key that is here already was deleted, or an audit has repaired it.
+        if let key = accounts.keyRing.key(id) {
+            accounts.keyRing.remove(id)
+            accounts.authenticator.revoke(key: key)
+            nodeState.wakeAllShards()
+        }
+        if let key = encoded.flatMap({ StoredKey(encoded: $0) }) { accounts.keyRing.add(key) }
+    }
+
+    private mutating func applySetting(_ key: [UInt8], value: [UInt8], at stamp: Stamp) {
+        if key == StoredSetting.functionsName {
+            guard let texts = try? RDBPayload.decodeLibraries(value.bytes) else { return }
             commandServer?.loadFunctionLibraries(texts, on: &self)
-        case ReservedTable.settings:
-            if let (option, value) = SharedOption.parseStored(key: recordKey, value: stored) {
-                return applyOption(option, value: value, at: record.stamp)
-            }
-            guard let settings = TableSettingsBody.readStored(Array(stored)),
-                let table = self.store.findOrAddTable(in: .shared, named: recordKey)
-            else { return }
+        } else if let (option, text) = SharedOption.parseStored(key: key.bytes, value: value.bytes)
+        {
+            applyOption(option, value: text, at: stamp)
+        } else if let settings = TableSettingsBody.readStored(value),
+            let table = store.findOrAddTable(in: .shared, named: key.bytes)
+        {
             store.registry.changeSettings(of: table, to: settings)
             nodeState.wakeAllShards()
-        default: break
         }
     }
 
     private mutating func applyRemoteAccounts(_ accounts: [[UInt8]]) {
         guard let service = self.accounts.service else { return }
+        // The accounts that were loaded at the start are older.
+        if isLoading { installLoadedRecords() }
+        nodeState.accountChanges.add(1, ordering: .releasing)
         for encoded in accounts {
             guard let account = Account(encoded: encoded.bytes) else { continue }
             unsafe service.unsafeValue.addStoredAccount(account)
@@ -474,8 +486,8 @@ extension Shard {
             // The table is registered, because the record's writer looked it up.
             store.registry.refreshCopy(&store.tables)
             let isMore = unsafe store.keyspace.scanRecords(&cursor) { record in
-                guard unsafe record.stamp > request.after,
-                    unsafe !Store.isLocalTable(record.table),
+                guard unsafe record.stamp > request.after && !Store.isLocalTable(record.table),
+                    unsafe !request.isOnlyForGuards || Store.isGuard(record),
                     request.origin.map({ unsafe $0 == record.stamp.origin }) ?? true
                 else { return }
                 let isPart = unsafe record.table == ReservedTable.logs

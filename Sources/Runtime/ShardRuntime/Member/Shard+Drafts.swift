@@ -6,6 +6,7 @@ package import Pools
 import Replication
 import Safety
 import Storage
+import Synchronization
 
 /// A shard's strong requests. They run in a draft, a scratch keyspace, so no reader, subscriber or
 /// journal sees a write before the cluster has committed it. The committed records are then merged
@@ -18,6 +19,11 @@ extension Shard {
     private static var tenantShareBytesMax: Int { 32 << 10 }
     /// Strong requests outlive disconnected clients, so the connection limit does not bound them.
     private static var strongRequestsMax: Int { 65_536 }
+    /// Within `busyMs` of a strong write, a patient request waits up to `patienceMs` for a round.
+    private static var busyMs: UInt64 { 1000 }
+    private static var patienceMs: UInt64 { 100 }
+
+    var mayProposeMore: Bool { mutating get { peers.requests.count < Self.strongRequestsMax } }
 
     package var currentDraft: Draft? { mutating get { peers.draft } }
 
@@ -40,7 +46,7 @@ extension Shard {
     /// or with false if no majority confirms that. Returns false, and never calls it, if too many
     /// requests wait.
     public mutating func afterReadBarrier(_ step: @escaping (inout Shard, Bool) -> Void) -> Bool {
-        guard peers.requests.count < Self.strongRequestsMax else { return false }
+        guard mayProposeMore else { return false }
         enqueueStrongRequest(StrongRequest(then: step))
         return true
     }
@@ -66,7 +72,17 @@ extension Shard {
     private mutating func addToConsensusRound(_ request: StrongRequest) {
         request.deadlineMs = turn.nowMs + StrongRequest.timeoutMs
         peers.requests.append(request)
-        requestConsensusRound()
+        let lastWriteMs = peers.exchange.lastStrongWriteMs.load(ordering: .relaxed)
+        guard request.isPatient, turn.nowMs < lastWriteMs + Self.busyMs else {
+            return requestConsensusRound()
+        }
+        guard !peers.hasRoundTimer else { return }
+        peers.hasRoundTimer = true
+        // The timers of all shards end together, and so share a round.
+        after(ms: Self.patienceMs - turn.nowMs % Self.patienceMs) { shard in
+            shard.peers.hasRoundTimer = false
+            shard.requestConsensusRound()
+        }
     }
 
     private mutating func requestConsensusRound() {
@@ -123,11 +139,16 @@ extension Shard {
 
     /// Runs the oldest requests and sends their records to the cluster thread. This replaces the
     /// previous draft.
-    mutating func draftStrongRequests(round: UInt64, after stamp: Stamp) {
+    mutating func draftStrongRequests(round: UInt64, after stamp: Stamp, atMs timeMs: Int64) {
         applyNewTableRules()
+        peers.guardStamp = stamp
         var entries: [Entry] = []
         if !peers.requests.isEmpty {
+            // Expiry and retention go by the round's time, which a majority has confirmed.
+            let ownTimeMs = turn.wallMs
+            (turn.wallMs, store.wallMs) = (timeMs, timeMs)
             let count = runStrongRequestsInDraft(after: stamp)
+            (turn.wallMs, store.wallMs) = (ownTimeMs, ownTimeMs)
             entries = takeDraftEntries()
             let isTooLarge = StrongLog.bytes(of: entries) > StrongLog.proposalBytesMax
             if let failure = peers.draft?.failure.take() ?? (isTooLarge ? .tooLarge : nil) {
@@ -193,6 +214,7 @@ extension Shard {
     {
         let fail = request.fail
         guard let draft else { return { fail(&$0, .outOfMemory) } }
+        if let author = request.author, mayBeRevoked(author) { return { fail(&$0, .revoked) } }
         // The map is in the strong log, so the shard has the one that is in force at this sequence.
         if let group = request.names.first.flatMap({ leaseGroup(of: $0) }),
             !hasAllRecords(ofGroup: group)
@@ -219,6 +241,7 @@ extension Shard {
             guard isCopied else { return { fail(&$0, .tooLarge) } }
             draft.names.insert(name)
         }
+        request.prepare?(&self, draft)
         let stamp = draft.keyspace.clock.last
         draft.hasScriptAdded = false
         swap(&store.keyspace, &draft.keyspace)
@@ -278,7 +301,7 @@ extension Shard {
                 entry = unsafe Store.replicationEntry(
                     of: record, tables: store.tables, owners: store.owners,
                     contentTypes: store.contentTypes)
-                entry.key = logHeadTableName(of: name, writtenWith: names[0])
+                if !entry.isGuard { entry.key = logHeadTableName(of: name, writtenWith: names[0]) }
             }
             draft.bytes += StrongLog.bytes(of: [entry])
             entries.append(entry)

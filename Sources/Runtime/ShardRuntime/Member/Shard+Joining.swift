@@ -1,5 +1,6 @@
 package import Cluster
 public import HTTPAPI
+import Keyspace
 import Machine
 public import Replication
 import Storage
@@ -47,6 +48,7 @@ extension Shard {
     /// Makes this shard one of a single node, and releases all that waits for other members.
     mutating func stopReplicating() {
         store.pendingChanges.isReplicating = false
+        store.keyspace.setAgreedTime(ms: .max)
         commandServer?.membershipDidChange(on: &self)
         store.pendingChanges.changes = []
         peers.uncommittedChanges = []

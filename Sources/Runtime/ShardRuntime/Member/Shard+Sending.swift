@@ -55,9 +55,9 @@ extension Shard {
 
     // MARK: Syncs
 
-    mutating func beginJournalSyncForCluster(number: UInt64) {
+    mutating func beginJournalSyncForCluster(number: UInt64, atMs timeMs: Int64) {
         let flush = flushLongRecordChanges()
-        let stamp = store.keyspace.stampBeforeFutureChanges(at: turn.wallMs)
+        let stamp = store.keyspace.stampBeforeFutureChanges(at: timeMs)
         let position = store.keyspace.position
         peers.syncs.append(
             Peers.Sync(number: number, stamp: stamp, position: position, flush: flush))

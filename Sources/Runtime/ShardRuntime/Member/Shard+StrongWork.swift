@@ -81,6 +81,7 @@ extension Shard {
             work.hash = unsafe shard.store.keyspace.hasher.hash(table, work.key.bytes)
             unsafe shard.proposeWork(work, ticket: ticket)
         })
+        request.author = author(of: work.caller)
         proposeStrongRequest(
             request, bytes: owned.byteCount, for: Tenant(work.caller), on: shardIndex)
         return true
@@ -107,6 +108,7 @@ extension Shard {
                 unsafe shard.completeStrongWork(
                     owned, with: repeated ?? Self.outcome(of: failure), to: caller, ticket: ticket)
             })
+        request.author = author(of: work.caller)
         if divertedFrom != nil {
             request.role = .diverted
         } else if unsafe writesStrongLog(work) {
@@ -163,6 +165,7 @@ extension Shard {
             .error(
                 .serviceUnavailable,
                 "The table rule \"logs\" is changing, so nothing was changed: try again")
+        case .revoked: .error(.serviceUnavailable, revokedMeanwhile)
         case .outOfMemory: .outOfMemory
         case .tooSlow: .error(.serviceUnavailable, "The request took too long: nothing was changed")
         case .tooLarge: .error(.contentTooLarge, "A value in a cluster must be at most 14 MiB")
@@ -172,41 +175,37 @@ extension Shard {
     // MARK: Changing a table's consistency
 
     /// A member that missed the change would go on with eventual writes.
-    package static var needsAllNodes: Outcome {
-        .error(
-            .serviceUnavailable,
-            "This table rule can change only while all nodes are up: nothing was changed")
+    package static var needsAllNodes: RequestRefusal {
+        RequestRefusal(
+            status: .serviceUnavailable,
+            message: "This table rule can change only while all nodes are up: nothing was changed")
     }
 
     /// Calls `step` at the write leader, with nil if the table's consistency may change, or with
-    /// the refusal.
+    /// the refusal. Call it after a read barrier.
     package mutating func checkConsistencyChange(
-        of table: TableNumber, _ step: @escaping (inout Shard, Outcome?) -> Void
+        of table: TableNumber, _ step: @escaping (inout Shard, RequestRefusal?) -> Void
     ) {
-        let absent = Self.needsAllNodes
-        let isWaiting = afterReadBarrier { shard, isCommitted in
-            guard isCommitted, shard.clusterNodes.allSatisfy(\.isAlive) else {
-                return step(&shard, absent)
-            }
-            shard.acquireLeaseFromMajority { shard, hasMajority in
-                hasMajority ? shard.checkTableIsEmpty(table, step) : step(&shard, absent)
-            }
+        guard clusterNodes.allSatisfy(\.isAlive) else { return step(&self, Self.needsAllNodes) }
+        acquireLeaseFromMajority { shard, hasMajority in
+            hasMajority ? shard.checkTableIsEmpty(table, step) : step(&shard, Self.needsAllNodes)
         }
-        if !isWaiting { step(&self, Self.outcome(of: .noMajority)) }
     }
 
     private mutating func checkTableIsEmpty(
-        _ table: TableNumber, _ step: @escaping (inout Shard, Outcome?) -> Void
+        _ table: TableNumber, _ step: @escaping (inout Shard, RequestRefusal?) -> Void
     ) {
         pinLease()
         let finish = { (shard: inout Shard, result: Result<TableSizes, GatherFailure>) in
             switch result {
             case .success(let found):
-                let full = Outcome.error(
-                    .conflict,
-                    "Only an empty table can change its consistency or stop being spread")
+                let full = RequestRefusal(
+                    status: .conflict,
+                    message: "Only an empty table can change its consistency or stop being spread")
                 step(&shard, found.tables.isEmpty ? nil : full)
-            case .failure(let failure): step(&shard, .error(.serviceUnavailable, failure.message))
+            case .failure(let failure):
+                let message = ErrorText(failure.message)
+                step(&shard, RequestRefusal(status: .serviceUnavailable, message: message))
             }
             shard.unpinLease()
         }

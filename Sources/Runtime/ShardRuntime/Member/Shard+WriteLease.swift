@@ -1,5 +1,5 @@
 public import Cluster
-public import HTTPAPI
+import HTTPAPI
 import Keyspace
 import Machine
 public import Replication
@@ -32,7 +32,7 @@ package struct LeaseWaiters {
     package internal(set) var block: WriteBlock?
     var hasRequested = false
     var openedTurn: UInt32 = 0
-    /// How many admitted changes of accounts and rules are running.
+    /// How many changes of a table's consistency are running.
     var pinCount = 0
     var steps: [(inout Shard, _ hasMajority: Bool) -> Void] = []
     /// The tickets of blocked clients that were woken while the lease was refused.
@@ -52,7 +52,7 @@ package struct LeaseWaiters {
 extension Shard {
     package var receiptWaitCount: Int { mutating get { peers.leaseWaiters.receiptSteps.count } }
 
-    /// How long a change of access rights waits for a live member to acknowledge it.
+    /// How long a write waits for a live member to acknowledge it, unless its client says otherwise.
     private static var receiptWaitMs: Int64 { 10_000 }
 
     /// What `Outcome.Body.moved` is in RESP.
@@ -166,7 +166,7 @@ extension Shard {
 
     /// Asks all members to make this node the write leader. Calls `then` with whether a majority
     /// has answered.
-    public mutating func acquireLeaseFromMajority(
+    mutating func acquireLeaseFromMajority(
         _ then: @escaping (inout Shard, _ hasMajority: Bool) -> Void
     ) {
         guard store.isInCluster else { return then(&self, true) }
@@ -239,13 +239,6 @@ extension Shard {
             timeoutMs: timeoutMs ?? Self.receiptWaitMs)
         peers.leaseWaiters.receiptSteps[wait.number] = step
         peers.exchange.sendToThread(.wantReceipts(wait))
-    }
-
-    /// Delivers a reply once all living members have applied the change that it reports.
-    public mutating func deliverReplyOnceReplicated(
-        _ ticket: UInt64, _ render: @escaping (inout Shard, Connection, ReplyFormat) -> Void
-    ) {
-        afterReplicaAcks { shard, _ in shard.deliverReplyInOrder(ticket, render) }
     }
 
     // MARK: Barriers

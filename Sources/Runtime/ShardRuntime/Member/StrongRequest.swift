@@ -19,6 +19,8 @@ package final class StrongRequest {
         case missingHead
         /// The log has become eventual since the request was sent. The request has no effect.
         case logRuleChanged
+        /// Its user has lost a credential since it was authenticated. The request has no effect.
+        case revoked
         case outOfMemory
         /// The request's records do not fit in one proposal.
         case tooLarge
@@ -49,7 +51,13 @@ package final class StrongRequest {
     /// Runs the request on `store.keyspace`. Only the returned step may reveal the result.
     let run: (inout Shard) -> Reply
     let fail: (inout Shard, Failure) -> Void
+    /// Runs before `run`, on the shard's own records. The draft has the request's keys by then.
+    var prepare: ((inout Shard, Draft) -> Void)?
+    /// nil: the node has made the request by itself.
+    package var author: Author?
     package var role = Role.plain
+    /// It may wait for a round that other requests need, so that it delays none of them.
+    var isPatient = false
     /// It runs although the key's head is in doubt, because it ends that doubt.
     var resolvesConflict = false
     var tenant = Tenant.backend

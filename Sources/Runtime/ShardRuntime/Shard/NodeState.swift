@@ -1,6 +1,8 @@
 package import Buffers
+import Cluster
 package import Files
 package import HookDelivery
+import Identity
 public import Machine
 package import Monitoring
 package import Pools
@@ -60,6 +62,9 @@ package import Synchronization
     package let presentKeys = PresentKeys()
     package let quota = SharedQuota()
     package let options = LiveOptions()
+    /// In a cluster: who has lost a credential lately, and how often shard 0 has got agreed accounts.
+    let revokedUsers = Guarded(RevokedUsers<Identifier>())
+    let accountChanges = Atomic<UInt64>(0)
     /// Set before the shards start.
     package var hooks: HookExchange! = nil
     package var bandwidth: Bandwidth? = nil

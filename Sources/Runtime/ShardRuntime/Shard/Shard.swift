@@ -285,12 +285,7 @@ public import Wire
         store.beginTurn(startNs: turn.startNs, nowMs: turn.nowMs, wallMs: turn.wallMs)
         if isLoading { installLoadedRecords() }
         beginTurnChecks()
-        applyNewTableRules()
-        if accounts.authenticator.hasNewRevocations {
-            streamServer.loginsWereRevoked(on: &self)
-            deleteObsoleteRevocations()
-            if shardIndex == 0, hooks.isInUse { hooks.wakeService() }
-        }
+        applyNewGuards()
         let second = turn.wallMs / 1000
         if second != turn.dateSecond {
             commandServer?.secondDidBegin(second, afterS: second - turn.dateSecond, on: &self)
@@ -315,6 +310,16 @@ public import Wire
         {
             closeMostStalledConnection()
         }
+    }
+
+    /// Ends the streams and sessions that new rules or revocations exclude.
+    @inline(__always)
+    mutating func applyNewGuards() {
+        applyNewTableRules()
+        guard accounts.authenticator.hasNewRevocations else { return }
+        streamServer.loginsWereRevoked(on: &self)
+        deleteObsoleteRevocations()
+        if shardIndex == 0, hooks.isInUse { hooks.wakeService() }
     }
 
     /// Applies table settings that an admin has changed. Also called before messages of another

@@ -138,7 +138,7 @@ extension Shard {
         packer.put(work.kind.rawValue)
         packer.put(work.form.rawValue)
         packer.put(work.consistency.rawValue)
-        packCaller(work.caller, into: &packer)
+        packAuthor(work.caller, into: &packer)
         packer.put(Array(store.contentTypes.text(of: work.contentType)))
         packer.put(work.needsSync)
         packer.put(work.isHead)
@@ -176,7 +176,7 @@ extension Shard {
         guard let kind = TableWork.Kind(rawValue: unpacker.read(UInt8.self)), kind != .logStep,
             let form = TableWork.Form(rawValue: unpacker.read(UInt8.self)), form != .log,
             let consistency = TableConsistency(rawValue: unpacker.read(UInt8.self)),
-            let caller = unpackCaller(from: &unpacker, for: flow)
+            let caller = unpackAuthor(from: &unpacker, for: flow)
         else { return nil }
         let type = contentTypeNumber(of: unpacker.readBytes())
         let needsSync = unpacker.readFlag()

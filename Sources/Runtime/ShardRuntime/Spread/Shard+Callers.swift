@@ -51,6 +51,18 @@ extension Shard {
         return Caller(principal, rights, grants: grants)
     }
 
+    /// Like `packCaller`, for a request that was authenticated in this step.
+    public mutating func packAuthor(_ caller: Caller, into packer: inout Packer) {
+        packCaller(caller, into: &packer)
+        packer.put(peers.guardStamp)
+    }
+
+    /// Also nil if the other node may have accepted a revoked credential.
+    public mutating func unpackAuthor(from unpacker: inout Unpacker, for flow: Flow) -> Caller? {
+        guard let caller = unpackCaller(from: &unpacker, for: flow) else { return nil }
+        return mayBeRevoked(Author(caller: caller, guardStamp: unpacker.readStamp())) ? nil : caller
+    }
+
     package mutating func releaseGrants(of flow: Flow) {
         for grants in flow.grants {
             let endS = UInt64(turn.wallMs / 1000) + Self.grantsSparedS

@@ -52,6 +52,11 @@ public enum HookRecord {
         digest.isEmpty || digest[0] == UInt8(ascii: ".")
     }
 
+    /// Hooks and the key of Web Push are guards. The other records belong to the sending node.
+    static func isGuard(key: [UInt8]) -> Bool {
+        key.starts(with: hook(id: []).key) || key == pushKey.key
+    }
+
     public var key: [UInt8] {
         let slash = [UInt8(ascii: "/")]
         return switch self {

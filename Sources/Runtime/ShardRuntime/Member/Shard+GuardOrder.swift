@@ -1,0 +1,96 @@
+import Accounts
+import Cluster
+import Identity
+public import Keyspace
+import Machine
+import Replication
+import Safety
+import Storage
+import Synchronization
+
+/// Who has sent a request, and which guards were in effect when it was authenticated.
+public struct Author: Sendable {
+    let caller: Caller
+    let guardStamp: Stamp
+}
+
+/// Puts the guards of the strong log into effect on all shards, before any shard merges a later
+/// record. See `GuardOrder`.
+extension Shard {
+    /// The error for a request that `mayBeRevoked`.
+    public static var revokedMeanwhile: StaticString {
+        "A token or key of this user was revoked meanwhile, so nothing was changed: try again"
+    }
+
+    /// Call in the step that has authenticated the caller.
+    public mutating func author(of caller: Caller) -> Author {
+        Author(caller: caller, guardStamp: peers.guardStamp)
+    }
+
+    /// Whether the cluster has ended a credential of the author's user that its node still accepted.
+    public mutating func mayBeRevoked(_ author: Author) -> Bool {
+        guard store.isInCluster, author.caller.isSignedIn else { return false }
+        let user = store.owners.identifier(of: author.caller.principal.rawValue)
+        return nodeState.revokedUsers.withLock { $0.mayBeRevoked(user, after: author.guardStamp) }
+    }
+
+    /// False: not all of them are merged yet.
+    mutating func mergeGuards(_ entries: [Entry], at stamp: Stamp, until endNs: UInt64) -> Bool {
+        // The merge forgets whose a deleted API key was.
+        if peers.mergedCount == 0 {
+            recordRevocations(of: entries.compactMap { ownerOfDeletedKey($0) }, at: stamp)
+        }
+        guard mergeRemoteEntries(entries, until: endNs) else { return false }
+        recordRevocations(of: entries.compactMap { ownerOfEndedLogins($0) }, at: stamp)
+        sendArrivedAccountsToService()
+        // A kill must not leave a later entry in a journal without these guards. And shard 0 has
+        // accounts and hooks to take in, by steps that come before this one.
+        whenCommitted { shard, _ in
+            shard.runLater(onShard: 0) { $0.applyGuardsOnAllShards() }
+        }
+        return true
+    }
+
+    private mutating func applyGuardsOnAllShards() {
+        runOnAllShards(SingleStep { $0.applyNewGuards() }, for: nil) { shard, _ in
+            shard.peers.exchange.didApplyGuardBatch()
+        }
+    }
+
+    /// False: later messages must wait, because a guard is not in effect yet.
+    mutating func passFence(_ number: UInt64, at stamp: Stamp) -> Bool {
+        guard peers.exchange.appliedGuardBatches.load(ordering: .acquiring) >= number else {
+            // The message `guardsApplied` ends this pause.
+            peers.retryMs = .max
+            return false
+        }
+        peers.guardStamp = max(peers.guardStamp, stamp)
+        return true
+    }
+
+    private mutating func recordRevocations(of users: [Identifier], at stamp: Stamp) {
+        nodeState.revokedUsers.withLock { revoked in
+            for user in users { revoked.recordRevocation(of: user, at: stamp) }
+        }
+    }
+
+    private mutating func ownerOfDeletedKey(_ entry: Entry) -> Identifier? {
+        guard entry.isTombstone, let name = store.recordName(of: entry),
+            name.table == ReservedTable.apiKeys
+        else { return nil }
+        return Identifier(name.key.bytes).flatMap { accounts.keyRing.key($0)?.user }
+    }
+
+    /// A ban and a new password end the user's logins by a revocation of their own.
+    private mutating func ownerOfEndedLogins(_ entry: Entry) -> Identifier? {
+        guard let name = store.recordName(of: entry), name.table == ReservedTable.logins,
+            let id = Identifier(name.key.bytes), let value = store.value(of: name)
+        else { return nil }
+        return switch EndedLogins.End(id, encoded: value.bytes) {
+        case .one(let login): login.user
+        case .all(let user, _): user
+        case .application(let revocation): revocation.user
+        case .renewed, nil: nil
+        }
+    }
+}
