@@ -486,7 +486,8 @@ enum Dispatch {
         where !shard[.sessions][session].isSubscribed
             && OptionChanges.parseOptionChange(arguments, on: &shard) != nil:
             return OptionChanges.changeOption(
-                for: connection, metadata: metadata, arguments: arguments, on: &shard)
+                for: connection, as: shard[.sessions][session].context.caller, metadata: metadata,
+                arguments: arguments, on: &shard)
         case .function where FunctionCommand.changesLibraries(arguments):
             // The connection's next command may call a function, so it has to wait for this one.
             return Coordinator.beginCoordinatedCommand(

@@ -15,6 +15,8 @@ public struct AccountRecord {
     public var ttlMs: Int64 = 0
     /// Whether it may take the memory that is kept for the admin.
     public var usesReserve = false
+    /// It ends logins, and is in effect already.
+    public var isRevocation = false
 }
 
 /// An account operation other than a login, for `AccountService`.
@@ -163,6 +165,8 @@ extension AccountService {
             in: ReservedTable.logins, key: Array(end.identifier.text.utf8), value: end.encoded,
             ttlMs: Int64(keptS) * 1000, usesReserve: isBan, then: .reply(reply, caller: caller))
         obsoleteLogins[lastStep] = replaced
+        if case .renewed = end { return }
+        records[records.count - 1].isRevocation = true
     }
 
     private mutating func enqueueRecord(

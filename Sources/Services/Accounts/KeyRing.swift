@@ -95,8 +95,7 @@ public final class KeyRing: Sendable {
 
     // MARK: Making and deleting
 
-    /// Reserves capacity for a key that is about to be stored. Call `add` or `releaseKeySlot`
-    /// afterwards.
+    /// Reserves capacity for a key that is about to be stored. Call `releaseKeySlot` afterwards.
     public func reserveKeySlot(for user: Identifier) -> Bool {
         state.withLock { state in
             let reserved = state.reserved[user] ?? 0
@@ -109,19 +108,16 @@ public final class KeyRing: Sendable {
     }
 
     public func releaseKeySlot(for user: Identifier) {
-        state.withLock { Self.releaseKeySlot(for: user, in: &$0) }
-    }
-
-    private static func releaseKeySlot(for user: Identifier, in state: inout State) {
-        let left = (state.reserved[user] ?? 1) - 1
-        state.reserved[user] = left > 0 ? left : nil
+        state.withLock { state in
+            let left = (state.reserved[user] ?? 1) - 1
+            state.reserved[user] = left > 0 ? left : nil
+        }
     }
 
     /// Adds a stored key: one that was just created, loaded at start, or received from another
     /// node.
-    public func add(_ key: StoredKey, isReserved: Bool = false) {
+    public func add(_ key: StoredKey) {
         state.withLock { state in
-            if isReserved { Self.releaseKeySlot(for: key.user, in: &state) }
             guard state.keys[key.id] == nil else { return }
             state.keys[key.id] = Entry(key: key, savedAtMs: key.lastUsedAtMs)
             state.idByDigest[key.digest] = key.id
@@ -148,7 +144,7 @@ public final class KeyRing: Sendable {
         }
     }
 
-    /// Another node has deleted a key.
+    /// Removes a key whose record is gone.
     public func remove(_ id: Identifier) {
         let user = state.withLock { $0.keys[id]?.key.user }
         if let user { _ = remove(id, of: user) }

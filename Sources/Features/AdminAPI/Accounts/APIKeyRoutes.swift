@@ -67,7 +67,8 @@ enum APIKeyRoutes {
             expiresAtMs: keyRequest.expiresInDays.map { nowMs + $0 * 86_400_000 } ?? 0,
             createdAtMs: nowMs)
         guard let database = shard.accounts.database else {
-            return storeAndReply(key, secret: secret, for: connection, format: format, on: &shard)
+            return storeAndReply(
+                key, secret: secret, by: principal, for: connection, format: format, on: &shard)
         }
         if !shard.trySubmitToDatabase(
             database, work: .addKey(key, secret: secret), user: key.user, for: connection,
@@ -98,12 +99,7 @@ enum APIKeyRoutes {
                 format: format)
             return
         }
-        guard let key = shard.accounts.keyRing.remove(id, of: principal.user) else {
-            return connection.replyError(format, .notFound, message: .noSuchAPIKey, on: &shard)
-        }
-        shard.accounts.authenticator.revoke(key: key)
-        shard.wakeAllShards()
-        deleteAndReply(key, for: connection, format: format, on: &shard)
+        deleteAndReply(id, of: principal, for: connection, format: format, on: &shard)
     }
 
     private static func listKeys(
@@ -120,48 +116,60 @@ enum APIKeyRoutes {
 
     /// `secret` is the key itself, which is shown once.
     private static func storeAndReply(
-        _ key: StoredKey, secret: [UInt8], for connection: Connection, format: ReplyFormat,
-        on shard: inout Shard
+        _ key: StoredKey, secret: [UInt8], by principal: Identity.Principal,
+        for connection: Connection, format: ReplyFormat, on shard: inout Shard
     ) {
         guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
-            return
+            return shard.accounts.keyRing.releaseKeySlot(for: key.user)
         }
-        shard.putInternalRecord(
-            key: Array(key.id.text.utf8), value: key.encoded, in: ReservedTable.apiKeys,
-            onlyNew: true
-        ) {
-            shard, result in
-            guard result?.status == .created || result?.status == .ok else {
-                shard.accounts.keyRing.releaseKeySlot(for: key.user)
-                return TableRoutes.replyStoreBusy(ticket: ticket, on: &shard)
+        let author = shard.author(of: Authentication.user(principal).caller)
+        shard.changeGuard(recordName(of: key.id), by: author, usesReserve: false) { _, _ in
+            (.put(key.encoded), ())
+        } then: { shard, result in
+            shard.accounts.keyRing.releaseKeySlot(for: key.user)
+            if case .failure(let failure) = result {
+                return refuse(failure.refusal, ticket: ticket, on: &shard)
             }
-            shard.accounts.keyRing.add(key, isReserved: true)
             let text = key.publicJSON(secret: secret)
-            shard.deliverReplyOnceReplicated(ticket) { shard, connection, format in
-                connection.replyBody(
-                    format, status: .created, extras: .uncached, body: .json(text), on: &shard)
-            }
+            shard.sendReply(status: .created, extras: .uncached, body: .json(text), ticket: ticket)
         }
     }
 
     private static func deleteAndReply(
-        _ key: StoredKey, for connection: Connection, format: ReplyFormat, on shard: inout Shard
+        _ id: Identifier, of principal: Identity.Principal, for connection: Connection,
+        format: ReplyFormat, on shard: inout Shard
     ) {
-        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
-            return
+        // The connection's next request must find the key gone.
+        guard
+            let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format, pauses: true)
+        else { return }
+        let author = shard.author(of: Authentication.user(principal).caller)
+        shard.changeGuard(recordName(of: id), by: author, usesReserve: true) { _, stored in
+            let isOwn = stored.value.flatMap { StoredKey(encoded: $0) }?.user == principal.user
+            return (isOwn ? .delete : .keep, isOwn)
+        } then: { shard, result in
+            switch result {
+            case .failure(let failure): refuse(failure.refusal, ticket: ticket, on: &shard)
+            case .success(false):
+                let refusal = RequestRefusal(status: .notFound, message: .noSuchAPIKey)
+                refuse(refusal, ticket: ticket, on: &shard)
+            case .success(true):
+                shard.deliverReplyInOrder(ticket) { shard, connection, format in
+                    var writer = unsafe connection.beginReply(format, .noContent, on: &shard)
+                    HTTPReplyHead.writeEnd(into: &writer)
+                    shard.commitOutput(connection, from: writer)
+                }
+            }
         }
-        shard.deleteInternalRecord(key: Array(key.id.text.utf8), from: ReservedTable.apiKeys) {
-            shard, result in
-            guard result?.status == .created || result?.status == .ok else {
-                // The key is still in the store, and would be back after a restart.
-                shard.accounts.keyRing.add(key)
-                return TableRoutes.replyStoreBusy(ticket: ticket, on: &shard)
-            }
-            shard.deliverReplyOnceReplicated(ticket) { shard, connection, format in
-                var writer = unsafe connection.beginReply(format, .noContent, on: &shard)
-                HTTPReplyHead.writeEnd(into: &writer)
-                shard.commitOutput(connection, from: writer)
-            }
+    }
+
+    private static func recordName(of id: Identifier) -> RecordName {
+        RecordName(table: ReservedTable.apiKeys, key: Array(id.text.utf8))
+    }
+
+    private static func refuse(_ refusal: RequestRefusal, ticket: UInt64, on shard: inout Shard) {
+        shard.deliverReplyInOrder(ticket) { shard, connection, format in
+            connection.replyError(format, refusal.status, message: refusal.message, on: &shard)
         }
     }
 }

@@ -5,7 +5,6 @@ import HookDelivery
 import Identity
 import Keyspace
 import Machine
-import Replication
 import ShardRuntime
 import Storage
 import Wire
@@ -75,46 +74,38 @@ enum RevocationRoute {
         guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
             return
         }
-        let home = shard.shardIndex
         shard.applyRevocation(end)
-        let key = Array(end.identifier.text.utf8)
-        shard.updateInternalRecord(key: key, in: ReservedTable.logins) { shard, _ in
+        shard.storeRevocation(key: Array(end.identifier.text.utf8), usesReserve: true) { shard in
             let merged = shard.accounts.authenticator.mergedWithExisting(requested)
-            let value = EndedLogins.End.application(merged).encoded
-            return (value, ttlMs: Int64(merged.untilS - nowS) * 1000)
-        } then: { shard, result in
-            if result?.status == .insufficientStorage {
-                return shard.deliverReplyInOrder(ticket) { shard, connection, format in
-                    connection.replyError(
-                        format, .insufficientStorage,
-                        message:
-                            "The node is full, so the revocation is not stored: free memory and repeat it",
-                        on: &shard)
-                }
+            let endMs = shard.turn.wallMs + Int64(merged.untilS - nowS) * 1000
+            return .put(EndedLogins.End.application(merged).encoded, expiry: .at(endMs))
+        } then: { shard, failure in
+            shard.run(onShard: 0) {
+                $0.hooks.service.deleteRevokedHooks(of: requested.user, in: &$0.store)
             }
-            guard result?.status == .created else {
-                return TableRoutes.replyStoreBusy(ticket: ticket, on: &shard)
-            }
-            shard.run(onShard: 0) { shard in
-                shard.hooks.service.deleteRevokedHooks(of: requested.user, in: &shard.store)
-                shard.afterReplicaAcks { shard, receipts in
-                    shard.run(onShard: home) { shard in
-                        guard receipts.isMajority else {
-                            return replyUnconfirmed(ticket, on: &shard)
-                        }
-                        replyRevoked(requested, ticket: ticket, on: &shard)
-                    }
-                }
-            }
+            guard let failure else { return replyRevoked(requested, ticket: ticket, on: &shard) }
+            let refusal = refusal(for: failure)
+            shard.sendReply(
+                status: refusal.status,
+                extras: refusal.status == .serviceUnavailable ? .retrySoon : .none,
+                body: .error(refusal.message), ticket: ticket)
         }
     }
 
-    private static func replyUnconfirmed(_ ticket: UInt64, on shard: inout Shard) {
-        shard.sendReply(
-            status: .serviceUnavailable, extras: .retrySoon,
-            body: .error(
-                "No majority of the nodes confirmed the revocation: repeat it on another node"),
-            ticket: ticket)
+    private static func refusal(for failure: GuardFailure) -> RequestRefusal {
+        switch failure {
+        case .unconfirmed:
+            RequestRefusal(
+                status: .serviceUnavailable,
+                message:
+                    "No majority of the nodes confirmed the revocation: repeat it on another node")
+        case .refused(let refusal) where refusal.status == .insufficientStorage:
+            RequestRefusal(
+                status: .insufficientStorage,
+                message:
+                    "The node is full, so the revocation is not stored: free memory and repeat it")
+        default: failure.refusal
+        }
     }
 
     /// Answers in the next second, so that the `iat` of a token that is signed afterwards is greater.

@@ -3,12 +3,12 @@ import HTTPAPI
 import Keyspace
 import Replication
 import Safety
-public import ShardRuntime
+import ShardRuntime
 import Storage
 import Wire
 
 /// The table API for more than one key: lists, many keys at once, a table's settings.
-public enum TableRoutes {
+enum TableRoutes {
     /// Lists a table's keys, or its records.
     static func serveListing(
         _ connection: Connection, request: borrowing Request, format: ReplyFormat,
@@ -83,7 +83,7 @@ public enum TableRoutes {
         case .refused(let refusal):
             connection.replyError(
                 format, .badRequest, message: refusal.errorText(in: request.bodySpan), on: &shard)
-        case .settings(var settings):
+        case .settings(let settings):
             guard let table = shard.store.table(path.table, adding: true) else {
                 return connection.replyError(
                     format, .insufficientStorage, message: .tooManyTables, on: &shard)
@@ -102,13 +102,9 @@ public enum TableRoutes {
                         "File records are on every node, and file contents are spread without this rule",
                     on: &shard)
             }
-            let rule = shard.store.isSpreadByRule(of: table)
-            if settings.spread == rule,
-                shard.store.mapView == nil || shard.store.isSpread(table) == rule
-            {
-                settings.spread = nil
-            }
-            changeSettings(connection, format: format, table: table, settings: settings, on: &shard)
+            let caller = KeyRoute.authenticatedCaller(of: request, on: &shard) ?? .nobody
+            RuleChange(settings, of: table, by: shard.author(of: caller))
+                .begin(for: connection, format: format, on: &shard)
         }
     }
 
@@ -189,135 +185,5 @@ public enum TableRoutes {
             logs: shard.store.logConsistency(of: table),
             retention: shard.store.retention(of: table), into: &writer)
         connection.replyJSON(format, writer.bytes(), on: &shard)
-    }
-
-    /// Stores the settings that an admin has sent for a table. They take effect, and the admin gets
-    /// a reply, when they are on the disk. After an error of the disk they may hold all the same.
-    static func changeSettings(
-        _ connection: Connection, format: ReplyFormat, table: TableNumber,
-        settings: TableSettings, on shard: inout Shard
-    ) {
-        let changesLogs = settings.logs.map { $0 != shard.store.logConsistency(of: table) } ?? false
-        if changesLogs, !shard.clusterNodes.allSatisfy(\.isAlive) {
-            return unsafe connection.replyOutcome(format, Shard.needsAllNodes, on: &shard)
-        }
-        // Later requests of the connection must not overtake the change, or miss its effect.
-        guard
-            let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format, pauses: true)
-        else { return }
-        let isStrong = shard.store.isStrong(table)
-        let changesConsistency = settings.consistency.map { ($0 == .strong) != isStrong } ?? false
-        if shard.store.isInCluster,
-            changesConsistency || settings.spread == false && shard.store.mapView != nil
-        {
-            return shard.checkConsistencyChange(of: table) { shard, refusal in
-                guard let refusal else {
-                    return storeSettings(table, settings, ticket: ticket, on: &shard)
-                }
-                shard.deliverReplyInOrder(ticket) { shard, connection, format in
-                    unsafe connection.replyOutcome(format, refusal, on: &shard)
-                }
-            }
-        }
-        shard.acquireLeaseFromMajority { shard, hasMajority in
-            if hasMajority { return storeSettings(table, settings, ticket: ticket, on: &shard) }
-            shard.deliverReplyInOrder(ticket) { shard, connection, format in
-                connection.replyError(
-                    format, .serviceUnavailable, message: ErrorText(Shard.noMajority), on: &shard)
-            }
-        }
-    }
-
-    private static func storeSettings(
-        _ table: TableNumber, _ settings: TableSettings, ticket: UInt64, on shard: inout Shard
-    ) {
-        let name = unsafe Array(shard.store.tableName(table))
-        let makesLogsStrong =
-            settings.logs == .strong && shard.store.logConsistency(of: table) != .strong
-        shard.pinLease()
-        shard.updateInternalRecord(key: name, in: ReservedTable.settings) { shard, stored in
-            shard.store.updateTables()
-            var info = shard.store.tables[table]
-            let inherited = shard.store.tables.inherited
-            // The record may have changes that still wait for the disk, and are not in effect yet.
-            stored.flatMap(TableSettingsBody.readStored)?.apply(to: &info, inherited: inherited)
-            settings.apply(to: &info, inherited: inherited)
-            let value = [UInt8](capacity: TableSettingsBody.rulesBytesMax) {
-                TableSettingsBody.writeStored(info, into: &$0)
-            }
-            return (value, ttlMs: 0)
-        } then: { shard, result in
-            let isStored = result?.status == .created
-            // A write that the disk has failed may be in the record all the same, and on other nodes.
-            applyStoredSettings(of: table, named: name, on: &shard) { shard in
-                shard.unpinLease()
-                guard isStored else { return }
-                confirmSettings(
-                    ticket: ticket, table: table, settings: settings,
-                    makesLogsStrong: makesLogsStrong, on: &shard)
-            }
-            guard let result else { return replyStoreBusy(ticket: ticket, on: &shard) }
-            if isStored { return }
-            shard.deliverReplyInOrder(ticket) { shard, connection, format in
-                unsafe connection.replyWithResult(format, result, sharedBody: nil, on: &shard)
-            }
-        }
-    }
-
-    /// Replies 503 to a request whose internal record was not stored.
-    public static func replyStoreBusy(ticket: UInt64, on shard: inout Shard) {
-        shard.deliverReplyInOrder(ticket) { shard, connection, format in
-            connection.replyError(format, .serviceUnavailable, message: .tooBusy, on: &shard)
-        }
-    }
-
-    /// Puts a table's record into effect, and then calls `then` on this shard. It applies the record
-    /// and not the request, because a later change, of any node, may have replaced that meanwhile.
-    private static func applyStoredSettings(
-        of table: TableNumber, named name: [UInt8], on shard: inout Shard,
-        then: @escaping (inout Shard) -> Void
-    ) {
-        let home = shard.shardIndex
-        shard.readInternalRecord(key: name, in: ReservedTable.settings) { shard, stored in
-            if let settings = stored.flatMap(TableSettingsBody.readStored) {
-                shard.store.registry.changeSettings(of: table, to: settings)
-                // An idle shard must end the streams that the new rules deny.
-                shard.nodeState.wakeAllShards()
-            }
-            shard.run(onShard: home) { shard in
-                shard.store.updateTables()
-                then(&shard)
-            }
-        }
-    }
-
-    /// Replies once the other nodes have the change.
-    private static func confirmSettings(
-        ticket: UInt64, table: TableNumber, settings: TableSettings, makesLogsStrong: Bool,
-        on shard: inout Shard
-    ) {
-        let reply = { (shard: inout Shard, isConfirmed: Bool) in
-            shard.deliverReplyInOrder(ticket) { shard, connection, format in
-                if isConfirmed {
-                    return replySettings(connection, format: format, table: table, on: &shard)
-                }
-                connection.replyError(
-                    format, .serviceUnavailable, message: ErrorText(Shard.unconfirmed), on: &shard)
-            }
-        }
-        let confirm = { (shard: inout Shard, receipts: Receipts) in
-            let isConfirmed =
-                settings.consistency == .strong || makesLogsStrong
-                ? receipts.count == receipts.others : receipts.isMajority
-            guard isConfirmed, shard.store.mapView != nil, let spread = settings.spread else {
-                return reply(&shard, isConfirmed)
-            }
-            let name = unsafe Array(shard.store.tableName(table))
-            shard.queryPeers(.spread(table: name, spread)) { reply(&$0, $1 != nil) }
-        }
-        guard settings.logs != nil else { return shard.afterReplicaAcks(confirm) }
-        // The admin's next change must not overlap this one. If it restored the former rule, a
-        // shard that has seen neither change would seem to have seen both.
-        shard.afterLogRulesChange { $0.afterReplicaAcks(confirm) }
     }
 }

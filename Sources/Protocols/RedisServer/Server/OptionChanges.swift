@@ -1,12 +1,11 @@
+import Keyspace
 import Options
-import Replication
 import Safety
 import ShardRuntime
 import Storage
 import Wire
 
-/// CONFIG SET for cluster-wide options. Like a change of a table's rule, it needs a majority. The
-/// reply waits for the disk and for all live members.
+/// CONFIG SET for cluster-wide options. They are guards, like the rules of a table.
 enum OptionChanges {
     /// The option change that a CONFIG SET asks for; nil unless the command sets exactly one shared
     /// option to a valid value.
@@ -54,8 +53,8 @@ enum OptionChanges {
     /// Starts a change of a cluster-wide option. False: the command must be tried again.
     @inline(never)
     static func changeOption(
-        for connection: Connection, metadata: CommandMetadata, arguments: RESPArguments,
-        on shard: inout Shard
+        for connection: Connection, as caller: Caller, metadata: CommandMetadata,
+        arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
         Sessions.flushReplies(connection, on: &shard)
         guard connection.state == .open,
@@ -70,48 +69,24 @@ enum OptionChanges {
         }
         InfoCommand.countCommand(metadata, on: &shard)
         let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
-        shard.acquireLeaseFromMajority { shard, hasMajority in
-            if hasMajority { return storeOption(option, value, ticket: ticket, on: &shard) }
-            Blocking.sendReply(ticket: ticket, "-CLUSTERDOWN \(Shard.noMajority)\r\n", on: &shard)
+        let name = RecordName(table: ReservedTable.settings, key: option.storedName)
+        shard.changeGuard(name, by: shard.author(of: caller), usesReserve: true) { _, _ in
+            (.put(StoredSetting.encode(value)), ())
+        } then: { shard, result in
+            Blocking.sendReply(ticket: ticket, reply(for: result), on: &shard)
         }
         return true
     }
 
-    /// Stores an option, applies it, and replies to the client.
-    private static func storeOption(
-        _ option: SharedOption, _ value: String, ticket: UInt64, on shard: inout Shard
-    ) {
-        shard.pinLease()
-        let text = StoredSetting.encode(value)
-        shard.putInternalRecord(key: option.storedName, value: text, in: ReservedTable.settings) {
-            shard, result in
-            shard.unpinLease()
-            guard result?.status == .created, let stamp = result?.tag?.stamp else {
-                return replyNotStored(option, text, ticket: ticket, on: &shard)
-            }
-            shard.applyOption(option, value: value, at: stamp)
-            shard.afterReplicaAcks { shard, receipts in
-                Blocking.sendReply(
-                    ticket: ticket,
-                    receipts.isMajority ? "+OK\r\n" : "-UNCONFIRMED \(Shard.unconfirmed)\r\n",
-                    on: &shard)
-            }
-        }
-    }
-
-    /// If the disk has failed after the record was written, the next start may find it. That is no
-    /// refusal, which would promise that nothing has changed.
-    private static func replyNotStored(
-        _ option: SharedOption, _ text: [UInt8], ticket: UInt64, on shard: inout Shard
-    ) {
-        let home = shard.shardIndex
-        shard.readInternalRecord(key: option.storedName, in: ReservedTable.settings) {
-            shard, stored in
-            let reply =
-                stored == text
-                ? TransactionJournal.diskFailedReply
-                : "-ERR The node could not store the option: see /ready, and try again\r\n"
-            shard.run(onShard: home) { Blocking.sendReply(ticket: ticket, reply, on: &$0) }
+    /// Only a refusal promises that nothing has changed.
+    private static func reply(for result: Result<Void, GuardFailure>) -> String {
+        switch result {
+        case .success: "+OK\r\n"
+        case .failure(.noMajority): "-CLUSTERDOWN \(Shard.noMajority)\r\n"
+        case .failure(.unconfirmed): "-UNCONFIRMED \(Shard.unconfirmed)\r\n"
+        case .failure(.diskFailed): TransactionJournal.diskFailedReply
+        case .failure(.refused):
+            "-ERR The node could not store the option: see /ready, and try again\r\n"
         }
     }
 }

@@ -1,9 +1,9 @@
 package import Accounts
 import Identity
+import Keyspace
 import Machine
 import Storage
 import Synchronization
-import Wire
 
 /// Stores the end of the admin's logins after a change of `ADMIN_PASSWORD`, as a logout does.
 /// No client could repeat it, so it tries until the node stops. The next start then goes on.
@@ -24,11 +24,11 @@ package struct AdminRevocation: Sendable {
             return shard.after(ms: Self.readyPollMs) { persist(on: &$0) }
         }
         let end = password.revocation
-        shard.putInternalRecord(
-            key: Array(end.identifier.text.utf8), value: end.encoded, in: ReservedTable.logins,
-            ttlMs: Int64(Token.lifetimeMaxS + Token.clockSkewMaxS) * 1000, usesReserve: true
-        ) { shard, reply in
-            if reply?.status == .created { return }
+        let lifetimeMs = Int64(Token.lifetimeMaxS + Token.clockSkewMaxS) * 1000
+        shard.storeRevocation(key: Array(end.identifier.text.utf8), usesReserve: true) {
+            .put(end.encoded, expiry: .at($0.turn.wallMs + lifetimeMs))
+        } then: { shard, failure in
+            if failure == nil { return }
             shard.log.warn(
                 "the end of the admin's logins is not stored yet",
                 ("hint", "the node tries again; needletail status says what is wrong"))

@@ -2,6 +2,7 @@ public import Accounts
 import Glibc
 public import HTTPAPI
 public import Identity
+import Keyspace
 import Machine
 import Safety
 import Storage
@@ -159,6 +160,19 @@ extension Shard {
     }
 
     private mutating func runAccountOperation(_ order: AccountCommand, for caller: LoginCaller) {
+        guard case .change = order, store.isInCluster, accounts.database == nil else {
+            return executeAccountOperation(order, for: caller)
+        }
+        // A node that is behind might find nothing to change, and say that all is done.
+        let step = { (shard: inout Shard, isCurrent: Bool) in
+            if isCurrent { return shard.executeAccountOperation(order, for: caller) }
+            shard.sendLoginReply(LoginReply(unavailable: Self.noMajority), to: caller)
+        }
+        if !afterReadBarrier(step) { step(&self, false) }
+    }
+
+    private mutating func executeAccountOperation(_ order: AccountCommand, for caller: LoginCaller)
+    {
         guard let service = accounts.service else { return }
         let result = unsafe service.unsafeValue.execute(
             order, caller: caller.number, nowMs: UInt64(turn.wallMs))
@@ -200,33 +214,44 @@ extension Shard {
         while let record = unsafe service.unsafeValue.nextRecordToStore() {
             if storeAccountIfDatabaseBacked(record) { continue }
             if store.isInCluster, record.table == ReservedTable.accounts {
-                storeAccountInCluster(record)
+                let name = UserName(record.key.bytes)
+                let former = name.flatMap { service.value.logins.account(named: $0) }
+                storeAccountInCluster(record, replacing: former)
+            } else if record.isRevocation {
+                storeRevocation(record)
             } else {
                 storeAccountRecord(record)
             }
         }
     }
 
-    mutating func storeAccountRecord(_ record: AccountRecord) {
+    private mutating func storeRevocation(_ record: AccountRecord) {
+        storeRevocation(key: record.key, usesReserve: record.usesReserve) {
+            .put(record.value, expiry: .at($0.turn.wallMs + record.ttlMs))
+        } then: {
+            $0.didStoreAccountRecord(serial: record.serial, failure: $1)
+        }
+        // Streams of ended logins must end at once, even on a sleeping shard.
+        nodeState.wakeAllShards()
+    }
+
+    private mutating func storeAccountRecord(_ record: AccountRecord) {
         putInternalRecord(
             key: record.key, value: record.value, in: record.table, onlyNew: record.onlyNew,
             ttlMs: record.ttlMs, usesReserve: record.usesReserve
         ) { [serial = record.serial] in
-            $0.didStoreAccount(serial: serial, status: $1?.status ?? .serviceUnavailable)
+            $0.didStoreAccount(serial: serial, isStored: $1?.status == .created)
         }
-        // Streams of ended logins must end at once, even on a sleeping shard.
-        if record.table == ReservedTable.logins { nodeState.wakeAllShards() }
     }
 
     /// The store has written an account or refused it.
-    mutating func didStoreAccount(serial: UInt64, status: HTTPStatus) {
+    mutating func didStoreAccount(serial: UInt64, isStored: Bool) {
         guard let service = accounts.service else { return }
-        if accounts.storedAsLeader.remove(serial) != nil { unpinLease() }
         let needless = unsafe service.unsafeValue.obsoleteLogins.removeValue(forKey: serial) ?? []
-        if status == .created { accounts.obsoleteRevocations += needless }
+        if isStored { accounts.obsoleteRevocations += needless }
         deleteObsoleteRevocations()
         let account = unsafe service.unsafeValue.didFinishStoring(
-            serial, isStored: status == .created, nowMs: UInt64(turn.wallMs),
+            serial, isStored: isStored, nowMs: UInt64(turn.wallMs),
             monotonicNs: Clock.monotonicNs())
         if let account { announceAccount(account) }
         sendReadyLoginReplies()
@@ -297,7 +322,7 @@ extension Shard {
         metrics.counters.countLogin(result)
         let reply = LoginReply(
             result, signup: signup, isDatabaseUnavailable: accounts.database?.isUnavailable == true)
-        if store.isInCluster { return sendLoginReplyOnceReplicated(reply, for: result, to: caller) }
+        if store.isInCluster { return sendLoginReplyInCluster(reply, for: result, to: caller) }
         sendLoginReply(reply, to: caller)
     }
 

@@ -41,7 +41,7 @@ extension Shard {
             work: .store(account, former: former), user: account.id, shard: shardIndex,
             ticket: record.serial)
         if !database.submit(request) {
-            didStoreAccount(serial: record.serial, status: .serviceUnavailable)
+            didStoreAccount(serial: record.serial, isStored: false)
         }
         return true
     }
@@ -53,7 +53,7 @@ extension Shard {
             switch result {
             case .reply(let request, let reply): sendDatabaseReply(to: request, reply: reply)
             case .stored(let serial, let isStored):
-                didStoreAccount(serial: serial, status: isStored ? .created : .serviceUnavailable)
+                didStoreAccount(serial: serial, isStored: isStored)
             case .adopt(let changed): applyAccountsFromDatabase(changed)
             }
         }

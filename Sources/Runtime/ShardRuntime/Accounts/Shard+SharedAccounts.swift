@@ -1,52 +1,63 @@
 import Accounts
 import Identity
-import Replication
+import Keyspace
+import Machine
 import Safety
+import Storage
+import Synchronization
 import Wire
 
-/// Accounts in a cluster. A name or an e-mail address must be unique. So only the write leader
-/// writes an account, and only with a majority. The client gets its reply when the other nodes have
-/// applied the change.
+/// Accounts in a cluster. They are guards, and their names and e-mail addresses must be unique.
 extension Shard {
-    /// Writes an account, unless another node has changed it or has taken its e-mail address meanwhile.
-    mutating func storeAccountInCluster(_ record: AccountRecord) {
-        guard let service = accounts.service,
-            let account = Account(encoded: record.value.bytes)
-        else { return didStoreAccount(serial: record.serial, status: .serviceUnavailable) }
-        let before = service.value.logins.account(named: account.name)
-        acquireLeaseFromMajority { shard, hasMajority in
-            let owner = account.email.flatMap {
-                service.value.logins.account(named: service.value.logins.name(of: $0))
+    /// Writes an account, unless another node has changed it or has taken its e-mail address.
+    ///
+    /// Only shard 0 knows the addresses, and the record's shard decides. So the change is tried again
+    /// if shard 0 has got any account in between.
+    mutating func storeAccountInCluster(_ record: AccountRecord, replacing former: Account?) {
+        guard let service = accounts.service, let account = Account(encoded: record.value.bytes),
+            service.value.logins.account(named: account.name) == former
+        else { return didStoreAccount(serial: record.serial, isStored: false) }
+        let owner = account.email.flatMap {
+            service.value.logins.account(named: service.value.logins.name(of: $0))
+        }
+        guard owner == nil || owner?.id == account.id else {
+            return didStoreAccount(serial: record.serial, isStored: false)
+        }
+        let changesSeen = nodeState.accountChanges.load(ordering: .acquiring)
+        let name = RecordName(table: record.table, key: record.key)
+        changeGuard(name, by: nil, usesReserve: record.usesReserve) { shard, _ in
+            let isCurrent = shard.nodeState.accountChanges.load(ordering: .acquiring) == changesSeen
+            return (isCurrent ? .put(record.value) : .keep, isCurrent)
+        } then: { shard, result in
+            switch result {
+            case .success(false): shard.storeAccountInCluster(record, replacing: former)
+            case .success(true): shard.didStoreAccountRecord(serial: record.serial, failure: nil)
+            case .failure(let failure):
+                shard.didStoreAccountRecord(serial: record.serial, failure: failure)
             }
-            guard hasMajority, service.value.logins.account(named: account.name) == before,
-                owner == nil || owner?.id == account.id
-            else {
-                shard.accounts.hasNoMajority = !hasMajority
-                shard.didStoreAccount(serial: record.serial, status: .serviceUnavailable)
-                shard.accounts.hasNoMajority = false
-                return
-            }
-            shard.accounts.storedAsLeader.insert(record.serial)
-            shard.pinLease()
-            shard.storeAccountRecord(record)
         }
     }
 
-    /// Sends the reply to an account request. A reply that reports a change waits for the other
-    /// nodes.
-    mutating func sendLoginReplyOnceReplicated(
+    /// The replies that this causes say what the cluster lacks.
+    mutating func didStoreAccountRecord(serial: UInt64, failure: GuardFailure?) {
+        switch failure {
+        case .noMajority: accounts.clusterRefusal = Self.noMajority
+        case .unconfirmed: accounts.clusterRefusal = Self.unconfirmed
+        case .refused, .diskFailed, nil: break
+        }
+        didStoreAccount(serial: serial, isStored: failure == nil)
+        accounts.clusterRefusal = nil
+    }
+
+    /// Sends the reply to an account request. A renewal is a plain write, and waits for the living
+    /// nodes, so that they notice a second use of its refresh token.
+    mutating func sendLoginReplyInCluster(
         _ reply: LoginReply, for result: LoginResult, to caller: LoginCaller
     ) {
         switch result {
-        case .busy where accounts.hasNoMajority:
-            sendLoginReply(LoginReply(unavailable: Self.noMajority), to: caller)
-        case .created, .changed, .signedUp, .user:
-            afterReplicaAcks { shard, receipts in
-                let unconfirmed = LoginReply(unavailable: Self.unconfirmed)
-                shard.sendLoginReply(receipts.isMajority ? reply : unconfirmed, to: caller)
-            }
-        case .loggedOut, .notRenewed, .opened:
-            afterReplicaAcks { shard, _ in shard.sendLoginReply(reply, to: caller) }
+        case .busy:
+            sendLoginReply(accounts.clusterRefusal.map(LoginReply.init) ?? reply, to: caller)
+        case .opened: afterReplicaAcks { shard, _ in shard.sendLoginReply(reply, to: caller) }
         default: sendLoginReply(reply, to: caller)
         }
     }

@@ -24,11 +24,8 @@ public struct ShardAccounts: ~Copyable {
     let service: Immortal<AccountService>?
     /// Checks public-key signatures of tokens. nil without `--token-keys`.
     package let signatures: Immortal<SignatureChecks>?
-    /// In a cluster: the serials of accounts that are being stored. Until they are stored, this
-    /// node stays the write leader.
-    var storedAsLeader: Set<UInt64> = []
-    /// Set while an account change is being refused because the cluster has no majority.
-    var hasNoMajority = false
+    /// Set while the service is told that the cluster has not agreed on a record.
+    var clusterRefusal: StaticString?
     /// The keys of records in `ReservedTable.logins` that wait to be deleted.
     var obsoleteRevocations: [Identifier] = []
 

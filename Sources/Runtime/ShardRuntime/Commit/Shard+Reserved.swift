@@ -1,7 +1,7 @@
 package import Identity
 public import Keyspace
 import Machine
-package import Options
+import Options
 import Safety
 import Storage
 
@@ -51,15 +51,21 @@ extension Shard {
 
     /// Calls `then` on the record's shard, with the record's value if it has one. Only that shard
     /// writes the record, also for other nodes, so the value is the latest while `then` runs.
-    public mutating func readInternalRecord(
+    private mutating func readInternalRecord(
         key: [UInt8], in table: TableNumber, then: @escaping (inout Shard, [UInt8]?) -> Void
     ) {
         let name = RecordName(table: table, key: key)
-        // The caller may be in a transaction, which a write by `then` must not become part of.
-        runLater(onShard: store.shard(of: key.bytes, in: table)) { shard in
-            let value = unsafe shard.store.record(named: name).map { unsafe Array($0.value) }
+        runOnShard(of: name) { shard in
+            let value = shard.store.value(of: name)
             then(&shard, value)
         }
+    }
+
+    /// The caller may be in a transaction, which a write by `step` must not become part of. So `step`
+    /// never runs before this call has returned.
+    mutating func runOnShard(of name: RecordName, _ step: @escaping (inout Shard) -> Void) {
+        let key = name.key
+        runLater(onShard: store.shard(of: key.bytes, in: name.table), step)
     }
 
     /// Writes what `update` makes of a record's value. It runs on the record's shard, in one step
@@ -88,18 +94,15 @@ extension Shard {
     }
 
     /// Deletes an internal record; see `submitWork(_:then:)`.
-    @discardableResult
-    public mutating func deleteInternalRecord(
-        key: [UInt8], from table: TableNumber, then: ((inout Shard, WorkReply?) -> Void)? = nil
-    ) -> Bool {
+    mutating func deleteInternalRecord(key: [UInt8], from table: TableNumber) -> Bool {
         unsafe withWork(.delete, as: .admin, in: table, key: key) { shard, work in
             work.needsSync = true
-            return unsafe shard.submitWork(work, then: then)
+            return unsafe shard.submitWork(work, then: nil)
         }
     }
 
     /// Applies a stored option on all shards of this node.
-    package mutating func applyOption(_ option: SharedOption, value: String, at stamp: Stamp) {
+    mutating func applyOption(_ option: SharedOption, value: String, at stamp: Stamp) {
         nodeState.options.set(option, to: value, at: stamp, registry: store.registry)
         store.registry.refreshCopy(&store.tables)
         updateStrongLogRules()

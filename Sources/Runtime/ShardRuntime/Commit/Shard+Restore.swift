@@ -91,7 +91,9 @@ struct RestoreJob: GatherJob {
                 ? .waits : .done(PrefixResult(shard.store.journalRefusal))
         }
         if let refusal = shard.writeRefusal { return unsafe .done(PrefixResult(refusal)) }
-        if shard.store.isStrong(table) || (hasLogs && shard.store.hasStrongLogs(table)) {
+        let areGuards = shard.store.isInCluster && ReservedTable.hasGuards(table)
+        if areGuards || shard.store.isStrong(table) || (hasLogs && shard.store.hasStrongLogs(table))
+        {
             verdict = shard.proposeRestore(of: items.filter(isMine))
             return .waits
         }
@@ -172,11 +174,14 @@ extension Shard {
                 return false
             }
             if store.keyspace.changeCount > 0 { store.dispatchChanges() }
-            if item.name.table < ReservedTable.count, !store.isDrafting {
+            if item.name.table == ReservedTable.logs, !store.isDrafting {
+                store.scheduleLogSweep()
+            } else if item.name.table < ReservedTable.count, !store.isDrafting {
+                let value = unsafe Array(record.value)
                 if item.name.table == ReservedTable.holds {
-                    unsafe store.indexPresenceMarker(Array(record.value), isStored: true)
+                    store.indexPresenceMarker(value, isStored: true)
                 }
-                unsafe applyInternalRecord(record, in: item.name.table)
+                applyInternalRecord(item.name, value: value, at: clock.last)
                 sendArrivedAccountsToService()
             }
             return true
