@@ -37,6 +37,16 @@ public struct HookOperation: Sendable {
 
     public typealias HTTPReply = (status: HTTPStatus, body: ReplyBody)
 
+    /// What `decideChange` has decided.
+    public enum Change {
+        case put(Hook, isNew: Bool)
+        case done(HTTPReply)
+    }
+
+    private static var noSuchHook: HTTPReply {
+        errorReply(.notFound, "There is no hook with this name")
+    }
+
     /// Users can make no more hooks when the node has this many records of hooks.
     private static let recordsMax = 1_000_000
     /// A `seen` may reach the sender before the entry does, or while no node sends.
@@ -52,7 +62,7 @@ public struct HookOperation: Sendable {
     public var verb: Verb
     /// The hook's id; for a list, what all ids begin with.
     private var id: [UInt8]
-    let caller: Caller
+    public let caller: Caller
     /// It came to `/admin/hooks`.
     let isOfAll: Bool
 
@@ -87,18 +97,23 @@ public struct HookOperation: Sendable {
         !caller.mayAdminister || service.legacyAdminHooks.scanMore(in: &store)
     }
 
-    public func run(with service: HookService, in store: inout Store) -> HTTPReply {
-        var operation = self
-        if isForAdminHooks {
-            let user = store.owners.identifier(of: caller.principal.rawValue)
-            let name = Array(HookService.hookName(fromID: id).utf8)
-            operation.id = service.legacyAdminHooks.id(named: name, for: user, in: &store)
-        }
-        return operation.executeOnResolvedID(with: service, in: &store)
+    /// Call once `continuePreparing` is done.
+    public mutating func resolveID(with service: HookService, in store: inout Store) {
+        guard isForAdminHooks else { return }
+        let user = store.owners.identifier(of: caller.principal.rawValue)
+        let name = Array(HookService.hookName(fromID: id).utf8)
+        id = service.legacyAdminHooks.id(named: name, for: user, in: &store)
     }
 
-    private func executeOnResolvedID(with service: HookService, in store: inout Store) -> HTTPReply
-    {
+    /// The guard that the operation changes, by `decideChange`. nil: `run` does the operation.
+    public var changedGuard: RecordName? {
+        switch verb {
+        case .put, .delete: HookRecord.hook(id: id).recordName
+        case .list, .get, .markSeen, .pushKey: nil
+        }
+    }
+
+    public func run(with service: HookService, in store: inout Store) -> HTTPReply {
         if case .list(let after, let limit, let owner) = verb {
             return (
                 .ok,
@@ -116,18 +131,10 @@ public struct HookOperation: Sendable {
             }
             return (.ok, .json(JSONText(["key": JSONText(string: key.publicText)]).bytes))
         }
-        let old = service.hookUnlessRevoked(store.hook(id), in: &store)
-        if case .put(let hook) = verb {
-            return putHook(hook, replacing: old?.hook, service: service, in: &store)
-        }
-        guard let old, isVisible(old.hook, in: &store) else {
-            return Self.errorReply(.notFound, "There is no hook with this name")
-        }
+        guard let old = service.hookUnlessRevoked(store.hook(id), in: &store),
+            isVisible(old.hook, in: &store)
+        else { return Self.noSuchHook }
         switch verb {
-        case .delete:
-            return Self.errorReply(forWrite: service.deleteHook(id, in: &store)) ?? (
-                .noContent, .json([])
-            )
         case .markSeen(let log, let offset):
             guard old.hook.covers(log) else {
                 return Self.errorReply(.badRequest, "The hook's topics do not name this log")
@@ -149,11 +156,56 @@ public struct HookOperation: Sendable {
         }
     }
 
-    private func putHook(
-        _ hook: Hook, replacing old: Hook?, service: HookService, in store: inout Store
-    )
+    // MARK: Putting and deleting
+
+    /// What a PUT or a DELETE makes of the hook's record. `drafted` has the records that are being
+    /// changed together with it.
+    public func decideChange(
+        of stored: [UInt8]?, drafted: Set<RecordName>, with service: HookService,
+        in store: inout Store
+    ) -> (GuardUpdate, Change) {
+        var old = stored.flatMap { Hook(encoded: $0) }
+        if let hook = old, service.isRevoked(hook, atMs: store.wallMs) { old = nil }
+        guard case .put(var hook) = verb else {
+            guard let old, isVisible(old, in: &store) else {
+                return (.keep, .done(Self.noSuchHook))
+            }
+            return (.delete, .done((.noContent, .json([]))))
+        }
+        if let refusal = refusal(
+            of: hook, replacing: old, drafted: drafted, service: service, in: &store)
+        {
+            return (.keep, .done(refusal))
+        }
+        hook.setTimestamps(atMs: store.wallMs, replacing: old)
+        let expiry: Expiry = hook.isPush ? .at(hook.putMs + Hook.pushLifeMs) : .never
+        return (
+            .put(hook.encoded, expiry: expiry, owner: caller.principal),
+            .put(hook, isNew: old == nil)
+        )
+    }
+
+    /// The reply to a change that is in effect.
+    public func reply(to change: Change, with service: HookService, in store: inout Store)
         -> HTTPReply
     {
+        switch change {
+        case .done(let reply): return reply
+        case .put(let hook, let isNew):
+            let stored = StoredHook(id: id, number: store.hookNumber(id), hook: hook)
+            var text = json(for: stored, service: service, in: &store)
+            if isNew, !hook.isPush {
+                text = text.addingFields(
+                    of: JSONText(["secret": Delivery.formatSecret(hook.secret)]))
+            }
+            return (isNew ? .created : .ok, .json(text.bytes))
+        }
+    }
+
+    private func refusal(
+        of hook: Hook, replacing old: Hook?, drafted: Set<RecordName>, service: HookService,
+        in store: inout Store
+    ) -> HTTPReply? {
         if let reason = refusalReason(for: hook, in: &store) {
             return Self.errorReply(.forbidden, reason)
         }
@@ -163,43 +215,54 @@ public struct HookOperation: Sendable {
                 "A hook of another kind, or with other topics, has this name: choose another"
             )
         }
-        if old == nil, !caller.mayAdminister {
-            var after: [UInt8] = []
-            let own = HookRecord.hook(id: Array(id.prefix(Identifier.textCount + 1))).key
-            let count =
-                (store.nextHookKeys(withPrefix: own, after: &after, count: Hook.perPrincipalMax)
-                ?? []).count {
-                    guard case .hook(let id) = HookRecord($0) else { return false }
-                    return service.hookUnlessRevoked(store.hook(id), in: &store) != nil
-                }
-            let hasCapacity = count < Hook.perPrincipalMax || caller.isBackend
-            guard hasCapacity, !isAtRecordLimit(in: &store) else {
-                return Self.errorReply(
-                    .tooManyRequests,
-                    hasCapacity ? "The node has too many hooks" : "You have 32 hooks: delete one")
-            }
+        guard !caller.mayAdminister else { return nil }
+        if old == nil, !caller.isBackend,
+            countOtherHooks(drafted: drafted, service: service, in: &store) >= Hook.perPrincipalMax
+        {
+            return Self.errorReply(.tooManyRequests, "You have 32 hooks: delete one")
         }
-        if !caller.mayAdminister, hook.topics.count > old?.topics.count ?? 0,
+        if old == nil, isAtRecordLimit(in: &store) {
+            return Self.errorReply(.tooManyRequests, "The node has too many hooks")
+        }
+        if hook.topics.count > old?.topics.count ?? 0,
             service.indexBytes > store.replyMemory.client.bytesMax / 4
         {
             return Self.errorReply(
                 .tooManyRequests, "The node has too many hooks for --client-memory")
         }
-        var hook = hook
-        hook.setTimestamps(atMs: store.wallMs, replacing: old)
-        let status = store.writeHookRecord(
-            .hook(id: id), hook.encoded, of: caller.principal,
-            expiry: hook.isPush ? .at(hook.putMs + Hook.pushLifeMs) : .never)
-        if let refusal = Self.errorReply(forWrite: status) { return refusal }
-        service.applyRecordChange(key: HookRecord.hook(id: id).key, in: &store)
-        var text = json(
-            for: StoredHook(id: id, number: store.hookNumber(id), hook: hook), service: service,
-            in: &store)
-        if old == nil, !hook.isPush {
-            text = text.addingFields(of: JSONText(["secret": Delivery.formatSecret(hook.secret)]))
-        }
-        return (old == nil ? .created : .ok, .json(text.bytes))
+        return nil
     }
+
+    /// The caller's hooks, and those that may be about to be theirs.
+    private func countOtherHooks(
+        drafted: Set<RecordName>, service: HookService, in store: inout Store
+    ) -> Int {
+        var after: [UInt8] = []
+        let own = HookRecord.hook(id: Array(id.prefix(Identifier.textCount + 1))).key
+        // Revoked hooks may still be stored beside those that count.
+        let stored = store.nextHookKeys(
+            withPrefix: own, after: &after, count: 2 * Hook.perPrincipalMax)
+        var keys = Set(
+            (stored ?? []).filter {
+                guard case .hook(let id) = HookRecord($0) else { return false }
+                return service.hookUnlessRevoked(store.hook(id), in: &store) != nil
+            })
+        for name in drafted where name.table == ReservedTable.hooks && name.key.starts(with: own) {
+            keys.insert(name.key)
+        }
+        return keys.subtracting([HookRecord.hook(id: id).key]).count
+    }
+
+    /// Makes the key for Web Push, unless there is one.
+    public static func decidePushKey(stored: [UInt8]?) -> GuardUpdate {
+        while stored == nil {
+            let key = WebPush.Key(secret: Randomness.bytes(WebPush.Key.secretBytes))
+            if let key { return .put(key.secret) }
+        }
+        return .keep
+    }
+
+    // MARK: Other parts
 
     /// Deletes the caller's oldest `seen` if there are too many. Its sender got the reply long ago.
     private func evictOldestSeenRecord(in store: inout Store) {

@@ -34,6 +34,8 @@ public final class HookService {
 
     struct InFlightAttempt {
         let attempt: DeliveryQueue.Attempt
+        /// The version of the hook with which the attempt began.
+        var hookStamp = Stamp(rawValue: 0)
         /// Who pays for the request's memory.
         var tenant = Tenant.backend
         var part = DeliveryQueue.Part.all
@@ -87,6 +89,8 @@ public final class HookService {
     /// After a revocation all hooks are checked, a few in each period.
     var sweep: [UInt8]?
     var revocationsSeen = -1
+    /// In a cluster: the hooks that have ended here, until shard 0 proposes their deletion.
+    private var endedHooks: [[UInt8]: EndedHook] = [:]
     /// The bodies in flight.
     var inFlightBytes = 0
     /// What is counted in client memory: the index, the backlogs, the deliveries and those bodies.
@@ -250,7 +254,7 @@ public final class HookService {
             .filter { $0.hook.url == hook.url && $0.hook.secret == hook.secret }
         let last = all.max { $0.stamp < $1.stamp }
         for other in all where other.hook.creator.user != last?.hook.creator.user {
-            deleteHook(other.id, in: &store)
+            deleteHook(other, in: &store)
         }
     }
 
@@ -290,30 +294,54 @@ public final class HookService {
         return (Subject(Array(value.dropFirst(LogOffset.textBytes))), offset)
     }
 
+    /// Deletes a hook that has ended without a request. In a cluster another node may have put it
+    /// again, so the cluster decides.
     @discardableResult
-    func deleteHook(_ id: [UInt8], in store: inout Store) -> Reply.Status {
-        let status = store.writeHookRecord(.hook(id: id), nil)
-        applyRecordChange(key: HookRecord.hook(id: id).key, in: &store)
+    func deleteHook(_ stored: StoredHook, isRevoked: Bool = false, in store: inout Store)
+        -> Reply.Status
+    {
+        guard !store.isInCluster else {
+            endedHooks[stored.id] = EndedHook(stored: stored, isRevoked: isRevoked)
+            exchange.wakeService()
+            return .deleted
+        }
+        let status = store.writeHookRecord(.hook(id: stored.id), nil)
+        applyRecordChange(key: HookRecord.hook(id: stored.id).key, in: &store)
         return status
+    }
+
+    public func takeEndedHooks() -> [EndedHook] {
+        defer { endedHooks = [:] }
+        return Array(endedHooks.values)
+    }
+
+    /// Whether the hook has still ended, now that this node has all guards and a confirmed clock.
+    public func decideDeletion(of ended: EndedHook, stored: [UInt8]?, atMs nowMs: Int64)
+        -> GuardUpdate
+    {
+        let hook = ended.stored.hook
+        guard stored.flatMap({ Hook(encoded: $0) })?.encoded == hook.encoded else { return .keep }
+        return !ended.isRevoked || isRevoked(hook, atMs: nowMs) ? .delete : .keep
     }
 
     // MARK: Creators
 
-    /// The hook, unless it has ended with its creator's account, API key or password, or by a
-    /// revocation. Then it is deleted.
-    func hookUnlessRevoked(_ stored: StoredHook?, in store: inout Store) -> StoredHook? {
-        guard let stored else { return nil }
-        let creator = stored.hook.creator
+    /// Whether a hook has ended with its creator's account, API key or password, or by a revocation.
+    func isRevoked(_ hook: Hook, atMs nowMs: Int64) -> Bool {
+        let creator = hook.creator
         let credentials = exchange.credentials
-        let hasKey = creator.apiKey.map {
-            credentials.keys.isInForce($0, atMs: UInt64(store.wallMs))
-        }
+        let hasKey = creator.apiKey.map { credentials.keys.isInForce($0, atMs: UInt64(nowMs)) }
         let era = credentials.revocations.currentEra(
             of: creator.user, session: creator.session ?? creator.user,
             isPrivileged: Caller(.anonymous, Caller.Rights(rawValue: creator.rights)).isPrivileged,
-            nowS: UInt64(store.wallMs / 1000))
-        if hasKey != false, !stored.hook.isPush || !creator.era.hasEnded(by: era) { return stored }
-        deleteHook(stored.id, in: &store)
+            nowS: UInt64(nowMs / 1000))
+        return hasKey == false || (hook.isPush && creator.era.hasEnded(by: era))
+    }
+
+    /// The hook, unless it is revoked. Then it is deleted.
+    func hookUnlessRevoked(_ stored: StoredHook?, in store: inout Store) -> StoredHook? {
+        guard let stored, isRevoked(stored.hook, atMs: store.wallMs) else { return stored }
+        deleteHook(stored, isRevoked: true, in: &store)
         return nil
     }
 
@@ -461,6 +489,7 @@ public final class HookService {
                     in: &store)
                 continue
             }
+            inFlight[lastAttemptNumber]?.hookStamp = stored.stamp
             if stored.hook.isPush {
                 inFlight[lastAttemptNumber]?.tenant = Tenant(caller, network: 0)
             }
@@ -485,6 +514,12 @@ public final class HookService {
         case .outcome(let outcome): finishAttempt(number, outcome: outcome, in: &store)
         case .message(let delivery, let part, let followsGap):
             guard var flight = inFlight[number] else { return }
+            // The message may have entries that came after a change of the hook, or a revocation.
+            let present = hookUnlessRevoked(store.hook(number: flight.attempt.hook), in: &store)
+            guard present?.stamp == flight.hookStamp else {
+                finishAttempt(number, outcome: .postponed(untilMs: store.wallMs), in: &store)
+                return exchange.wakeService()
+            }
             let key = delivery.hook.isPush ? store.hookRecordValue(.pushKey) : []
             guard let key, !delivery.hook.isPush || exchange.pushContact != nil else {
                 return finishAttempt(
@@ -531,7 +566,7 @@ public final class HookService {
         let isGone =
             (result.status == 410 && !stored.hook.isForPusher)
             || (result.status == 404 && flight.isPush)
-        if isGone { deleteHook(stored.id, in: &store) }
+        if isGone { deleteHook(stored, in: &store) }
         if !flight.isPush, wasFine || isGone {
             exchange.log.warn(
                 isGone ? "webhook deleted" : "webhook failed",

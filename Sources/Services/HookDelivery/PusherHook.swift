@@ -38,7 +38,7 @@ extension HookService {
             return
         }
         guard let url else {
-            isPusherHookSet = old == nil || deleteHook(Hook.pusherID, in: &store).isStored
+            isPusherHookSet = old.map { deleteHook($0, in: &store).isStored } ?? true
             return
         }
         var hook = Hook(pusherURL: url)

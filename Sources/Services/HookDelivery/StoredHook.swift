@@ -2,7 +2,6 @@ import Cluster
 public import Hooks
 import Identity
 public import Keyspace
-import Machine
 import Pools
 import Safety
 public import Storage
@@ -15,6 +14,15 @@ struct StoredHook {
     let hook: Hook
     /// Orders the puts of all nodes.
     var stamp = Stamp(rawValue: 0)
+}
+
+/// A hook that has ended without a request.
+public struct EndedHook {
+    let stored: StoredHook
+    /// It has ended with its creator's credential, as far as this node knew.
+    let isRevoked: Bool
+
+    public var recordName: RecordName { HookRecord.hook(id: stored.id).recordName }
 }
 
 extension Store {
@@ -34,18 +42,8 @@ extension Store {
         _ name: HookRecord, _ value: [UInt8]?, of owner: RecordOwner = .system,
         expiry: Expiry = .never
     ) -> Reply.Status {
-        keyspace.sparesReserve = owner != .system
-        defer { keyspace.sparesReserve = false }
-        return unsafe name.key.withUnsafeBytes { key in
-            unsafe (value ?? []).withUnsafeBytes { bytes in
-                unsafe execute(
-                    Command(
-                        value == nil ? .delete : .put,
-                        Key(ReservedTable.hooks, key, hasher: keyspace.hasher), by: owner,
-                        writableOwners: .all, value: Value(.bytes, bytes), expiry: expiry)
-                ).status
-            }
-        }
+        writeInternalRecord(
+            name.recordName, value, of: owner, expiry: expiry, sparesReserve: owner != .system)
     }
 
     mutating func hookNumber(_ id: [UInt8]) -> UInt64 {
@@ -135,18 +133,8 @@ extension Store {
             ? Tenant(ofPusherKey: change.key) : hookTenant(for: change.owner)
         return trigger
     }
-
-    /// Makes the key for Web Push unless there is one. False: it could not be stored.
-    public mutating func createPushKeyIfMissing() -> Bool {
-        while unsafe hookRecord(.pushKey) == nil {
-            guard let key = WebPush.Key(secret: Randomness.bytes(WebPush.Key.secretBytes))
-            else { continue }
-            guard writeHookRecord(.pushKey, key.secret).isStored else { return false }
-        }
-        return true
-    }
 }
 
-extension Reply.Status {
-    var isStored: Bool { [.created, .updated, .deleted, .missing].contains(self) }
+extension HookRecord {
+    public var recordName: RecordName { RecordName(table: ReservedTable.hooks, key: key) }
 }

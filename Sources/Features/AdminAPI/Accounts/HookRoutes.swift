@@ -6,7 +6,6 @@ import Hooks
 import Identity
 import Keyspace
 import Machine
-import Replication
 import Safety
 import ShardRuntime
 import Storage
@@ -45,8 +44,9 @@ enum HookRoutes {
             return
         }
         let home = shard.shardIndex
+        let author = shard.author(of: operation.caller)
         shard.run(onShard: 0) { shard in
-            execute(operation, on: &shard) { shard, reply in
+            execute(operation, by: author, on: &shard) { shard, reply in
                 shard.run(onShard: home) { sendReply(reply, ticket: ticket, on: &$0) }
             }
         }
@@ -174,55 +174,76 @@ enum HookRoutes {
 
     // MARK: On shard 0
 
-    /// Calls `then` once what the reply reveals is safe, and the other nodes have it.
+    private typealias Completion = (inout Shard, HookOperation.HTTPReply) -> Void
+
+    /// Calls `then` once what the reply reveals is safe.
     private static func execute(
-        _ operation: HookOperation, on shard: inout Shard,
-        then: @escaping (inout Shard, HookOperation.HTTPReply) -> Void
+        _ operation: HookOperation, by author: Author, on shard: inout Shard,
+        then: @escaping Completion
     ) {
         if shard.isLoading {
             return then(
                 &shard, HookOperation.errorReply(.serviceUnavailable, "The node is still loading"))
         }
         if operation.needsMissingPushKey(in: &shard.store) {
-            return makePushKey(on: &shard) { shard, refusal in
-                guard let refusal else { return execute(operation, on: &shard, then: then) }
-                then(&shard, HookOperation.errorReply(.serviceUnavailable, refusal))
+            let decide: Shard.GuardDecision<Void> = { _, stored in
+                (HookOperation.decidePushKey(stored: stored.value), ())
+            }
+            let name = HookRecord.pushKey.recordName
+            return shard.changeGuard(name, by: nil, usesReserve: true, decide: decide) {
+                shard, result in
+                if case .failure(let failure) = result {
+                    return then(&shard, errorReply(for: failure))
+                }
+                execute(operation, by: author, on: &shard, then: then)
             }
         }
         guard operation.continuePreparing(with: shard.hooks.service, in: &shard.store) else {
-            return shard.runLater(onShard: 0) { execute(operation, on: &$0, then: then) }
+            return shard.runLater(onShard: 0) {
+                execute(operation, by: author, on: &$0, then: then)
+            }
+        }
+        var operation = operation
+        operation.resolveID(with: shard.hooks.service, in: &shard.store)
+        if let name = operation.changedGuard {
+            return changeHook(name, by: operation, author: author, on: &shard, then: then)
         }
         let reply = operation.run(with: shard.hooks.service, in: &shard.store)
         if operation.writes { shard.hooks.wakeService() }
-        let wroteMs = shard.turn.wallMs
-        func finish(_ shard: inout Shard) {
-            // A new hook begins with the next millisecond, and the client's next write belongs to it.
-            if reply.status == .created, shard.turn.wallMs == wroteMs {
-                return shard.runLater(onShard: 0, finish)
-            }
-            guard operation.writes, reply.status.rawValue < 300 else { return then(&shard, reply) }
-            shard.afterReplicaAcks { shard, _ in then(&shard, reply) }
-        }
-        shard.whenCommitted { shard, isCommitted in
-            if isCommitted || !operation.writes { return finish(&shard) }
-            then(
-                &shard,
-                HookOperation.errorReply(.serviceUnavailable, "The disk has failed: see /ready"))
+        shard.whenCommitted { [writes = operation.writes] shard, isCommitted in
+            then(&shard, isCommitted || !writes ? reply : errorReply(for: .diskFailed))
         }
     }
 
-    /// Browsers are tied to the key. So only the leader makes it, with a majority, and it is
-    /// synced.
-    private static func makePushKey(
-        on shard: inout Shard, then: @escaping (inout Shard, StaticString?) -> Void
+    private static func changeHook(
+        _ name: RecordName, by operation: HookOperation, author: Author, on shard: inout Shard,
+        then: @escaping Completion
     ) {
-        shard.acquireLeaseFromMajority { shard, hasMajority in
-            guard hasMajority else { return then(&shard, Shard.noMajority) }
-            guard shard.store.createPushKeyIfMissing() else {
-                return then(&shard, "The key for Web Push could not be stored: see /ready")
+        let usesReserve = operation.caller.principal == .system
+        shard.changeGuard(name, by: author, usesReserve: usesReserve) { shard, stored in
+            operation.decideChange(
+                of: stored.value, drafted: stored.drafted, with: shard.hooks.service,
+                in: &shard.store)
+        } then: { shard, result in
+            switch result {
+            case .failure(let failure): then(&shard, errorReply(for: failure))
+            case .success(let change):
+                let reply = operation.reply(to: change, with: shard.hooks.service, in: &shard.store)
+                guard reply.status == .created else { return then(&shard, reply) }
+                // A new hook begins with the next millisecond, and the client's next write belongs to it.
+                afterMillisecond(shard.turn.wallMs, on: &shard) { then(&$0, reply) }
             }
-            shard.store.holdRepliesUntilSynced()
-            shard.afterReplicaAcks { then(&$0, $1.isMajority ? nil : Shard.unconfirmed) }
         }
+    }
+
+    private static func afterMillisecond(
+        _ timeMs: Int64, on shard: inout Shard, _ step: @escaping (inout Shard) -> Void
+    ) {
+        guard shard.turn.wallMs == timeMs else { return step(&shard) }
+        shard.runLater(onShard: 0) { afterMillisecond(timeMs, on: &$0, step) }
+    }
+
+    private static func errorReply(for failure: GuardFailure) -> HookOperation.HTTPReply {
+        (failure.refusal.status, .error(failure.refusal.message))
     }
 }

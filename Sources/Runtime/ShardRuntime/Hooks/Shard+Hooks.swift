@@ -132,6 +132,7 @@ extension Shard {
         }
         service.handlePostResults(in: &store)
         service.syncPusherHook(in: &store)
+        for ended in service.takeEndedHooks() { proposeDeletion(of: ended) }
         // The time of day may have been set back.
         let isPeriodOver = !(1...Checkpoint.periodMs).contains(service.periodEndMs - turn.wallMs)
         if isPeriodOver || !service.isOn || service.isHandingOver { chooseHookSender() }
@@ -159,6 +160,17 @@ extension Shard {
         service.publishStatus(in: &store)
         if isBusy { return exchange.wakeService() }
         exchange.scheduleServiceWake(atMs: service.nextWakeMs(in: &store), in: &store)
+    }
+
+    /// If this fails, the hook's next use finds again that it has ended.
+    private mutating func proposeDeletion(of ended: EndedHook) {
+        changeGuard(ended.recordName, by: nil, usesReserve: true) { shard, stored in
+            let service = shard.hooks.service
+            return (
+                service.decideDeletion(of: ended, stored: stored.value, atMs: shard.turn.wallMs), ()
+            )
+        } then: { _, _ in
+        }
     }
 
     /// True: more changes wait.
