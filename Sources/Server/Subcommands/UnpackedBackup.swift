@@ -92,11 +92,13 @@ final class UnpackedBackup {
     }
 
     /// Visits each living record once, the node's own tables first. `begin` runs before the first.
-    /// For a running node, the head of a log may come a second time, and replaces the first.
+    /// A rule or a revocation may come again, and for a running node so may the head of a log. The
+    /// later record replaces the first.
     func readRecords(
         only tables: [[UInt8]]? = nil, forRunningNode: Bool = false,
         begin: () throws -> Void = {}, _ visit: Visit
     ) throws {
+        var guardStamps: [RecordName: Stamp] = [:]
         for (index, part) in parts.enumerated() {
             var loading = Loading(
                 part.disk, in: part.path, keyspace: Keyspace.Settings(seed: Randomness.uint64()),
@@ -111,13 +113,13 @@ final class UnpackedBackup {
             }
             try Self.readRecords(
                 of: loader.value.keyspace, loading: loading, label: part.label, isFirst: index == 0,
-                forRunningNode: forRunningNode, visit)
+                forRunningNode: forRunningNode, guardStamps: &guardStamps, visit)
         }
     }
 
     private static func readRecords(
         of keyspace: borrowing Keyspace, loading: Loading, label: PartLabel?, isFirst: Bool,
-        forRunningNode: Bool, _ visit: Visit
+        forRunningNode: Bool, guardStamps: inout [RecordName: Stamp], _ visit: Visit
     ) throws {
         var tables = Tables(seed: 0)
         loading.registry.refreshCopy(&tables)
@@ -142,13 +144,20 @@ final class UnpackedBackup {
             let isSpread =
                 label != nil && table >= ReservedTable.count
                 && map.isSpread(info.space, table: name)
-            guard isFirst || isSpread else { continue }
+            // A later part may have entries that came after a rule or a revocation which the first lacks.
+            let isGuard =
+                label != nil && [ReservedTable.settings, ReservedTable.logins].contains(table)
+            guard isFirst || isSpread || isGuard else { continue }
             func emit(_ record: Record, as value: [UInt8]? = nil) throws {
-                let bytes = unsafe Store.replicationEntry(
+                let entry = unsafe Store.replicationEntry(
                     of: record, tables: tables, owners: loading.owners,
-                    contentTypes: loading.contentTypes
-                )
-                .value
+                    contentTypes: loading.contentTypes)
+                let bytes = entry.value
+                if isGuard {
+                    let name = RecordName(table: table, key: BackupRecord(bytes).key)
+                    if let known = guardStamps[name], known >= entry.stamp { return }
+                    guardStamps[name] = entry.stamp
+                }
                 try visit(
                     info.space, name, value.map { BackupRecord(bytes).with(value: $0) } ?? bytes)
             }
