@@ -18,9 +18,6 @@ from plugins.reports import repeat_command
 
 #: A cluster breaks promises with these. The gate leaves them out, and so does `--without=known`.
 KNOWN_TO_FAIL = [
-    # Guards travel apart from the entries, and a node acts on its own view of them and of the time.
-    *["read-rule", "write-rule", "keep-rule", "keep-for-rule", "consistency-rule", "spread-rule", "table-options"],
-    *["revocation", "accounts", "hook-change", "wrong-clock"],
     # A log can be written in two orders.
     *["strong-header", "logs-rule", "minority-writes", "put", "delete", "two-nodes", "force", "grow"],
     # A log that ends forgets which calls of the outbox it has got. So after a kill, the outbox can repeat a call.
