@@ -2,6 +2,7 @@
 """Measures three nodes on this machine, beside a single node and the bare engine.
 
     bench-scripts/cluster.py [--smoke] [heard] [eventual] [home] [strong] [appends] [small] [rolling] [join] [start] [failover]
+        [revocations]
 
 NEEDLETAIL names the binary (default: .build/release/needletail). needletail-bench lies beside it, and
 ./dev engine has fetched the engine. --smoke only tries the script, with small numbers.
@@ -12,6 +13,8 @@ which one of the two other nodes acknowledged no write. The victim is also the w
 
 `appends` compares appends to a default table with strong PUTs, and on a single node appends with and without an
 Idempotency-Key. This script sends all appends that have a key, because needletail-bench can't vary a header.
+
+`revocations` times appends for PHASE_SECONDS (default: 60) without revocations, and as long with 10,000 a minute.
 
 REALTIME=1 (as root) gives the shards and the generator of `eventual` and `join` real-time priority. Six servers share
 this machine, and without it those figures include the wait for a core.
@@ -42,6 +45,7 @@ from statistics import median
 from types import SimpleNamespace
 
 from harness import TOP
+from harness.file_damage import NATS, size_of
 from harness.http1 import Connection, encode_request
 from harness.limits import limited
 from harness.members import ADMIN, ENVIRONMENT, Member, Redis, await_replication, eventually, log_in, parallel_map
@@ -49,6 +53,7 @@ from harness.node import Node, Server
 from harness.pauses import FAULTS, StrongCluster, Writers
 from harness.ports import ENGINE_OFFSET, free_port
 from harness.strong import Strong, await_majority, make_strong
+from harness.subscribers import SIGNING_KEY, make_token
 
 BINARY = os.environ.get("NEEDLETAIL", os.path.join(TOP, ".build/release/needletail"))
 ENGINE = os.path.join(TOP, ".build/engine/nats-server")
@@ -56,6 +61,7 @@ IS_SMOKE = "--smoke" in sys.argv
 SECONDS, SHARE, DRAIN_SECONDS = (1, 50, 4) if IS_SMOKE else (3, 1, 40)
 IS_REALTIME = os.environ.get("REALTIME") == "1"
 ROUNDS = 1 if IS_SMOKE else int(os.environ.get("ROUNDS", 10))
+PHASE_SECONDS = 2 if IS_SMOKE else int(os.environ.get("PHASE_SECONDS", 60))
 VALUE = "x" * 500
 INBOXES = 10_000
 #: A node remembers an Idempotency-Key for this long.
@@ -68,12 +74,13 @@ def report(what, figure, bar=""):
 
 
 @contextmanager
-def cluster(started=3, launchers=([], [], []), options=()):
+def cluster(started=3, launchers=([], [], []), options=(), environment=()):
     """Three members with one shard each, of which some run."""
     with tempfile.TemporaryDirectory(prefix="cluster-bench-") as folder, ExitStack() as stack:
         command = [BINARY, "--engine", ENGINE, "--drain-timeout", str(DRAIN_SECONDS), *options]
         nodes = [Member(number, [*launcher, *command], folder) for number, launcher in zip([3, 6, 9], launchers)]
         for node in nodes:
+            node.environment.update(environment)
             stack.callback(node.kill)
         for node in nodes[:started]:
             node.start(None if node is nodes[0] else nodes[0]).wait_ready()
@@ -530,6 +537,74 @@ def appends():
     report_key_costs()
 
 
+def revoke_request(user, admin):
+    return encode_request("POST", "/token/revoke", {"sub": user}, admin)
+
+
+def revocation_ms(node, readers, user, admin):
+    """From the request until all readers are refused. The reply comes later, at the next whole second."""
+    read = ("GET", "/members/key/none", None, make_token(user))
+    for reader in readers:
+        reader.expect(404, *read)
+    with closing(Connection(node)) as http:
+        began = now()
+        http.send(revoke_request(user, admin))
+        for reader in readers:
+            while reader.request(*read).status != 401:
+                if now() > began + 10:
+                    sys.exit("a node still takes a revoked token")
+        took_ms = 1000 * (now() - began)
+        check_written(http.read())
+    return took_ms
+
+
+def steady_append_times_ms(nodes, admin, revocations_per_s):
+    """200 appends a second. The nodes take turns. A revocation goes out just before an append, which is its worst moment."""
+    rate, times, revoked = 200, [], 0
+    with ExitStack() as stack:
+        writers = [stack.enter_context(closing(Connection(node))) for node in nodes]
+        # A connection has its next turn after more than two seconds, so nothing waits for its reply.
+        revokers = [stack.enter_context(closing(Connection(node))) for node in nodes * 120]
+        began = now()
+        for number in range(rate * PHASE_SECONDS):
+            time.sleep(max(0, began + number / rate - now()))
+            while revoked < revocations_per_s * (number + 1) / rate:
+                http = revokers[revoked % len(revokers)]
+                if revoked >= len(revokers):
+                    check_written(http.read())
+                http.send(revoke_request(f"leaving{revoked}", admin))
+                revoked += 1
+            times.append(write_ms(writers[number % 3], append_request(number % 1000, admin)))
+        seconds = now() - began
+        for http in revokers[:revoked]:
+            check_written(http.read())
+    return times, revoked, seconds
+
+
+def report_strong_log(nodes):
+    folders = [Path(node.directory, NATS) for node in nodes]
+    sizes = [sum(map(size_of, folder.glob("NEEDLETAIL/streams/*_S/msgs/*"))) for folder in folders]
+    report("  files of the strong log, the largest of three nodes, MiB", max(sizes) / (1 << 20))
+
+
+def revocations():
+    with cluster(environment={"JWT_SECRET": SIGNING_KEY}) as nodes:
+        admin, readers = log_in(nodes[0], "admin", ADMIN), [Connection(node) for node in nodes]
+        nodes[0].expect(200, "PUT", "/members", {"read": "authenticated"}, admin)
+        for node in nodes:
+            eventually(lambda: node.request("GET", "/members/key/none").status == 401, "the rule does not arrive")
+        tries = range(3 if IS_SMOKE else 30)
+        times = [revocation_ms(nodes[number % 3], readers, f"user{number}", admin) for number in tries]
+        report("from a revocation until three idle nodes refuse, p50 ms", median(times), "<= 20")
+        report(f"  worst of {len(times)}, ms", max(times))
+        report_strong_log(nodes)
+        for revocations_per_s in 0, 10_000 / 60:
+            times, revoked, seconds = steady_append_times_ms(nodes, admin, revocations_per_s)
+            report(f"{len(times)} appends beside {revoked} revocations in {seconds:.0f} s, p50 ms", median(times))
+            report("  p99 ms", p99(times))
+            report_strong_log(nodes)
+
+
 def memory_kills(folder):
     texts = [file.read_text() for file in [folder / "memory.events", folder / "memory.oom_control"] if file.exists()]
     return sum(map(int, re.findall(r"oom_kill (\d+)", "".join(texts))))
@@ -836,7 +911,8 @@ def failover():
 
 if __name__ == "__main__":
     parts = {
-        part.__name__: part for part in [heard, eventual, home, strong, appends, small, rolling, join, start, failover]
+        part.__name__: part
+        for part in [heard, eventual, home, strong, appends, small, rolling, join, start, failover, revocations]
     }
     names = [argument for argument in sys.argv[1:] if argument != "--smoke"] or list(parts)
     if set(names) - set(parts):
