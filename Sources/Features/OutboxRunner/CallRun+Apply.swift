@@ -66,6 +66,11 @@ extension CallRun {
     private func appendIdempotently(_ work: TableWork, _ key: Key, on shard: inout Shard)
         throws(DurableReply) -> Int
     {
+        // The log that has got these calls may have expired since, or been replaced.
+        let remembered = unsafe shard.store.lastOutboxCall(at: key)
+        let rememberedCount = calls.prefix { $0.number <= remembered }.count
+        guard rememberedCount == 0 else { return rememberedCount }
+
         let record = try unsafe Self.findOrCreateLog(key, on: &shard)
         // The side has the last number, and as its epoch the one before that run.
         let last = unsafe shard.lastAppend(inSideRecord: Self.outboxSide, of: record)
@@ -95,9 +100,21 @@ extension CallRun {
         var next = unsafe LastAppend(end: log.end, closes: false, nil)
         next.epoch = applied
         next.sequence = calls.last?.number ?? applied
+        let journalBytes = Store.journalBytesMax(changes: 1)
+        guard shard.store.reserveJournalSpace(journalBytes) else {
+            throw .retryLater("The disk refuses writes: see /ready")
+        }
+        let began = shard.store.beginLogTransaction()
+        var isAppended = false
+        defer {
+            shard.store.releaseJournalSpace(journalBytes)
+            if isAppended { unsafe shard.store.rememberOutboxCall(next.sequence, at: key) }
+            shard.store.endLogTransaction(hasBegun: began)
+        }
         _ = try unsafe shard.writeLogEntries(
             write, at: calls.map(\.valueRange), of: work.value.bytes,
             recording: [(Self.outboxSide, next, chargesWriter: false)])
+        isAppended = true
         return calls.count
     }
 

@@ -71,14 +71,18 @@ extension Store {
         guard let record = unsafe found, unsafe record.expiresAt > wallMs,
             let first = unsafe RememberedAppend(stored: record.value.bytes)
         else { return nil }
-        guard isInCluster, !isStrong(log.table), !hasStrongLogs(log.table) else { return first }
-        // An eventual log may have lost the entry in a failover.
+        guard mayLoseEntries(in: log.table) else { return first }
         guard let head = unsafe keyspace.get(log, at: wallMs), unsafe head.kind == .log,
             unsafe head.created == first.logCreated
         else { return nil }
         if unsafe first.offset <= Log(head).start { return first }
         let state = unsafe seek(Log(head), to: .after(first.offset)).state
         return state == .gone || state == .ahead ? nil : first
+    }
+
+    /// An eventual log may lose an entry in a failover, and keep the record that remembers it.
+    private mutating func mayLoseEntries(in table: TableNumber) -> Bool {
+        isInCluster && !isStrong(table) && !hasStrongLogs(table)
     }
 
     /// Appends, and stores the idempotency key, as one transaction. The writer pays for the key.
@@ -113,6 +117,29 @@ extension Store {
         if hasStrongTables, !isDrafting { unsafe holdRepliesIfStrong(write.key.table) }
         reply.position = keyspace.position
         return reply
+    }
+
+    // MARK: The outbox
+
+    /// The number of the last call from PostgreSQL that has appended to this key lately; 0: none
+    /// has. Unlike the log's side record, this outlasts the log.
+    public mutating func lastOutboxCall(at log: Key) -> UInt64 {
+        guard !mayLoseEntries(in: log.table) else { return 0 }
+        return unsafe rememberedAppend(outboxDigest(of: log), to: log)?.offset.stamp.rawValue ?? 0
+    }
+
+    /// Call in the transaction of the append, with journal space for one change. The record is that
+    /// of an idempotency key, with the call's number in place of the offset.
+    public mutating func rememberOutboxCall(_ number: UInt64, at log: Key) {
+        guard !mayLoseEntries(in: log.table) else { return }
+        let offset = LogOffset(stamp: Stamp(rawValue: number))
+        let call = RememberedAppend(
+            logCreated: Stamp(rawValue: 0), offset: offset, valueChecksum: 0)
+        unsafe remember(call, as: outboxDigest(of: log), to: log, for: .postgres)
+    }
+
+    private mutating func outboxDigest(of log: Key) -> Identifier {
+        unsafe digest(ofIdempotencyKey: RawSpan(), for: log.bytes.bytes, by: .postgres)
     }
 
     /// A merge, because the memory limit does not refuse one.

@@ -20,9 +20,6 @@ from plugins.reports import repeat_command
 KNOWN_TO_FAIL = [
     # A log can be written in two orders.
     *["strong-header", "logs-rule", "minority-writes", "put", "delete", "two-nodes", "force", "grow"],
-    # A log that ends forgets which calls of the outbox it has got. So after a kill, the outbox can repeat a call.
-    # `put` and `delete` end a log too, and a single node has the same defect.
-    "short-ttl",
 ]
 #: A random seed seldom has the first ones, because they have so many forms.
 DAMAGE_AND_OUTAGES = [
@@ -104,10 +101,8 @@ def test_three_nodes_with_overlapping_faults(home):
 
 @pytest.mark.seeded
 def test_one_node_with_restarts(home):
-    """It has all operations but the outbox, which is known to fail beside the end of a log."""
-    kinds = [kind for kind in OPERATIONS if kind != "outbox"]
     bursts = [[Fault("kill", [0], delay_s=3, seconds=0.2)], [Fault("restart", [0], delay_s=3, seconds=0.2)]]
-    assert_all_actions_work(judge(plan_with(SEED, 1, kinds, bursts), home))
+    assert_all_actions_work(judge(plan_with(SEED, 1, list(OPERATIONS), bursts), home))
 
 
 @pytest.mark.soak

@@ -707,16 +707,34 @@ def test_a_user_at_the_quota_holds_no_append_up(scene):
     scene.node.expect(507, "POST", "/t/append/log", {"value": "x"}, user)
 
 
-def test_appends_arrive_once_after_a_crash_and_a_restore(scene):
-    scene.start()
-    scene.drain("SELECT needletail.append('t/log', '1')")
-    scene.postgres.run("pg_dump", "-f", "dump.sql", scene.url)
-    # These rows come back with their numbers, as if the node had died before it deleted them.
+def keep_deleted_calls(scene):
+    """The rows in `kept` can come back with their numbers, as if the node had died before it deleted them."""
     scene.sql(
         "CREATE TABLE kept (LIKE needletail.outbox); CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS"
         " $$ BEGIN INSERT INTO public.kept SELECT OLD.*; RETURN NULL; END $$;"
         "CREATE TRIGGER keep AFTER DELETE ON needletail.outbox FOR EACH ROW EXECUTE FUNCTION keep()"
     )
+
+
+def test_a_crash_does_not_repeat_an_append_whose_log_was_deleted(scene):
+    scene.start()
+    keep_deleted_calls(scene)
+    scene.drain("SELECT needletail.append('t/log', '1')")
+    scene.node.expect(200, "DELETE", "/t/key/log", None, scene.admin)
+    scene.node.kill()
+    scene.sql(
+        "INSERT INTO needletail.outbox OVERRIDING SYSTEM VALUE TABLE kept; SELECT needletail.append('t/log', '2')"
+    )
+    scene.node.start().wait_ready()
+    scene.drain()
+    assert scene.entries("t/log") == [2]
+
+
+def test_appends_arrive_once_after_a_crash_and_a_restore(scene):
+    scene.start()
+    scene.drain("SELECT needletail.append('t/log', '1')")
+    scene.postgres.run("pg_dump", "-f", "dump.sql", scene.url)
+    keep_deleted_calls(scene)
     scene.drain("SELECT needletail.append('t/log', to_jsonb(n)) FROM generate_series(2, 4) n")
     scene.node.kill()
     scene.sql(
