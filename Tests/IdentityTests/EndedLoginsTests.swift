@@ -53,7 +53,7 @@ import Testing
 
         func logsIn(atS: UInt64) -> Claims {
             var new = claims(issuedAtS: atS)
-            new.login = ended.makeLoginID(of: new.subject, random: identifier(atS))
+            new.login = ended.makeLoginID(of: new.subject, random: identifier(atS), nowS: atS)
             return new
         }
 
@@ -70,6 +70,16 @@ import Testing
         var claims = claims(issuedAtS: issuedAtS, number: user)
         claims.login = identifier(100 + number)
         return claims
+    }
+
+    @Test func `a node that has missed the end of all logins can't renew one past it`() {
+        let door = Door()
+        _ = door.learnsPassword(salt: 1)
+        var renewed = door.logsIn(atS: noonS - 10)
+        door.logsOutEverywhere(renewed)
+        renewed.issuedAtS = noonS + 10
+        #expect(!door.lets(renewed))
+        #expect(door.lets(door.logsIn(atS: noonS + 10)))
     }
 
     @Test func `who logs out keeps the logins on other devices`() {

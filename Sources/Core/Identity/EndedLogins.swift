@@ -7,7 +7,8 @@ import Wire
 /// have expired. A revocation overrides everything older, in whatever order nodes receive it.
 ///
 /// The upper half of a login's id names the password that it was made with. So a login ends with
-/// its password, even if a node that had not learned of the change issued it later.
+/// its password, even if a node that had not learned of the change issued it later. The lower half
+/// begins with the time of the login, so such a node can't renew it past the end of all logins.
 public struct EndedLogins: ~Copyable {
     /// The most entries of one user, which take about 150 kB in the store. The admin has no limit.
     public static let ofUserMax = 1024
@@ -41,10 +42,13 @@ public struct EndedLogins: ~Copyable {
     private var issuedUpToS: [Identifier: UInt64] = [:]
     /// The tag of each account's present password.
     private var passwordTags: [Identifier: UInt32] = [:]
+    private var inactiveUsers: Set<Identifier> = []
     /// The tags of `ADMIN_PASSWORD`. New logins get the first.
     private var adminTags: [UInt32] = []
-    /// Begins the id of a login that has a tag. The ids of earlier versions are random throughout.
-    private static let tagMarker: UInt64 = 0x9d3a_51c7
+    /// Begins the id of a login that has a tag and a time. The ids of earlier versions have only a
+    /// tag, or are random throughout.
+    private static let marker: UInt64 = 0x9d3a_51c8
+    private static let undatedMarker: UInt64 = 0x9d3a_51c7
     /// How many entries may be written before the expired ones are removed.
     private var writesUntilSweep = 1024
 
@@ -54,21 +58,28 @@ public struct EndedLogins: ~Copyable {
 
     /// Whether the login of a verified token is still active.
     public func isInForce(_ claims: Claims) -> Bool {
-        guard entries[claims.subject]?[claims.login] == nil, entries[nil]?[claims.login] == nil
+        guard entries[claims.subject]?[claims.login] == nil, entries[nil]?[claims.login] == nil,
+            !inactiveUsers.contains(claims.subject)
         else { return false }
-        if claims.login.high >> 32 == Self.tagMarker, let tag = passwordTags[claims.subject],
-            tag != UInt32(truncatingIfNeeded: claims.login.high)
-        {
+        if let tag = Self.tag(of: claims.login), tag != passwordTags[claims.subject] ?? tag {
             return false
         }
         if claims.subject == .admin, !hasPresentAdminPassword(claims) { return false }
-        return issuedUpToS[claims.subject].map { claims.issuedAtS > $0 } ?? true
+        let isDated = claims.login.high >> 32 == Self.marker
+        let beganS = isDated ? min(claims.login.low >> 32, claims.issuedAtS) : claims.issuedAtS
+        return issuedUpToS[claims.subject].map { beganS > $0 } ?? true
+    }
+
+    private static func tag(of login: Identifier) -> UInt32? {
+        let start = login.high >> 32
+        return start == marker || start == undatedMarker
+            ? UInt32(truncatingIfNeeded: login.high) : nil
     }
 
     /// A login of an earlier version has no tag. It ends, because its password is unknown.
     private func hasPresentAdminPassword(_ claims: Claims) -> Bool {
         if adminTags.isEmpty || claims.token.isForLocalAdmin { return true }
-        return adminTags.contains { claims.login.high == Self.tagMarker << 32 | UInt64($0) }
+        return Self.tag(of: claims.login).map(adminTags.contains) ?? false
     }
 
     /// The `iat` of a user's next token: now, but at least a second after all revoked tokens.
@@ -77,9 +88,11 @@ public struct EndedLogins: ~Copyable {
     }
 
     /// The id of a new login with the user's present password.
-    public func makeLoginID(of user: Identifier, random: Identifier) -> Identifier {
+    public func makeLoginID(of user: Identifier, random: Identifier, nowS: UInt64) -> Identifier {
         guard let tag = user == .admin ? adminTags.first : passwordTags[user] else { return random }
-        return Identifier(high: Self.tagMarker << 32 | UInt64(tag), low: random.low)
+        let beganS = issueTimeS(for: user, nowS: nowS)
+        return Identifier(
+            high: Self.marker << 32 | UInt64(tag), low: beganS << 32 | random.low >> 32)
     }
 
     /// Changes with each new password of a user, and each end of all their logins.
@@ -158,8 +171,13 @@ public struct EndedLogins: ~Copyable {
 
     // MARK: Applying
 
-    /// Records an account's present password. True: the logins with another one have ended.
+    /// Records an account's present password and state. True: the logins with another one have ended.
     public mutating func updatePassword(of account: Account) -> Bool {
+        if account.state == .active {
+            inactiveUsers.remove(account.id)
+        } else {
+            inactiveUsers.insert(account.id)
+        }
         let tag = account.password.tag
         return passwordTags.updateValue(tag, forKey: account.id).map { $0 != tag } ?? false
     }

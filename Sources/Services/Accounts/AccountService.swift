@@ -317,7 +317,9 @@ public enum LoginRoute: UInt8 {
         case .created(_, let name) where route == .signup:
             logins.account(named: name).map { .signedUp($0) } ?? .busy
         case .accepted(let id, let name) where route == .session:
-            .opened(issueTokenPair(for: id, name: name, login: makeLoginID(for: id), nowMs: nowMs))
+            .opened(
+                issueTokenPair(
+                    for: id, name: name, login: makeLoginID(for: id, nowMs: nowMs), nowMs: nowMs))
         case .created(let id, let name):
             .created(token: issueToken(for: id, name: name, nowMs: nowMs))
         case .accepted(let id, let name):
@@ -341,10 +343,10 @@ public enum LoginRoute: UInt8 {
     /// How long a login stays renewable after its last renewal.
     static let refreshLifetimeS: UInt64 = 30 * 86_400
 
-    private func makeLoginID(for user: Identifier) -> Identifier {
+    private func makeLoginID(for user: Identifier, nowMs: UInt64) -> Identifier {
         let random = Randomness.identifier()
         return settings.shared.revocations.withEndedLogins {
-            $0.makeLoginID(of: user, random: random)
+            $0.makeLoginID(of: user, random: random, nowS: nowMs / 1000)
         }
     }
 
@@ -359,7 +361,7 @@ public enum LoginRoute: UInt8 {
         return signer.sign(
             Claims(
                 subject: id, name: name, expiresAtS: nowS + lifetimeS, issuedAtS: nowS,
-                token: token, login: login ?? makeLoginID(for: id), use: use))
+                token: token, login: login ?? makeLoginID(for: id, nowMs: nowMs), use: use))
     }
 
     /// Makes an access token, and a refresh token whose `jti` is `next`.
