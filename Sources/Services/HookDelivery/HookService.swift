@@ -89,8 +89,11 @@ public final class HookService {
     /// After a revocation all hooks are checked, a few in each period.
     var sweep: [UInt8]?
     var revocationsSeen = -1
-    /// In a cluster: the hooks that have ended here, until shard 0 proposes their deletion.
-    private var endedHooks: [[UInt8]: EndedHook] = [:]
+    /// In a cluster: the versions of hooks that have ended here, until the cluster has decided on
+    /// their deletion. They send nothing meanwhile.
+    private var endedVersions: [[UInt8]: Stamp] = [:]
+    /// Those whose deletion shard 0 has yet to propose.
+    private var endedHooks: [EndedHook] = []
     /// The bodies in flight.
     var inFlightBytes = 0
     /// What is counted in client memory: the index, the backlogs, the deliveries and those bodies.
@@ -301,8 +304,10 @@ public final class HookService {
         -> Reply.Status
     {
         guard !store.isInCluster else {
-            endedHooks[stored.id] = EndedHook(stored: stored, isRevoked: isRevoked)
-            exchange.wakeService()
+            if endedVersions.updateValue(stored.stamp, forKey: stored.id) != stored.stamp {
+                endedHooks.append(EndedHook(stored: stored, isRevoked: isRevoked))
+                exchange.wakeService()
+            }
             return .deleted
         }
         let status = store.writeHookRecord(.hook(id: stored.id), nil)
@@ -311,8 +316,13 @@ public final class HookService {
     }
 
     public func takeEndedHooks() -> [EndedHook] {
-        defer { endedHooks = [:] }
-        return Array(endedHooks.values)
+        defer { endedHooks = [] }
+        return endedHooks
+    }
+
+    public func didDecideDeletion(of ended: EndedHook) {
+        let stored = ended.stored
+        if endedVersions[stored.id] == stored.stamp { endedVersions[stored.id] = nil }
     }
 
     /// Whether the hook has still ended, now that this node has all guards and a confirmed clock.
@@ -338,9 +348,10 @@ public final class HookService {
         return hasKey == false || (hook.isPush && creator.era.hasEnded(by: era))
     }
 
-    /// The hook, unless it is revoked. Then it is deleted.
+    /// The hook, unless it has ended. One that is revoked is deleted.
     func hookUnlessRevoked(_ stored: StoredHook?, in store: inout Store) -> StoredHook? {
-        guard let stored, isRevoked(stored.hook, atMs: store.wallMs) else { return stored }
+        guard let stored, endedVersions[stored.id] != stored.stamp else { return nil }
+        guard isRevoked(stored.hook, atMs: store.wallMs) else { return stored }
         deleteHook(stored, isRevoked: true, in: &store)
         return nil
     }

@@ -54,6 +54,7 @@ extension Shard {
 
     /// The time that each kind of hooks' work may take of a turn.
     private static var hookSliceNs: UInt64 { 200_000 }
+    private static var deletionRetryMs: UInt64 { 1000 }
 
     // MARK: On every shard
 
@@ -162,14 +163,14 @@ extension Shard {
         exchange.scheduleServiceWake(atMs: service.nextWakeMs(in: &store), in: &store)
     }
 
-    /// If this fails, the hook's next use finds again that it has ended.
+    /// It tries until the cluster has decided.
     private mutating func proposeDeletion(of ended: EndedHook) {
+        let service = hooks.service
         changeGuard(ended.recordName, by: nil, usesReserve: true) { shard, stored in
-            let service = shard.hooks.service
-            return (
-                service.decideDeletion(of: ended, stored: stored.value, atMs: shard.turn.wallMs), ()
-            )
-        } then: { _, _ in
+            (service.decideDeletion(of: ended, stored: stored.value, atMs: shard.turn.wallMs), ())
+        } then: { shard, result in
+            guard case .failure = result else { return service.didDecideDeletion(of: ended) }
+            shard.after(ms: Self.deletionRetryMs) { $0.proposeDeletion(of: ended) }
         }
     }
 
