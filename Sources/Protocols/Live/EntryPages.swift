@@ -32,6 +32,12 @@ public enum EntryPages {
         if !isLog, hasRead, mayBeBehind {
             return markMissingWrites(for: logRequest, in: &page)
         }
+        // The client may have seen this log end. A node that has missed that would send it again.
+        if isLog, !hasRead, mayBeBehind, logRequest.from != .end, shard.clusterRefusal != nil,
+            shard.store.hasStrongLogs(topic.table)
+        {
+            return markMissingWrites(for: logRequest, in: &page)
+        }
         switch logRequest.dialect {
         case .events: break
         case .durable:
