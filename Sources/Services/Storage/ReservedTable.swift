@@ -35,11 +35,6 @@ public enum ReservedTable {
     /// The tables that a restore into a running node fills.
     public static let restored = [settings, owners, accounts, logins, apiKeys, hooks, holds]
 
-    /// Whether a cluster agrees on records of this table: on guards, or on the parts of logs.
-    public static func hasAgreedRecords(_ table: TableNumber) -> Bool {
-        table == logs || hasGuards(table)
-    }
-
     /// Whether records of this table decide who may see, get or change entries. See `GuardUpdate`.
     public static func hasGuards(_ table: TableNumber) -> Bool {
         [settings, accounts, logins, apiKeys, hooks].contains(table)

@@ -79,8 +79,13 @@ extension Store {
 
     /// Tells eviction and expiry which of the table's records they must leave to the cluster.
     public mutating func updateAgreedRecords(of table: TableNumber) {
-        let isWhole =
-            table < ReservedTable.count ? ReservedTable.hasAgreedRecords(table) : isStrong(table)
+        let isWhole: Bool
+        if table == ReservedTable.logs {
+            // Appends that need no majority would pile up idempotency keys.
+            isWhole = usesConsensusForLogs && !acceptsMinorityWrites
+        } else {
+            isWhole = ReservedTable.hasGuards(table) || isStrong(table)
+        }
         let agreed: AgreedRecords = isWhole ? .all : hasStrongLogs(table) ? .logs : .none
         keyspace.setAgreedRecords(of: table, to: agreed)
     }

@@ -30,17 +30,18 @@ extension Shard {
         let endNs = Clock.monotonicNs() + Self.expiringNsMax
         while let hash = store.keyspace.nextKeyHashWithExpiredFields(at: turn.wallMs) {
             // A hash must not change while a command works on it over several turns.
-            var waits = hasLocks && mustWaitForLock(hash)
-            if !waits,
+            var pauseMs = hasLocks && mustWaitForLock(hash) ? Self.expiringRetryMs : 0
+            if pauseMs == 0,
                 let record = unsafe store.keyspace.hashWithExpiringFields(hash, at: turn.wallMs)
             {
-                waits =
-                    unsafe awaitsAgreedTime(record.table)
-                    || store.expireFields(of: record) == .refused
+                if unsafe awaitsAgreedTime(record.table) {
+                    pauseMs = Self.agreedTimeLagMsMax
+                } else if unsafe store.expireFields(of: record) == .refused {
+                    pauseMs = Self.expiringRetryMs
+                }
             }
             store.keyspace.scheduleFieldExpiry(
-                hash, notBeforeMs: turn.wallMs + (waits ? Self.expiringRetryMs : 0),
-                at: turn.wallMs)
+                hash, notBeforeMs: turn.wallMs + pauseMs, at: turn.wallMs)
             if Clock.monotonicNs() > endNs { return }
         }
     }
