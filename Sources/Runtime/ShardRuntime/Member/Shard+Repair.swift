@@ -8,12 +8,17 @@ package import Storage
 extension Shard {
     package mutating func startReplicaAudit() { peers.exchange.sendToThread(.audit) }
 
+    /// Not API keys and hooks: one that most replicas lack was probably deleted.
+    private static let keptInternalTables = [
+        ReservedTable.settings, ReservedTable.accounts, ReservedTable.logins, ReservedTable.logs,
+    ]
+
     /// Applies the verdict of an audit. A record that a committed write has made was acknowledged,
     /// so it yields only to a newer one. Otherwise the other replicas get it back.
     mutating func repairRecordUnlessCommitted(_ entry: Entry, seen: Stamp, drops: Bool) {
         guard drops || entry.stamp < seen, let name = store.recordName(of: entry),
             let own = store.version(of: name), own.stamp == seen,
-            entry.isGuard || name.table == ReservedTable.logs || store.isStrong(name.table)
+            Self.keptInternalTables.contains(name.table) || store.isStrong(name.table)
                 || (own.isLog && store.hasStrongLogs(name.table))
         else { return repairRecord(entry, seen: seen, drops: drops) }
         log.warn(
@@ -43,6 +48,9 @@ extension Shard {
             store.pendingChanges.isReplicating = false
             unsafe mergeRemoteRecord(record)
             store.pendingChanges.isReplicating = true
+            if let name = store.recordName(of: entry) {
+                applyInternalRecord(name, value: nil, at: seen)
+            }
         }
     }
 
