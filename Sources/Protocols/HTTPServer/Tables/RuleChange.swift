@@ -54,7 +54,8 @@ final class RuleChange {
         }
         let isStrong = shard.store.isStrong(table)
         let changesConsistency = settings.consistency.map { ($0 == .strong) != isStrong } ?? false
-        needsAllMembers = changesConsistency || changesLogs
+        // An earlier try may have changed the rule, and got 503 because a member was away.
+        needsAllMembers = changesConsistency || changesLogs || settings.consistency == .strong
         guard changesConsistency || settings.spread == false && shard.store.mapView != nil else {
             return store(on: &shard)
         }
@@ -81,6 +82,7 @@ final class RuleChange {
             }
             return (.put(value), ())
         } then: { shard, result in
+            if self.hasPinnedLease { shard.unpinLease() }
             if case .failure(let failure) = result {
                 return self.finish(with: failure.refusal, on: &shard)
             }
@@ -115,7 +117,6 @@ final class RuleChange {
     }
 
     private func finish(with refusal: RequestRefusal?, on shard: inout Shard) {
-        if hasPinnedLease { shard.unpinLease() }
         shard.deliverReplyInOrder(ticket) { [table] shard, connection, format in
             guard let refusal else {
                 return TableRoutes.replySettings(
