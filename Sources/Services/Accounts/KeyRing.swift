@@ -129,25 +129,18 @@ public final class KeyRing: Sendable {
         }
     }
 
-    /// Removes a user's key. Shards that have cached it still accept it, so the caller must notify
-    /// them. nil: the user has no such key.
-    public func remove(_ id: Identifier, of user: Identifier) -> StoredKey? {
+    /// Shards that have cached the key still accept it, so the caller must notify them.
+    public func remove(_ id: Identifier) {
         state.withLock { state in
-            guard let entry = state.keys[id], entry.key.user == user else { return nil }
+            guard let entry = state.keys[id] else { return }
+            let user = entry.key.user
             state.keys[id] = nil
             state.toSave.remove(id)
             state.idByDigest[entry.key.digest] = nil
             state.idsOfUser[user]?.removeAll { $0 == id }
             if state.idsOfUser[user]?.isEmpty == true { state.idsOfUser[user] = nil }
             if entry.topics != 0 { grants.release(entry.topics) }
-            return entry.key
         }
-    }
-
-    /// Removes a key whose record is gone.
-    public func remove(_ id: Identifier) {
-        let user = state.withLock { $0.keys[id]?.key.user }
-        if let user { _ = remove(id, of: user) }
     }
 
     /// Enables or disables all keys of a user.

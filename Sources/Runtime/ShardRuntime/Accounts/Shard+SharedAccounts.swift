@@ -38,6 +38,25 @@ extension Shard {
         }
     }
 
+    /// Takes in another node's revocation of an application's tokens. Two nodes may revoke one user
+    /// without knowing of each other, and the later record may be kept for less time. So the record
+    /// is written again if it covers less than both.
+    mutating func joinRevocation(_ encoded: [UInt8], into name: RecordName) {
+        guard let id = Identifier(name.key.bytes),
+            case .application(let revocation) = EndedLogins.End(id, encoded: encoded.bytes)
+        else { return }
+        applyRevocation(.application(revocation))
+        runOnShard(of: name) { shard in
+            let both = shard.accounts.authenticator.mergedWithExisting(revocation)
+            let value = EndedLogins.End.application(both).encoded
+            let endMs = Int64(both.untilS) * 1000
+            guard endMs > shard.turn.wallMs, shard.store.value(of: name) != value else { return }
+            let status = shard.store.writeInternalRecord(
+                name, value, expiry: .at(endMs), sparesReserve: false)
+            if !status.isStored { shard.after(ms: 1000) { $0.joinRevocation(encoded, into: name) } }
+        }
+    }
+
     /// The replies that this causes say what the cluster lacks.
     mutating func didStoreAccountRecord(serial: UInt64, failure: GuardFailure?) {
         switch failure {

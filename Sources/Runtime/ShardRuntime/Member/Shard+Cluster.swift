@@ -369,15 +369,20 @@ extension Shard {
                 store.indexPresenceMarker(mark, isStored: true)
             }
         }
-        guard applied == .applied, table < ReservedTable.count else { return }
+        // The stamps of two revocations don't say which of them ends more.
+        let counts = applied == .applied || table == ReservedTable.logins
+        guard counts, table < ReservedTable.count else { return }
         let isUpdate = record.kind == .updated
         if table == ReservedTable.logs {
             if isUpdate { store.scheduleLogSweep() }
             return
         }
-        let (name, value) = unsafe (Array(record.key), Array(record.value))
-        applyInternalRecord(
-            RecordName(table: table, key: name), value: isUpdate ? value : nil, at: record.stamp)
+        let (keyBytes, value) = unsafe (Array(record.key), Array(record.value))
+        let name = RecordName(table: table, key: keyBytes)
+        if applied == .applied {
+            applyInternalRecord(name, value: isUpdate ? value : nil, at: record.stamp)
+        }
+        if table == ReservedTable.logins, isUpdate { joinRevocation(value, into: name) }
     }
 
     /// A flush could not delete the keys that only an absent member had.
@@ -424,13 +429,16 @@ extension Shard {
     }
 
     private mutating func applyAPIKey(_ id: Identifier, encoded: [UInt8]?) {
-        // A key that is here already was deleted, or an audit has repaired it.
-        if let key = accounts.keyRing.key(id) {
+        let key = encoded.flatMap { StoredKey(encoded: $0) }
+        if var old = accounts.keyRing.key(id) {
+            old.lastUsedAtMs = key?.lastUsedAtMs ?? 0
+            // Only an audit changes a key.
+            if old == key { return }
             accounts.keyRing.remove(id)
-            accounts.authenticator.revoke(key: key)
+            accounts.authenticator.revoke(key: old)
             nodeState.wakeAllShards()
         }
-        if let key = encoded.flatMap({ StoredKey(encoded: $0) }) { accounts.keyRing.add(key) }
+        if let key { accounts.keyRing.add(key) }
     }
 
     private mutating func applySetting(_ key: [UInt8], value: [UInt8], at stamp: Stamp) {
