@@ -135,7 +135,7 @@ enum AccountRoutes {
                 format, .forbidden,
                 message: isKey
                     ? "An API key may not do this: log in with POST /login"
-                    : "This needs a token from POST /auth/NAME: yours was signed by an application",
+                    : "This needs a login, such as POST /auth/admin or /auth/NAME: your token was signed by an application or by needletail token",
                 on: &shard)
             return nil
         }

@@ -98,7 +98,8 @@ enum RevocationRoute {
             RequestRefusal(
                 status: .serviceUnavailable,
                 message:
-                    "No majority of the nodes confirmed the revocation: repeat it on another node")
+                    "No majority of the nodes confirmed the revocation, so it may hold only on this node: repeat it until you get 200"
+            )
         case .refused(let refusal) where refusal.status == .insufficientStorage:
             RequestRefusal(
                 status: .insufficientStorage,
