@@ -16,7 +16,7 @@ from harness.members import LONG_TIMEOUT_S, await_replication, eventually, log_i
 from harness.network import HUB_HOST, has_network
 from harness.receiver import PUSH_KEYS, Receiver
 from harness.spread import group_of, stable_map
-from harness.subscribers import make_token
+from harness.subscribers import Stream, make_token
 
 pytestmark = pytest.mark.usefixtures("network")
 
@@ -88,6 +88,19 @@ class TestRetention:
         await_sweep(late, "1s")
         for key in KEYS:
             cluster.check_entries(f"{table}/{key}", kept[key])
+
+    def test_a_returning_node_does_not_send_a_log_that_has_ended(self, cluster):
+        one, _, late = cluster.nodes
+        topic = cluster.new_table(read="granted") + "/log"
+        cluster.append(late, topic, "deleted")
+        late.drain()
+        cluster.change(one, "DELETE", "/" + topic.replace("/", "/key/"))
+        with cluster.cut_off(late):
+            late.start()
+            eventually(lambda: cluster.entries(late, topic) == ["deleted"], "the node does not load its copy")
+            path = "/" + topic.replace("/", "/subscribe/") + "?from=start"
+            with closing(Stream(late, path, cluster.admin, timeout=LONG_TIMEOUT_S)) as stream:
+                assert next_entry(stream) is None
 
     def test_a_returning_node_does_not_trim_by_an_old_keep(self, cluster):
         one, _, late = cluster.nodes
@@ -271,6 +284,53 @@ class TestExcludedUsers:
         for key in KEYS:
             cluster.check_entries(f"{table}/{key}", ["allowed"])
 
+    def test_tokens_from_a_stale_node_do_not_outlast_a_ban_or_a_logout(self, cluster):
+        def open_session(node, name):
+            return node.expect(
+                200, "POST", "/login", {"email": f"{name}@example.com", "password": "a long secret"}
+            ).json
+
+        one, _, late = cluster.nodes
+        topic = cluster.new_table(read="authenticated") + "/log"
+        cluster.append(one, topic, "private")
+        for name in "banned", "signed-out":
+            one.expect(
+                201, "POST", "/signup", {"email": f"{name}@example.com", "username": name, "password": "a long secret"}
+            )
+        sessions = [open_session(one, name) for name in ("banned", "signed-out")]
+        cluster.await_stable()
+        with cluster.cut_off(late):
+            cluster.change(one, "PATCH", "/admin/users/banned", {"is_active": False})
+            one.expect(200, "POST", "/logout", {"all": True}, sessions[1]["access_token"])
+            # This also takes longer than the second in which those logins have ended.
+            await_minority(late)
+            sessions = [
+                late.expect(200, "POST", "/token/refresh", {"refresh_token": old["refresh_token"]}).json
+                for old in sessions
+            ]
+            tokens = [session["access_token"] for session in [*sessions, open_session(late, "banned")]]
+            assert [read_status(one, topic, token) for token in tokens] == [401] * 3
+        cluster.await_stable()
+        assert [read_status(late, topic, token) for token in tokens] == [401] * 3
+
+    def test_a_stale_node_does_not_shorten_a_revocation(self, cluster):
+        one, _, late = cluster.nodes
+        table = cluster.new_table(read="granted")
+        cluster.append(one, f"{table}/log", "private")
+        revoked, witness = token_for(table), make_token("witness" + table, read=[f"{table}/*"])
+        with cluster.cut_off(late):
+            revoke(cluster, one, table)
+            await_minority(late)
+            for user in table, "witness" + table:
+                late.expect(503, "POST", "/token/revoke", {"sub": user, "keep": "2s"}, cluster.admin)
+        cluster.await_stable()
+        eventually(lambda: read_status(late, f"{table}/log", witness) == 200, "the short revocation does not end")
+        # A node that starts again has only what it has stored.
+        for node in one, late:
+            node.drain()
+            node.start().wait_ready()
+            assert read_status(node, f"{table}/log", revoked) == 401
+
     @each_guard
     def test_a_stale_node_forwards_no_later_entry_of_a_spread_table(self, spread, exclude):
         one, _, late = spread.nodes
@@ -327,6 +387,15 @@ class TestHooks:
         cluster.change(other, "DELETE", "/hooks/witness")
         assert set(values_at("deleted")) == {"first"}
 
+    def test_a_browser_keeps_only_the_hooks_of_its_last_user(self, cluster):
+        hook = {"topics": ["news/*"], "push": {"endpoint": "https://push.example/shared", "keys": PUSH_KEYS}}
+        first, second = make_token("first-user"), make_token("second-user")
+        for node, token in zip(cluster.nodes, (first, second)):
+            node.expect(201, "PUT", "/hooks/browser", hook, token)
+        for node in cluster.nodes:
+            eventually(lambda: node.request("GET", "/hooks/browser", None, first).status == 404, "the hook stays")
+            node.expect(200, "GET", "/hooks/browser", None, second)
+
     def test_parallel_requests_give_a_user_no_more_hooks_than_the_limit(self, cluster):
         def put_hook(number):
             hook = {"topics": ["news/*"], "push": {"endpoint": f"https://push.example/{number}", "keys": PUSH_KEYS}}
@@ -337,7 +406,8 @@ class TestHooks:
         assert 0 < statuses.count(201) <= HOOKS_PER_USER_MAX
         cluster.await_stable()
         for node in cluster.nodes:
-            assert statuses.count(201) <= len(node.expect(200, "GET", "/hooks", None, token).json) <= HOOKS_PER_USER_MAX
+            hooks = node.expect(200, "GET", "/hooks", None, token).json["hooks"]
+            assert statuses.count(201) <= len(hooks) <= HOOKS_PER_USER_MAX
 
 
 class TestWithoutAMajority:
@@ -404,7 +474,8 @@ class TestWithoutAMajority:
             eventually(lambda: one.alive_count() == 1, "the node still counts as alive")
             for value in "before its restart", "after its restart":
                 path = f"/{table}/key/{len(value)}"
-                one.expect(201, "PUT", path, {"value": value}, token_for(table))
+                write = ("PUT", path, {"value": value}, token_for(table))
+                eventually(lambda: one.request(*write).status == 201, "it takes no writes")
                 assert one.expect(200, "GET", path, None, token_for(table)).json["value"] == value
                 one.expect(401, "GET", path)
                 one.drain()

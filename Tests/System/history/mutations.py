@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from history.checker import protected_entries
 from history.linearizable import NEVER
-from history.records import ANONYMOUS, Change, Seen, View, table_of
+from history.records import ANONYMOUS, Change, Seen, View, is_redis_database, table_of
 
 #: The promise that each mutation breaks.
 MUTATIONS = {"dropped": "loss", "repeated": "repetition", "moved": "order", "shown": "leak"}
@@ -53,6 +53,9 @@ class Mutator:
         return None
 
     def shown(self, topic, log, index, entry):
+        # Their entries are plain writes, which another node may take before it has a new rule.
+        if self.history.size > 1 and is_redis_database(table_of(topic)):
+            return None
         if excluded := list(self.excluded_readers(table_of(topic), entry.began)):
             reader, url = self.dice.choice(excluded)
             seen = Seen(entry.number, log[index].offset, self.history.copies[0].at)
