@@ -81,7 +81,9 @@ extension Shard {
             let stored = StoredGuard(value: shard.store.value(of: name), drafted: [])
             let (update, value) = decide(&shard, stored)
             shard.store.keyspace.writer = author?.caller ?? .admin
-            shard.storeGuardHere(name, update, usesReserve: usesReserve) {
+            // A hook is as safe as `--fsync` says. Browsers are tied to the key of Web Push.
+            let needsSync = name.table != ReservedTable.hooks || name.key == HookRecord.pushKey.key
+            shard.storeGuardHere(name, update, usesReserve: usesReserve, needsSync: needsSync) {
                 shard, written, failure in
                 // After an error of the disk, the next start may find the record.
                 if let written { shard.applyStoredGuard(name, writtenAt: written.stamp) }
@@ -103,12 +105,17 @@ extension Shard {
         }
         runOnShard(of: name) { shard in
             let update = update(&shard)
-            shard.storeGuardHere(name, update, usesReserve: usesReserve) {
+            // The majority syncs it. A second sync would only delay theirs.
+            let isInCluster = shard.store.isInCluster
+            shard.storeGuardHere(name, update, usesReserve: usesReserve, needsSync: !isInCluster) {
                 shard, written, failure in
-                guard failure == nil, shard.store.isInCluster, let written else {
+                guard failure == nil, isInCluster, let written else {
                     return finish(&shard, failure)
                 }
-                shard.proposeRevocation(written) { finish(&$0, $1 ? nil : .unconfirmed) }
+                shard.proposeRevocation(written) { shard, isAgreed in
+                    if isAgreed { return finish(&shard, nil) }
+                    shard.whenSafe(needsSync: true) { finish(&$0, $1 ?? .unconfirmed) }
+                }
             }
         }
     }
@@ -117,24 +124,29 @@ extension Shard {
 
     /// `then` gets the record if it was written, once it is safe or can't become so.
     private mutating func storeGuardHere(
-        _ name: RecordName, _ update: GuardUpdate, usesReserve: Bool,
+        _ name: RecordName, _ update: GuardUpdate, usesReserve: Bool, needsSync: Bool,
         then: @escaping (inout Shard, _ written: Entry?, GuardFailure?) -> Void
     ) {
-        guard let slot = replySlots.reserveOrSpare(for: .request) else {
+        // The reservation is dropped at once. It shows that the reply will find a slot.
+        guard replySlots.reserveOrSpare(for: .request) != nil else {
             return then(&self, nil, .busy)
         }
         let before = store.keyspace.position
         if let failure = write(update, to: name, usesReserve: usesReserve) {
             return then(&self, nil, failure)
         }
-        let position = store.keyspace.position
-        let written = position > before ? store.replicationEntry(of: name) : nil
-        let ticket = makeTicket(in: slot) { shard, reply in
-            then(&shard, written, reply.status == .ok ? nil : .diskFailed)
-        }
-        // A hook is as safe as `--fsync` says. Browsers are tied to the key of Web Push.
-        let needsSync = name.table != ReservedTable.hooks || name.key == HookRecord.pushKey.key
-        let outcome = Outcome(status: .ok, body: .none, position: position, needsSync: needsSync)
+        let written = store.keyspace.position > before ? store.replicationEntry(of: name) : nil
+        whenSafe(needsSync: needsSync) { then(&$0, written, $1) }
+    }
+
+    /// Calls `then` once this shard's writes so far are safe, or can't become so.
+    private mutating func whenSafe(
+        needsSync: Bool, then: @escaping (inout Shard, GuardFailure?) -> Void
+    ) {
+        guard let slot = replySlots.reserveOrSpare(for: .request) else { return then(&self, .busy) }
+        let ticket = makeTicket(in: slot) { then(&$0, $1.status == .ok ? nil : .diskFailed) }
+        let outcome = Outcome(
+            status: .ok, body: .none, position: store.keyspace.position, needsSync: needsSync)
         unsafe postOutcome(outcome, to: shardIndex, ticket: ticket)
     }
 
@@ -204,7 +216,7 @@ extension Shard {
     private mutating func proposeRevocation(
         _ written: Entry, then: @escaping (inout Shard, _ isAgreed: Bool) -> Void
     ) {
-        guard guardRefusal == nil else { return then(&self, false) }
+        guard store.isInCluster, guardRefusal == nil else { return then(&self, false) }
         let request = StrongRequest { shard in
             shard.currentDraft?.add(written)
             return { then(&$0, true) }
