@@ -28,14 +28,7 @@ public enum EntryPages {
         let isLog = unsafe record?.kind == .log && !isHidden
         // The client may come from a node that is ahead of this one.
         let mayBeBehind = shard.store.isInCluster && logRequest.hasAllWrites != true
-        let hasRead = logRequest.from.offset ?? .zero != .zero
-        if !isLog, hasRead, mayBeBehind {
-            return markMissingWrites(for: logRequest, in: &page)
-        }
-        // The client may have seen this log end. A node that has missed that would send it again.
-        if isLog, !hasRead, mayBeBehind, logRequest.from != .end, shard.clusterRefusal != nil,
-            shard.store.hasStrongLogs(topic.table)
-        {
+        if mayBeBehind, mayKnowMore(logRequest, of: topic, isLog: isLog, on: &shard) {
             return markMissingWrites(for: logRequest, in: &page)
         }
         switch logRequest.dialect {
@@ -52,7 +45,7 @@ public enum EntryPages {
         guard let record = unsafe record else {
             guard logRequest.isExpected else { return .noLog }
             page.head.logEnd = .zero
-            if hasRead || request.missing == .stale {
+            if hasRead(logRequest) || request.missing == .stale {
                 Publishing.addDeletedEvent(of: topic, to: &page, on: &shard)
             }
             if logRequest.announces {
@@ -116,6 +109,21 @@ public enum EntryPages {
         page.head.isLast = false
         let isStuck = page.entries.isEmpty && cursor.state != .ready && cursor.state != .paused
         return isStuck ? markMissingWrites(for: logRequest, in: &page) : .done
+    }
+
+    private static func hasRead(_ logRequest: Message.CatchUpRequest.LogRequest) -> Bool {
+        logRequest.from.offset ?? .zero != .zero
+    }
+
+    /// Whether the client may have seen a log begin or end on another node, while this one missed it.
+    private static func mayKnowMore(
+        _ logRequest: Message.CatchUpRequest.LogRequest, of topic: Topic, isLog: Bool,
+        on shard: inout Shard
+    ) -> Bool {
+        if hasRead(logRequest) { return !isLog }
+        // A node that has missed the end would send the entries again.
+        return isLog && logRequest.from != .end && shard.clusterRefusal != nil
+            && shard.store.hasStrongLogs(topic.table)
     }
 
     private static func addRenderedEntries(

@@ -113,15 +113,7 @@ extension Shard {
     ) -> Bool {
         switch clusterMessage {
         case .share(let origin, let stamp, let isNew):
-            store.keyspace.enableClusterMode(origin: origin, after: stamp)
-            store.keyspace.setAgreedTime(ms: 0)
-            store.pendingChanges.isReplicating = true
-            store.pendingChanges.origin = origin
-            commandServer?.membershipDidChange(on: &self)
-            peers.isNew = isNew
-            // Markers from the time as a single node name no member, so the others would end the
-            // presences.
-            streamServer.didJoinCluster(on: &self)
+            beginReplicating(as: origin, after: stamp, isNew: isNew)
         case .open(let stamp): finishInitialSync(after: stamp)
         case .merge(let entries): return mergeRemoteEntries(entries, until: endNs)
         case .guards(let entries, let stamp): return mergeGuards(entries, at: stamp, until: endNs)
@@ -213,6 +205,18 @@ extension Shard {
                 message.bytes, to: channel.bytes, isSharded: isSharded, on: &self)
         }
         return true
+    }
+
+    private mutating func beginReplicating(as origin: Origin, after stamp: Stamp, isNew: Bool) {
+        store.keyspace.enableClusterMode(origin: origin, after: stamp)
+        store.keyspace.setAgreedTime(ms: 0)
+        store.pendingChanges.isReplicating = true
+        store.pendingChanges.origin = origin
+        commandServer?.membershipDidChange(on: &self)
+        peers.isNew = isNew
+        // Markers from the time as a single node name no member, so the others would end the
+        // presences.
+        streamServer.didJoinCluster(on: &self)
     }
 
     /// The first full copy has arrived.
