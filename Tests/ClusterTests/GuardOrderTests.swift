@@ -17,7 +17,7 @@ import Testing
         order.didSendLog(upTo: Self.stamp(10), fence: nil)
         #expect(!order.mustHold(from: 2, guardStamp: Self.stamp(10)))
         #expect(order.mustHold(from: 2, guardStamp: Self.stamp(11)))
-        order.hold("write", bytes: 1, from: 2, guardStamp: Self.stamp(11))
+        _ = order.hold("write", bytes: 1, from: 2, guardStamp: Self.stamp(11))
         #expect(order.release(afterFence: 0) == [])
         order.didSendLog(upTo: Self.stamp(12), fence: nil)
         #expect(order.release(afterFence: 0) == ["write"])
@@ -30,8 +30,8 @@ import Testing
         order.didSendLog(upTo: Self.stamp(20), fence: 2)
         order.didSendLog(upTo: Self.stamp(30), fence: 3)
         #expect(!order.mustHold(from: 2, guardStamp: Self.stamp(10)))
-        order.hold("first", bytes: 1, from: 2, guardStamp: Self.stamp(20))
-        order.hold("second", bytes: 1, from: 2, guardStamp: Self.stamp(30))
+        _ = order.hold("first", bytes: 1, from: 2, guardStamp: Self.stamp(20))
+        _ = order.hold("second", bytes: 1, from: 2, guardStamp: Self.stamp(30))
         #expect(order.release(afterFence: 1) == [])
         #expect(order.release(afterFence: 2) == ["first"])
         #expect(order.release(afterFence: 3) == ["second"])
@@ -39,7 +39,7 @@ import Testing
 
     @Test func `a sender's messages keep their order, and hold up no other sender`() {
         var order = GuardOrder<String>()
-        order.hold("late", bytes: 1, from: 2, guardStamp: Self.stamp(5))
+        _ = order.hold("late", bytes: 1, from: 2, guardStamp: Self.stamp(5))
         #expect(order.mustHold(from: 2, guardStamp: Self.stamp(0)))
         #expect(!order.mustHold(from: 3, guardStamp: Self.stamp(0)))
     }
@@ -47,7 +47,10 @@ import Testing
     @Test func `a sender's oldest messages are dropped when too many wait`() {
         var order = GuardOrder<Int>()
         let bytes = GuardOrder<Int>.heldBytesMax / 2
-        for number in 1...5 { order.hold(number, bytes: bytes, from: 2, guardStamp: Self.stamp(5)) }
+        let dropped = (1...5).flatMap {
+            order.hold($0, bytes: bytes, from: 2, guardStamp: Self.stamp(5))
+        }
+        #expect(dropped == [1, 2, 3])
         order.didSendLog(upTo: Self.stamp(5), fence: nil)
         #expect(order.release(afterFence: 0) == [4, 5])
     }

@@ -1,7 +1,7 @@
 public import Keyspace
 
-/// A `Batch` or a `FlowBatch` as it travels, with a stamp of the strong log that covers all guards of
-/// its sender.
+/// A `Batch`, a `FlowBatch` or a published message as it travels, with a stamp of the strong log that
+/// covers all guards of its sender.
 public struct GuardedMessage: Equatable, Sendable {
     /// The messages inside begin with another number.
     private static let format: UInt8 = 2
@@ -37,8 +37,9 @@ public struct GuardedMessage: Equatable, Sendable {
 ///
 /// A guard is a record that decides who sees, gets or changes entries: a rule, a revocation, an
 /// account, an API key or a hook. Guards travel in the strong log, and so come before later agreed
-/// entries by themselves. Plain writes and forwarded requests take other ways, in a `GuardedMessage`.
-/// That waits here until the shards have put the log's guards into effect up to its stamp.
+/// entries by themselves. Plain writes, published messages and forwarded requests take other ways, in
+/// a `GuardedMessage`. That waits here until the shards have put the log's guards into effect up to
+/// its stamp.
 public struct GuardOrder<Message> {
     /// Guards that the shards have got, and may not have put into effect yet.
     private struct Fence {
@@ -52,7 +53,7 @@ public struct GuardOrder<Message> {
         var bytes = 0
     }
 
-    /// Beyond this, a sender's messages are dropped. Their protocols repair that like any loss.
+    /// Beyond this, a sender's messages are dropped.
     public static var heldBytesMax: Int { 16 << 20 }
 
     private var fences: ArraySlice<Fence> = []
@@ -79,14 +80,20 @@ public struct GuardOrder<Message> {
         guardStamp > inEffect || held[sender] != nil
     }
 
+    /// Returns the messages that were dropped to make room.
     public mutating func hold(
         _ message: Message, bytes: Int, from sender: Origin, guardStamp: Stamp
-    ) {
+    ) -> [Message] {
         var queue = held.removeValue(forKey: sender) ?? Queue()
-        if queue.bytes > Self.heldBytesMax { queue = Queue() }
+        var dropped: [Message] = []
+        if queue.bytes > Self.heldBytesMax {
+            dropped = queue.messages.map(\.message)
+            queue = Queue()
+        }
         queue.messages.append((message, guardStamp, bytes))
         queue.bytes += bytes
         held[sender] = queue
+        return dropped
     }
 
     /// The messages that may be handled, now that the shards have passed this fence.
@@ -106,6 +113,9 @@ public struct GuardOrder<Message> {
         return released
     }
 
-    /// Forgets the messages that wait, because the streams that they belong to are gone.
-    public mutating func dropHeldMessages() { held = [:] }
+    /// Drops and returns the messages that wait, because the streams that they belong to are gone.
+    public mutating func dropHeldMessages() -> [Message] {
+        defer { held = [:] }
+        return held.values.flatMap { $0.messages.map(\.message) }
+    }
 }

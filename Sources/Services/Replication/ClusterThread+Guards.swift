@@ -5,6 +5,12 @@ import Synchronization
 /// Puts guards into effect before the data that follows them. `GuardOrder` has the rules, and
 /// docs/internals/decisions/0064 the reasons.
 extension ClusterThread {
+    struct HeldMessage {
+        /// What subscribers miss if it is dropped. Batches and flows are repaired like any loss.
+        var published: MessageCounts
+        var handle: (ClusterThread) -> Void
+    }
+
     /// Shards need the log's time only for expiry, so they are not woken for each proposal.
     private static let progressEveryMs: Int64 = 100
 
@@ -48,18 +54,24 @@ extension ClusterThread {
 
     /// Calls `handle` once the shards have the guards that the sender of a message had.
     func afterGuards(
-        of sender: Origin, upTo guardStamp: Stamp, bytes: Int,
+        of sender: Origin, upTo guardStamp: Stamp, bytes: Int, published: MessageCounts = .zero,
         _ handle: @escaping (ClusterThread) -> Void
     ) {
         guard lacksGuards(of: sender, upTo: guardStamp) else { return handle(self) }
-        guardOrder.hold(handle, bytes: bytes, from: sender, guardStamp: guardStamp)
+        let message = HeldMessage(published: published, handle: handle)
+        reportLoss(of: guardOrder.hold(message, bytes: bytes, from: sender, guardStamp: guardStamp))
+    }
+
+    func reportLoss(of dropped: [HeldMessage]) {
+        let missed = dropped.reduce(into: MessageCounts.zero) { $0.add($1.published) }
+        if missed != .zero { exchange.sendToAllShards(.missed(missed)) }
     }
 
     /// Once a turn.
     func releaseGuardedMessages() {
         flushToShards()
         let passed = exchange.appliedGuardBatches.load(ordering: .acquiring)
-        for handle in guardOrder.release(afterFence: passed) { handle(self) }
+        for message in guardOrder.release(afterFence: passed) { message.handle(self) }
     }
 
     /// A message with data of this node, as it is sent.

@@ -88,34 +88,43 @@ extension ClusterThread {
 
     private func publishToMembers(_ packer: inout Packer, as message: MessageCounts) {
         packer.put(serving.gaps.recordPublish(message, at: nowMs))
-        link?.publish("c.\(journal.next.origin)", packer.bytes)
+        link?.publish("c.\(journal.next.origin)", guarded(packer.bytes))
     }
 
     /// Delivers a published message to the shards, or drops it if they are too far behind. The
     /// sender's next counts then show the gap.
     func receivePublishedMessage(_ payload: [UInt8]) {
-        var from = Unpacker(payload)
+        let guarded = GuardedMessage(packed: payload)
+        var from = Unpacker(guarded.bytes)
         if let message = TopicMessage(from: &from) {
             let waitingBytes = exchange.mergingBytes.load(ordering: .relaxed)
             guard waitingBytes < 2 * Self.mergingBytesMax else { return }
-            recordArrival(of: MessageCounts(topics: 1), senderCounts: from.readSenderCounts())
-            return exchange.deliverToShards(isMergeBacklogFull ? message.lost : message)
+            return accept(guarded, as: MessageCounts(topics: 1), from: from.readSenderCounts()) {
+                $0.exchange.deliverToShards($0.isMergeBacklogFull ? message.lost : message)
+            }
         }
-        from = Unpacker(payload)
+        from = Unpacker(guarded.bytes)
         guard from.read(UInt8.self) == Batch.format else { return }
         let channel = from.readBytes()
         let message = from.readBytes()
         let isSharded = from.readFlag()
         guard from.isValid, !isMergeBacklogFull else { return }
-        recordArrival(of: MessageCounts(channels: 1), senderCounts: from.readSenderCounts())
-        exchange.deliverToShards(channel: channel, message: message, isSharded: isSharded)
+        accept(guarded, as: MessageCounts(channels: 1), from: from.readSenderCounts()) {
+            $0.exchange.deliverToShards(channel: channel, message: message, isSharded: isSharded)
+        }
     }
 
-    private func recordArrival(of message: MessageCounts, senderCounts: MessageGaps.SenderCounts?) {
-        guard let senderCounts else { return }
-        reportGap(
-            serving.gaps.detectMissed(senderCounts, with: message, at: nowMs),
-            from: senderCounts.origin)
+    /// A message counts as arrived while it waits for guards, or the sender's next counts would show
+    /// a gap.
+    private func accept(
+        _ message: GuardedMessage, as counts: MessageCounts,
+        from sender: MessageGaps.SenderCounts?, deliver: @escaping (ClusterThread) -> Void
+    ) {
+        guard let sender else { return }
+        reportGap(serving.gaps.detectMissed(sender, with: counts, at: nowMs), from: sender.origin)
+        afterGuards(
+            of: sender.origin, upTo: message.guardStamp, bytes: message.bytes.count,
+            published: counts, deliver)
     }
 
     private func reportGap(_ missed: MessageCounts, from origin: Origin) {

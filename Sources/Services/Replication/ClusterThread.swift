@@ -172,7 +172,7 @@ final class ClusterThread {
     var queries: [UInt64: PeerQuery] = [:]
 
     var strong = StrongLog()
-    var guardOrder = GuardOrder<(ClusterThread) -> Void>()
+    var guardOrder = GuardOrder<HeldMessage>()
     var logWatch = LogWatch(monitor: LogMonitor(0, silenceMaxMs: 0), progressMs: 0)
     var flows = FlowLinks(0, silenceMs: 0, firstNumber: 0)
     var moves = Moves()
@@ -309,7 +309,7 @@ final class ClusterThread {
         guard saveAndWait(journal.withNextEpoch) else { return terminateProcess() }
         beginEpoch()
         beginStrongLog()
-        guardOrder.dropHeldMessages()
+        reportLoss(of: guardOrder.dropHeldMessages())
         beginLogWatch()
         beginFlows()
         members = Cluster.Members(file.origin, silenceMaxMs: settings.silenceMaxMs)

@@ -148,11 +148,11 @@ class Cluster(ExitStack):
             node.cut(self.others(node), "del")
 
 
-def next_entry(stream):
-    """The value of the stream's next entry, or None if it ends first."""
+def next_entry(stream, event="Appended"):
+    """The value of the stream's next entry or other event, or None if it ends first."""
     with suppress(ConnectionError):
         for _, data in iter(stream.message, None):
-            if '"Appended"' in data:
+            if f'"{event}"' in data:
                 return json.loads(data)["value"]
     return None
 

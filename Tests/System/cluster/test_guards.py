@@ -263,6 +263,17 @@ class TestExcludedUsers:
                 cluster.append(one, f"{table}/{key}", "later")
         assert [next_entry(stream) for stream in streams] == [None] * len(KEYS)
 
+    @each_guard
+    def test_an_open_stream_on_a_frozen_node_gets_no_later_message(self, cluster, exclude):
+        one, _, late = cluster.nodes
+        table = cluster.new_table(read="granted")
+        streams = [cluster.follow(late, f"{table}/{key}", token_for(table)) for key in KEYS]
+        with cluster.frozen(late):
+            exclude(cluster, one, table)
+            for key in KEYS:
+                cluster.change(one, "POST", f"/{table}/publish/{key}", {"value": "later"})
+        assert [next_entry(stream, "Published") for stream in streams] == [None] * len(KEYS)
+
     @pytest.mark.parametrize(
         ("fault", "exclude"), [(Cluster.frozen, revoke), (Cluster.frozen, close_table), (Cluster.cut_off, revoke)]
     )
