@@ -6,7 +6,15 @@ extension Store {
     /// Fields removed in one step: as many as a small hash can hold.
     static var expiredFieldsMax: Int { MemberBuffer.flatCountMax }
 
+    private static var agreedTimeLagMsMax: Int64 { 3000 }
+
     public enum ExpiredFields { case gone, more, refused }
+
+    /// The strong log tells the time every second. If it has not for much longer, the node is cut
+    /// off or its clock is ahead, and the fields of strong tables stay. A draft has the log's time.
+    public mutating func mayExpireFields(in table: TableNumber) -> Bool {
+        isDrafting || wallMs - Self.agreedTimeLagMsMax <= keyspace.agreedTimeMs || !isStrong(table)
+    }
 
     /// Removes one batch of a hash's expired fields. This invalidates `record`.
     public mutating func expireFields(of record: Record) -> ExpiredFields {

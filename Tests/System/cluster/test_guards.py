@@ -16,6 +16,7 @@ from harness.members import LONG_TIMEOUT_S, await_replication, eventually, log_i
 from harness.network import HUB_HOST, has_network
 from harness.receiver import PUSH_KEYS, Receiver
 from harness.spread import group_of, stable_map
+from harness.strong import Strong
 from harness.subscribers import Stream, make_token
 
 pytestmark = pytest.mark.usefixtures("network")
@@ -147,6 +148,26 @@ class TestWrongClock:
             # A clean stop writes a snapshot.
             wrong.drain()
         self.check_nothing_has_expired(cluster, wrong.start())
+
+    def test_a_read_under_it_drops_no_field_of_a_strong_hash(self, cluster):
+        def run(node, *commands):
+            with closing(Strong(node)) as redis:
+                return redis.pipeline(*commands)
+
+        def local_fields():
+            return run(wrong, ["READONLY"], ("HKEYS", "hash"))[1]
+
+        one, _, wrong = cluster.nodes
+        cluster.change(one, "PUT", "/db9", {"consistency": "strong"})
+        cluster.await_rules("db9", {"consistency": "strong"})
+        run(one, ("HSET", "hash", "field", 1), ("HEXPIRE", "hash", 3600, "FIELDS", 1, "field"))
+        run(one, ("HSET", "hash", "lasting", 1))
+        eventually(lambda: len(local_fields()) == 2, "the hash does not arrive")
+        wrong.drain()
+        with cluster.cut_off(wrong):
+            await_warning(wrong.start(None, "--test-clock", "2h"), "no majority", wrong.run_start)
+            assert sorted(local_fields()) == ["field", "lasting"]
+            assert run(wrong, ["READONLY"], ("HTTL", "hash", "FIELDS", 1, "field"))[1] == [0]
 
     @pytest.mark.soak
     @pytest.mark.needs(FAKETIME)

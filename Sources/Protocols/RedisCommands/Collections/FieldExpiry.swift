@@ -21,11 +21,12 @@ extension Call {
 
     // MARK: Before a command
 
-    /// The record of the command's key, if it is a hash with an expired field.
+    /// The record of the command's key, if it is a hash with an expired field that may be removed.
     public func hashWithExpiredFields() -> Record? {
         guard store.keyspace.hasExpiringFields else { return nil }
         guard let record = unsafe uncheckedRecord(arguments[1]), unsafe record.kind == .hash,
-            unsafe Members(record.value).hasExpired(at: store.wallMs)
+            unsafe Members(record.value).hasExpired(at: store.wallMs),
+            store.mayExpireFields(in: context.table)
         else { return nil }
         return unsafe record
     }
@@ -106,7 +107,8 @@ extension Call {
             switch unsafe fields.find(arguments[index])?.expiresAtMs {
             case nil: out.writeInteger(FieldReply.missing.rawValue)
             case 0?: out.writeInteger(FieldReply.noExpiry.rawValue)
-            case let endMs?: out.writeInteger((endMs - fromMs - 1) / unitMs + 1)
+            case let endMs?:
+                out.writeInteger(endMs > fromMs ? (endMs - fromMs - 1) / unitMs + 1 : 0)
             }
         }
     }

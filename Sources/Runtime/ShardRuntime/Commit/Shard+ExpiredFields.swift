@@ -10,7 +10,8 @@ extension Shard {
     /// The retry delay for a hash that is locked, or whose update found no memory.
     private static var expiringRetryMs: Int64 { 10 }
 
-    private static var agreedTimeLagMsMax: Int64 { 3000 }
+    /// The retry delay for a hash whose fields may not expire by this node's clock.
+    private static var agreedTimeRetryMs: Int64 { 3000 }
 
     /// Runs before the requests of a turn, so that they see no expired field unless many expire at once.
     @inline(never)
@@ -18,12 +19,6 @@ extension Shard {
         expireDueHashFields()
         if store.keyspace.sweepDueMs <= turn.wallMs { sweepLogs() }
         announceKeyChangesIfAny()
-    }
-
-    /// The strong log tells the time every second. If it has not for much longer, the node is cut
-    /// off or its clock is ahead, and the fields of strong tables stay.
-    private mutating func awaitsAgreedTime(_ table: TableNumber) -> Bool {
-        store.isStrong(table) && turn.wallMs - Self.agreedTimeLagMsMax > store.keyspace.agreedTimeMs
     }
 
     private mutating func expireDueHashFields() {
@@ -34,8 +29,8 @@ extension Shard {
             if pauseMs == 0,
                 let record = unsafe store.keyspace.hashWithExpiringFields(hash, at: turn.wallMs)
             {
-                if unsafe awaitsAgreedTime(record.table) {
-                    pauseMs = Self.agreedTimeLagMsMax
+                if unsafe !store.mayExpireFields(in: record.table) {
+                    pauseMs = Self.agreedTimeRetryMs
                 } else if unsafe store.expireFields(of: record) == .refused {
                     pauseMs = Self.expiringRetryMs
                 }
