@@ -47,9 +47,12 @@ extension Store {
     }
 
     /// Whether a reply may reveal the write at this position. If that takes a sync, asks for it.
-    public mutating func ensureDurable(upTo position: CommitPosition) -> Bool {
-        if position <= commitPoint.safe { return true }
-        if commitPoint.waitsForDisk {
+    /// With `needsSync` it takes one whatever `--fsync` says.
+    public mutating func ensureDurable(upTo position: CommitPosition, needsSync: Bool = false)
+        -> Bool
+    {
+        if position <= (needsSync ? commitPoint.synced : commitPoint.safe) { return true }
+        if needsSync || commitPoint.waitsForDisk {
             unsafe journal?.unsafeValue.requestSync(upTo: position, from: 0)
         }
         return false

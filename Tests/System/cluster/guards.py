@@ -27,11 +27,13 @@ class Cluster(ExitStack):
     numbers = itertools.count(1)
     serials = itertools.count(1)
 
-    def __init__(self, home, *options, size=3):
+    def __init__(self, home, *options, size=3, disk_kind=None):
         super().__init__()
         command = [*node_command(), *options]
-        self.nodes = [Member(next(self.numbers), command, home, has_network(), shards=2) for _ in range(size)]
+        self.nodes = [Member(next(self.numbers), command, home, has_network(), disk_kind, 2) for _ in range(size)]
         for node in self.nodes:
+            if node.disk:
+                self.callback(node.disk.unmount)
             node.environment["JWT_SECRET"] = SIGNING_KEY
             self.callback(node.kill)
 

@@ -2,6 +2,7 @@
 
 import glob
 import os
+import subprocess
 import time
 from contextlib import closing, suppress
 from pathlib import Path
@@ -12,6 +13,7 @@ from cluster.guards import LARGE_VALUE, Cluster, damage_memory, next_entry, run_
 from cluster.probes import await_minority, await_warning, is_down, make_key, option
 from harness import until
 from harness.http1 import Connection, encode_request
+from harness.machine import need
 from harness.members import LONG_TIMEOUT_S, await_replication, eventually, log_in, parallel_map
 from harness.network import HUB_HOST, has_network
 from harness.receiver import PUSH_KEYS, Receiver
@@ -190,6 +192,29 @@ class TestWrongClock:
 
 
 class TestRules:
+    @pytest.mark.root
+    def test_a_power_cut_leaves_no_later_entry_without_its_rule(self, home):
+        with Cluster(home, disk_kind="ext4") as cluster:
+            one, _, victim = cluster.start().nodes
+            need(victim.disk, "loop devices")
+            for shard in 0, 1:
+                # The rules of these tables live on both shards, and so do their logs.
+                tables = [cluster.new_table(read="public") for _ in KEYS]
+                topics = [f"{table}/{key}" for table, key in zip(tables, KEYS)]
+                cluster.await_stable()
+                for table, topic in zip(tables, topics):
+                    close_table(cluster, one, table)
+                    cluster.append(one, topic, "private")
+                cluster.await_entry(victim, topics[-1], "private")
+                victim.freeze_machine()
+                # The kernel may write one journal back, and not the other.
+                subprocess.run(["sync", *glob.glob(f"{victim.directory}/journal/*-{shard}-*.log")], check=True)
+                victim.cut_power()
+                with cluster.cut_off(victim):
+                    await_warning(victim.start(), "no majority", victim.run_start)
+                    assert 200 not in [read_status(victim, topic) for topic in topics]
+                cluster.await_stable()
+
     def test_a_rule_survives_the_node_that_acknowledged_it(self, cluster):
         one, two, late = cluster.nodes
         table = cluster.new_table(read="public")

@@ -43,9 +43,9 @@ extension Shard {
         guard mergeRemoteEntries(entries, until: endNs) else { return false }
         recordRevocations(of: entries.compactMap { ownerOfEndedLogins($0) }, at: stamp)
         sendArrivedAccountsToService()
-        // A kill must not leave a later entry in a journal without these guards. And shard 0 has
-        // accounts and hooks to take in, by steps that come before this one.
-        whenCommitted { shard, _ in
+        // No crash may leave a later entry on the disk without these guards. One journal keeps its
+        // order by itself. And shard 0 has accounts and hooks to take in, by earlier steps.
+        whenCommitted(needsSync: peers.exchange.shardCount > 1) { shard, _ in
             shard.runLater(onShard: 0) { $0.applyGuardsOnAllShards() }
         }
         return true

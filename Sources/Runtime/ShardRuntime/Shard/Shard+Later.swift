@@ -61,12 +61,14 @@ extension Shard {
     }
 
     /// Calls `then` when this shard's writes so far may be revealed, or with false if they never may.
+    /// With `needsSync` they must also survive a power cut.
     public mutating func whenCommitted(
-        _ position: CommitPosition? = nil, _ then: @escaping (inout Shard, Bool) -> Void
+        _ position: CommitPosition? = nil, needsSync: Bool = false,
+        _ then: @escaping (inout Shard, Bool) -> Void
     ) {
         let position = position ?? store.keyspace.position
-        if store.ensureDurable(upTo: position) { return then(&self, true) }
+        if store.ensureDurable(upTo: position, needsSync: needsSync) { return then(&self, true) }
         if unsafe store.journal?.unsafeValue.diskProblem == .failed { return then(&self, false) }
-        scheduleRetry { $0.whenCommitted(position, then) }
+        scheduleRetry { $0.whenCommitted(position, needsSync: needsSync, then) }
     }
 }
