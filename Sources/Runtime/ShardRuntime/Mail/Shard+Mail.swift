@@ -99,13 +99,16 @@ extension Shard {
         let tenant = Tenant(work.caller)
         clientMemory.forceAcquire(message.count, for: tenant)
         let group = unsafe leaseGroup(of: work.key.bytes, in: work.table)
-        unsafe whenWriteLeader(
-            of: group, pausing: connection, awaitsRules: mustWaitForLogRulesChange(work)
-        ) {
+        let logTable = unsafe work.writesLog ? work.table : nil
+        let awaitsRules = logTable.map { mustWaitForLogRulesChange(in: $0) } ?? false
+        whenWriteLeader(of: group, pausing: connection, awaitsRules: awaitsRules) {
             shard, refusal in
             shard.clientMemory.release(message.count, from: tenant)
-            guard let refusal else { return shard.dispatchMessage(message, to: target) }
-            unsafe shard.refuseWork(message.view, from: shard.shardIndex, with: .refused(refusal))
+            let outcome =
+                refusal.map(Outcome.refused)
+                ?? logTable.flatMap { shard.refusalAfterLeaseWait(in: $0) }
+            guard let outcome else { return shard.dispatchMessage(message, to: target) }
+            unsafe shard.refuseWork(message.view, from: shard.shardIndex, with: outcome)
         }
     }
 

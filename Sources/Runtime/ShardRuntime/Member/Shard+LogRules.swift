@@ -89,6 +89,13 @@ extension Shard {
         unsafe work.writesLog && mustWaitForLogRulesChange(in: work.table)
     }
 
+    /// While a write to a log waited for the lease, the log may have become strong and then eventual
+    /// again. The write would replace the strong appends that are still under way.
+    mutating func refusalAfterLeaseWait(in table: TableNumber) -> Outcome? {
+        guard mustWaitForLogRulesChange(in: table), !store.hasStrongLogs(table) else { return nil }
+        return Self.outcome(of: .logRuleChanged)
+    }
+
     /// Whether the request would write a log by consensus, although this shard has the rule
     /// `eventual` for it. Its result would replace the appends of the write leader.
     mutating func contradictsLogRules(_ request: StrongRequest) -> Bool {
