@@ -139,7 +139,9 @@ def test_a_leak_is_reported_and_at_the_limit_refuses_users_but_no_backend_or_adm
             pause=0.1,
         )
         until(lambda: problems(node, admin) == ["memory_low"], "the leak is still reported", node, pause=0.1)
-        assert [redis("SET", "a", 1), unexplained_bytes(node) < 8 << 20] == ["OK", True]
+        assert redis("SET", "a", 1) == "OK"
+        # The other shard may have taken its sample while a part of the leak was not freed yet.
+        until(lambda: unexplained_bytes(node) < 8 << 20, "the leak is still in the metrics", node, pause=0.1)
         node.drain()
 
 
