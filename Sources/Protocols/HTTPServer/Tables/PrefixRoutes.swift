@@ -88,6 +88,7 @@ enum PrefixRoutes {
             replyPrefixResult(
                 PrefixResult(result), as: deletes ? "deleted" : "count", ticket: ticket, on: &shard)
         }
+        let author = shard.author(of: caller)
         let prefix = Array(query.prefix)
         let hasToken = request.value(of: .xNeedletailToken) != nil
         let freshness = Listings.requiredFreshness(
@@ -101,7 +102,8 @@ enum PrefixRoutes {
                 return shard.gather(job, in: table, having: freshness, then: finish)
             }
             let job = PrefixDeletion(
-                walk, credential, endsSeen: revocationsSeen, needsSync: consistency == .strong)
+                walk, credential, by: author, endsSeen: revocationsSeen,
+                needsSync: consistency == .strong)
             shard.gather(job, in: table, having: freshness, then: finish)
         }
         if let table { return run(&shard, table) }

@@ -238,7 +238,8 @@ enum WholeTables {
             shard.runOnAllShards(job, for: Tenant(context.caller), then: finish)
         } else {
             let ends = shard.accounts.authenticator.revocationCursor
-            var job = PrefixDeletion(walk, node, endsSeen: ends, needsSync: false)
+            var job = PrefixDeletion(
+                walk, node, by: shard.author(of: context.caller), endsSeen: ends, needsSync: false)
             job.groups = groups
             shard.runOnAllShards(job, for: Tenant(context.caller), then: finish)
         }

@@ -53,6 +53,14 @@ package struct PrefixResult: GatherResult {
     fileprivate static var expired: PrefixResult {
         unsafe PrefixResult(.error(.unauthorized, "The token expired during the request"))
     }
+
+    fileprivate static var revokedMeanwhile: PrefixResult {
+        var result = PrefixResult(count: 0)
+        result.failure = (
+            .serviceUnavailable, "A token or key of this user was revoked meanwhile: try again"
+        )
+        return result
+    }
 }
 
 /// Counts one shard's records that a client may read. Each step asks the rules anew.
@@ -139,6 +147,8 @@ package struct PrefixDeletion: GatherJob {
     private let credential: Credential
     /// How many revocations are known not to concern the credential.
     private var endsSeen: Int
+    /// Covers the revocations that a replica had before it got the job.
+    private let author: Author
     private let needsSync: Bool
     /// Keys that were found and are not deleted yet.
     private var keys: ArraySlice<[UInt8]> = []
@@ -152,9 +162,13 @@ package struct PrefixDeletion: GatherJob {
     private var proposedCount = 0
     private var proposalResults: Guarded<[PrefixResult]>?
 
-    package init(_ walk: PrefixWalk, _ credential: Credential, endsSeen: Int, needsSync: Bool) {
+    package init(
+        _ walk: PrefixWalk, _ credential: Credential, by author: Author, endsSeen: Int,
+        needsSync: Bool
+    ) {
         self.walk = walk
         self.credential = credential
+        self.author = author
         self.endsSeen = endsSeen
         self.needsSync = needsSync
     }
@@ -163,6 +177,7 @@ package struct PrefixDeletion: GatherJob {
 
     package func pack(into packer: inout Packer, on shard: inout Shard) {
         shard.packWalk(walk, credential: credential, into: &packer)
+        packer.put(author.guardStamp)
     }
 
     /// No strong request deletes by prefix in a cluster, so it needs no sync.
@@ -170,9 +185,12 @@ package struct PrefixDeletion: GatherJob {
         -> Self?
     {
         let endsSeen = shard.accounts.authenticator.revocationCursor
-        return shard.unpackWalk(from: &unpacker, flow: flow).map {
-            Self($0, $1, endsSeen: endsSeen, needsSync: false)
+        guard let (walk, credential) = shard.unpackWalk(from: &unpacker, flow: flow) else {
+            return nil
         }
+        let author = Author(
+            caller: credential.caller(atMs: shard.turn.wallMs), guardStamp: unpacker.readStamp())
+        return Self(walk, credential, by: author, endsSeen: endsSeen, needsSync: false)
     }
 
     package mutating func step(on shard: inout Shard) -> JobStep<PrefixResult> {
@@ -212,6 +230,7 @@ package struct PrefixDeletion: GatherJob {
             return unsafe .done(
                 PrefixResult(.error(.unauthorized, "The login ended during the request")))
         }
+        if shard.mayBeRevoked(author) { return .done(.revokedMeanwhile) }
         if let refusal = shard.store.isStrong(walk.table)
             ? Self.notInStrongTable : shard.writeRefusal
         {
