@@ -53,6 +53,8 @@ struct ProxiedSessionSettings: Equatable {
 
     let table: TableNumber
     let caller: Caller
+    /// The replica ends the session when this key is deleted. 0: the client has used none.
+    let apiKey: UInt64
     let version: UInt8
     let readsLocally: Bool
     let tracking: Tracking

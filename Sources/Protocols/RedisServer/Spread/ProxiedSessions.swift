@@ -15,8 +15,10 @@ enum ProxiedSessions {
         _ settings: ProxiedSessionSettings, of connection: Connection, on shard: inout Shard
     ) -> [UInt8] {
         var packer = Packer()
-        shard.packCaller(settings.caller, into: &packer)
+        // A revocation closes the connection, so its login is as good as one of this step.
+        shard.packAuthor(settings.caller, into: &packer)
         shard.packTable(settings.table, into: &packer)
+        packer.put(settings.apiKey)
         packer.put(settings.version)
         packer.put(settings.readsLocally)
         packer.put(settings.tracking != .off)
@@ -29,7 +31,7 @@ enum ProxiedSessions {
     {
         var from = Unpacker(first)
         guard shard.store.mapView != nil || flow.peer == shard.store.pendingChanges.origin,
-            let caller = shard.unpackCaller(from: &from, for: flow),
+            let caller = shard.unpackAuthor(from: &from, for: flow),
             let table = shard.unpackTable(from: &from, adding: true),
             let connection = shard.admitProxiedSession(on: flow)
         else { return shard.refuseFlow(flow) }
@@ -38,6 +40,7 @@ enum ProxiedSessions {
         shard[.sessions][session].refusedGroups = []
         shard[.sessions][session].context.caller = caller
         shard[.sessions][session].context.table = table
+        shard[.sessions][session].apiKey = from.read(UInt64.self)
         shard[.sessions][session].context.version = from.read(UInt8.self)
         shard[.sessions][session].readsLocally = from.readFlag()
         if from.readFlag() {

@@ -40,8 +40,9 @@ enum ProxyLinks {
             tracking = options.hasNoLoop ? .withoutOwnWrites : .on
         }
         return ProxiedSessionSettings(
-            table: context.table, caller: context.caller, version: context.version,
-            readsLocally: shard[.sessions][session].readsLocally, tracking: tracking)
+            table: context.table, caller: context.caller, apiKey: shard[.sessions][session].apiKey,
+            version: context.version, readsLocally: shard[.sessions][session].readsLocally,
+            tracking: tracking)
     }
 
     // MARK: The client's connection
