@@ -15,6 +15,7 @@ from harness.members import ADMIN, LONG_TIMEOUT_S, Member, await_replication, ev
 from harness.network import has_network
 from harness.node import binary
 from harness.producers import read_entries
+from harness.spread import group_of, stable_map
 from harness.subscribers import SIGNING_KEY, Stream
 
 #: A node that returns needs a second or more to fetch so many plain values.
@@ -76,6 +77,14 @@ class Cluster(ExitStack):
                 lambda: rules.items() <= node.request("GET", "/" + table, None, self.admin).json.items(),
                 f"{node.name} lacks the rules {rules} of {table}",
             )
+
+    def await_map(self):
+        return eventually(lambda: self.nodes[0].map()["number"] and stable_map(self.nodes), "the map does not settle")
+
+    def keys_missing_on(self, node, table):
+        """Six keys of a spread table, whose replicas are other nodes."""
+        groups = self.await_map()["groups"]
+        return [key for key in map(str, range(100)) if node.address not in groups[group_of(key, table)]][:6]
 
     def change(self, node, method, path, body=None, headers=()):
         """The admin repeats a request while it gets 503, as during an election."""

@@ -17,7 +17,7 @@ from harness.machine import need
 from harness.members import LONG_TIMEOUT_S, await_replication, eventually, log_in, parallel_map
 from harness.network import HUB_HOST, has_network
 from harness.receiver import PUSH_KEYS, Receiver
-from harness.spread import group_of, stable_map
+from harness.resp import Redis, Refusal
 from harness.strong import Strong
 from harness.subscribers import Stream, make_token
 
@@ -391,11 +391,8 @@ class TestExcludedUsers:
     @each_guard
     def test_a_stale_node_forwards_no_later_entry_of_a_spread_table(self, spread, exclude):
         one, _, late = spread.nodes
-        groups = eventually(lambda: one.map()["number"] and stable_map(spread.nodes), "the map does not settle")[
-            "groups"
-        ]
         table = spread.new_table(read="granted")
-        keys = [key for key in map(str, range(100)) if late.address not in groups[group_of(key, table)]][:6]
+        keys = spread.keys_missing_on(late, table)
         streams = [spread.follow(late, f"{table}/{key}", token_for(table)) for key in keys]
         links = {key: spread.enter_context(closing(Connection(late, LONG_TIMEOUT_S))) for key in keys}
         for key, http in links.items():
@@ -409,6 +406,73 @@ class TestExcludedUsers:
             with suppress(ConnectionError):
                 assert b'"later"' not in http.read().body
         assert [next_entry(stream) for stream in streams] == [None] * len(keys)
+
+    def test_a_stale_node_forwards_no_deletion_by_prefix_of_a_revoked_user(self, spread):
+        one, _, late = spread.nodes
+        table = spread.new_table(read="granted", write="granted")
+        keys = spread.keys_missing_on(late, table)
+        http = spread.enter_context(closing(Connection(late, LONG_TIMEOUT_S)))
+        deletion = ("DELETE", f"/{table}/keys?prefix=", None, token_for(table))
+        eventually(lambda: http.request(*deletion).status == 200, "the user deletes nothing")
+        with spread.frozen(late):
+            http.send(encode_request(*deletion))
+            revoke(spread, one, table)
+            for key in keys:
+                spread.append(one, f"{table}/{key}", "later")
+        with suppress(ConnectionError):
+            http.read()
+        spread.await_stable()
+        for key in keys:
+            spread.check_entries(f"{table}/{key}", ["later"])
+
+    def test_a_stale_node_forwards_no_redis_command_of_a_banned_user(self, spread):
+        one, _, late = spread.nodes
+        table = spread.new_table(read="authenticated", write="authenticated")
+        keys = spread.keys_missing_on(late, table)
+        log_in(late, "banned", "a secret")
+        links = {key: spread.enter_context(closing(Redis(late, LONG_TIMEOUT_S))) for key in keys}
+        for redis in links.values():
+            redis.pipeline(("AUTH", "banned", "a secret"), ("SELECT", table))
+        # Half of the connections have a proxied session before the ban.
+        for key in keys[::2]:
+            assert links[key]("XLEN", key) == 0
+        with spread.frozen(late):
+            for key, redis in links.items():
+                redis.send_only(("XADD", key, "*", "value", "late"))
+            spread.change(one, "PATCH", "/admin/users/banned", {"is_active": False})
+            for key in keys:
+                spread.append(one, f"{table}/{key}", "later")
+        for redis in links.values():
+            with pytest.raises((ConnectionError, Refusal)):
+                redis.reply()
+        spread.await_stable()
+        for key in keys:
+            spread.check_entries(f"{table}/{key}", ["later"])
+
+    def test_a_stale_node_forwards_no_redis_command_of_a_deleted_api_key(self, home):
+        def is_set(redis, key):
+            with suppress(Refusal):
+                return redis("SET", key, "allowed") == "OK"
+
+        with Cluster(home, "--replicas", "2", "--consistency", "strong") as spread:
+            one, _, late = spread.start().nodes
+            spread.await_map()
+            api_key = spread.change(late, "POST", "/apikeys", {"name": "program"}).json
+            # The node forwards about a third of these keys.
+            links = {key: spread.enter_context(closing(Redis(late, LONG_TIMEOUT_S))) for key in range(20)}
+            for key, redis in links.items():
+                redis("AUTH", api_key["key"])
+                eventually(lambda: is_set(redis, key), "the API key writes nothing")
+            with spread.frozen(late):
+                for key, redis in links.items():
+                    redis.send_only(("SET", key, "late"))
+                spread.change(one, "DELETE", f"/apikeys/{api_key['id']}")
+            for redis in links.values():
+                with pytest.raises((ConnectionError, Refusal)):
+                    redis.reply()
+            spread.await_stable()
+            for key in links:
+                assert b"allowed" in spread.change(one, "GET", f"/v1/kv/{key}").body
 
     @pytest.fixture
     def spread(self, home):
