@@ -11,6 +11,10 @@ import Wire
 /// `GET /{t}/count` and `DELETE /{t}/keys`: every shard goes through its own records with the prefix.
 /// For a spread table, the shards of one replica of each group do.
 enum PrefixRoutes {
+    private static var missingPrefix: ErrorText {
+        "Say which keys to delete with ?prefix=P: an empty prefix is the whole table"
+    }
+
     /// Addresses are cheap, so clients without a token must leave some slots to those with one.
     private static func anonymousRequestsMax(on shard: borrowing Shard) -> Int {
         shard.settings.capacities.prefixRequests / 4 * 3
@@ -58,11 +62,7 @@ enum PrefixRoutes {
                     : Authorization.tokenRefusal(request, on: &shard), on: &shard)
         }
         if deletes, !query.hasPrefix {
-            return connection.replyError(
-                format, .badRequest,
-                message:
-                    "Say which keys to delete with ?prefix=P: an empty prefix is the whole table",
-                on: &shard)
+            return connection.replyError(format, .badRequest, message: missingPrefix, on: &shard)
         }
         let isStrong = shard.needsConsensus(table: table, requested: consistency, isRead: !deletes)
         if deletes, let refusal = isStrong ? PrefixDeletion.notInStrongTable : shard.writeRefusal {
