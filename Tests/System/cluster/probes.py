@@ -39,6 +39,13 @@ def option(node, name):
     return node.redis("CONFIG", "GET", name)[1]
 
 
+def set_option(node, name, value, others):
+    """The other nodes may get the change after its reply, so this waits for them."""
+    assert node.redis("CONFIG", "SET", name, value) == "OK"
+    for other in others:
+        eventually(lambda: option(other, name) == value, f"{other.name} lacks the new {name}")
+
+
 def done(node, *arguments):
     """Repeats a command until the node takes it."""
 

@@ -19,7 +19,7 @@ import pytest
 
 from cluster.clusters import running
 from cluster.logs import fill, numbers
-from cluster.probes import await_minority, await_warning, done, gauge, is_down, make_key, option, refused
+from cluster.probes import await_minority, await_warning, done, gauge, is_down, make_key, option, refused, set_option
 from cluster.redis_collections import NAMES, Collections, sent_bytes
 from cluster.rounds import FAULTS, chosen_faults, disk_kind_for, strike_in_rounds
 from harness import until
@@ -301,7 +301,7 @@ def test_two_of_four_take_strong_writes_after_forget_with_force(nodes, spare):
 def test_config_set_needs_a_majority_and_reaches_a_node_that_was_away(nodes):
     rules = dict(zip(nodes, ["admin", "granted", "authenticated"]))
     parallel_map(lambda node: node.redis("CONFIG", "SET", "table-write", rules[node]), nodes * 3)
-    assert len({option(node, "table-write") for node in nodes}) == 1
+    eventually(lambda: len({option(node, "table-write") for node in nodes}) == 1, "the nodes keep different options")
     nodes[2].kill()
     assert nodes[0].redis("CONFIG", "SET", "table-write", "owner") == "OK"
     nodes[1].kill()
@@ -471,7 +471,7 @@ def test_a_minority_cannot_erase_a_queue_and_the_logs_tell_of_the_partition(node
 def test_with_minority_writes_each_side_counts_for_itself(nodes):
     need(has_network(), "network namespaces")
     alone, *others = nodes
-    assert others[0].redis("CONFIG", "SET", "minority-writes", "yes") == "OK"
+    set_option(others[0], "minority-writes", "yes", nodes)
     alone.cut(others)
     eventually(lambda: alone.alive_count() == 1, "they are not declared dead")
     alone.expect(200, "GET", "/ready")

@@ -15,7 +15,7 @@ from itertools import islice
 import pytest
 
 from cluster.clusters import members
-from cluster.probes import gauge, option, refused
+from cluster.probes import gauge, option, refused, set_option
 from harness.http1 import Connection, encode_request
 from harness.machine import engine
 from harness.members import ADMIN, LONG_TIMEOUT_S, Member, Redis, await_replication, eventually, log_in, parallel_map
@@ -120,7 +120,7 @@ def test_a_node_takes_over_the_options_and_config_set_changes_them_on_all(home):
             stream.send(encode_request("GET", "/old/subscribe/k"))
             head = stream.head()
             for change in ["table-read authenticated", "signup closed", "scripts everyone"]:
-                assert two.redis("CONFIG", "SET", *change.split()) == "OK"
+                set_option(two, *change.split(), [one])
             # The anonymous stream ends.
             assert list(islice(stream.lines(head), 20, 21)) == []
         for change, why in [
@@ -181,7 +181,7 @@ def test_config_set_turns_eviction_on_and_off_for_running_nodes(home):
         fill(small, "a")
         await_replication([large, small])
         assert (large.redis("DBSIZE") < 800, "memory limit reached" in large.log()) == (True, False)
-        assert large.redis("CONFIG", "SET", "eviction", "none") == "OK"
+        set_option(large, "eviction", "none", [small])
         assert refused(small, "SETRANGE", "long", 6_000_000, "x").split()[0] == "OOM"
         await_replication([large, small])
         # The node joined with lru, but a start with less memory must not evict any more.

@@ -15,7 +15,7 @@ from contextlib import closing, suppress
 import pytest
 
 from cluster.clusters import members
-from cluster.probes import await_minority, await_warning, done, gauge, is_down, option, refused
+from cluster.probes import await_minority, await_warning, done, gauge, is_down, option, refused, set_option
 from harness.http1 import Connection
 from harness.machine import engine, need
 from harness.members import (
@@ -183,7 +183,7 @@ def test_procedure_restore_all_nodes_from_one_backup(cluster):
 def test_procedure_go_back_to_one_node_and_grow_again(cluster):
     one, two, three = cluster
     data = Data([one, two, three])
-    assert one.redis("CONFIG", "SET", "table-write", "admin") == "OK"
+    set_option(one, "table-write", "admin", [three])
     parallel_map(Member.drain, [one, two])
     await_minority(three)
     eventually(lambda: "needs a majority" in refused(three, "CLUSTER", "FORGET", one.name), "a last copy would be lost")
@@ -382,6 +382,6 @@ def test_eviction_holds_for_the_whole_cluster(home):
         two.start(one).wait_ready()
         assert option(two, "eviction") == "lru"
         done(two, "CONFIG", "SET", "eviction", "none")
-        assert option(one, "eviction") == "none"
+        eventually(lambda: option(one, "eviction") == "none", "the other node lacks the option")
         two.drain()
         assert option(two.start().wait_ready(), "eviction") == "none"

@@ -123,14 +123,23 @@ def test_a_name_and_an_address_are_given_once(nodes):
     assert sorted(answer.status for answer in answers) == [201, 409, 409]
 
 
-def test_rights_hold_on_all_nodes_with_their_reply(nodes):
+def append_on_each(nodes, admin):
+    """A node that has applied an entry has all earlier guards."""
+    for node in nodes:
+        node.expect(201, "POST", "/rights/append/later", {"value": 1}, admin)
+
+
+def test_rights_hold_with_their_reply_and_on_other_nodes_before_any_later_entry(nodes):
     one, two, three = nodes
     admin, bob, eve = log_in(one, "admin", ADMIN), log_in(two, "bob"), log_in(three, "eve")
     key_path, key = make_key(one, bob)
+    append_on_each(nodes, admin)
     two.expect(200, "PUT", "/v1/kv/diary", b"private", headers=key)
     two.expect(201, "PUT", "/notes/key/bob", {"value": 1}, bob)
     await_replication(nodes)
     three.expect(200, "PUT", "/notes", {"read": "owner"}, admin)
+    three.expect(403, "GET", "/notes/key/bob", None, eve)
+    append_on_each(nodes, admin)
     for node in nodes:
         node.expect(403, "GET", "/notes/key/bob", None, eve)
         node.expect(401, "PUT", "/notes/key/bob", {"value": 2}, eve)
@@ -139,6 +148,7 @@ def test_rights_hold_on_all_nodes_with_their_reply(nodes):
         node.expect(404, "GET", "/v1/kv/diary", None, eve)
         node.expect(404, "GET", "/key/diary")
     _, key_of_eve = make_key(three, eve)
+    append_on_each(nodes, admin)
     one.expect(200, "GET", "/v1/kv", headers=key_of_eve)
     for revocation, credential in [
         ((204, "DELETE", key_path, None, bob), {"headers": key}),
@@ -146,6 +156,8 @@ def test_rights_hold_on_all_nodes_with_their_reply(nodes):
         ((200, "PATCH", "/admin/users/eve", {"is_active": False}, admin), {"headers": key_of_eve}),
     ]:
         three.expect(*revocation)
+        three.expect(401, "GET", "/v1/kv/diary", **credential)
+        append_on_each(nodes, admin)
         for node in nodes:
             node.expect(401, "GET", "/v1/kv/diary", **credential)
 
@@ -160,6 +172,7 @@ def test_a_refresh_token_works_once_on_all_nodes_together(nodes):
     for node in nodes * 2:
         logins.append(renew(200, node, logins[-1]))
     renew(401, nodes[1], logins[2])
+    append_on_each(nodes, log_in(nodes[0], "admin", ADMIN))
     for node in nodes:
         renew(401, node, logins[-1])
         node.expect(401, "GET", "/apikeys", None, logins[-1]["access_token"])

@@ -122,7 +122,7 @@ def alice_signs_out_of_one_browser_and_then_of_all(scene, nodes):
     for node in nodes:
         until(lambda: not is_accepted(node, laptop), "a node accepts the revoked token")
         assert [is_accepted(node, phone), is_accepted(node, again)] == [True, True]
-        assert hooks(node) == [("app:alice", "phone")]
+        until(lambda: hooks(node) == [("app:alice", "phone")], "the laptop keeps its hook", pause=0.05)
     ask(first, 201, "POST", "/inbox/append/alice", {"value": "hers"})
     assert entry_of(on_phone) == "hers"
     scene.receiver.wait("/phone", 1)
