@@ -305,6 +305,8 @@ def test_config_set_needs_a_majority_and_reaches_a_node_that_was_away(nodes):
     nodes[2].kill()
     assert nodes[0].redis("CONFIG", "SET", "table-write", "owner") == "OK"
     nodes[1].kill()
+    # Until the node notices, it proposes the change, and answers UNCONFIRMED.
+    await_minority(nodes[0])
     assert refused(nodes[0], "CONFIG", "SET", "table-write", "admin").split()[0] == "CLUSTERDOWN"
     parallel_map(Member.wait_ready, [node.start() for node in nodes[1:]])
     await_replication(nodes)
