@@ -214,7 +214,8 @@ def test_a_node_catches_up_although_no_engine_has_what_it_missed(home):
         for node in three:
             node.kill()
             shutil.rmtree(node.directory + "/engine")
-        parallel_map(lambda node: node.start().wait_ready(), [writer, late])
+        # The lost part of the strong log may have had guards. Only all nodes together can rebuild it.
+        parallel_map(lambda node: node.start().wait_ready(), three)
         eventually(lambda: late.redis("GET", "missed") == "1", "the write does not arrive")
 
 
