@@ -25,6 +25,26 @@ public struct Stamp: RawRepresentable, Comparable, Sendable, BitwiseCopyable {
     }
 }
 
+/// Which of two writes of a key wins. See docs/internals/decisions/0065.
+extension Stamp {
+    /// The origin of the writes that a majority has agreed on in an ordered table. No member has
+    /// this number: the strong log gives those writes their stamps, whoever drafts them.
+    @inlinable public static var agreedOrigin: UInt8 { .max }
+
+    @inlinable public var isAgreed: Bool { origin == Stamp.agreedOrigin }
+
+    /// Whether a member of a cluster has made the write by itself. A single node has the origin 0.
+    @inlinable public var isPlain: Bool { origin != 0 && !isAgreed }
+
+    /// The later write wins, except that a plain write never replaces an agreed one: its node had
+    /// not heard yet that the table is ordered.
+    @inlinable public func replaces(_ other: Stamp) -> Bool {
+        if isAgreed, other.isPlain { return true }
+        if isPlain, other.isAgreed { return false }
+        return self > other
+    }
+}
+
 /// A hybrid logical clock. It follows the time passed to it, never goes back, and gives each write
 /// of its shard a unique stamp.
 ///
