@@ -68,7 +68,7 @@ export function nodeTrouble() {
   return [silent.length > 1 ? `${count(silent.length, 'node')} are silent.` : `${node_id} ${since}.`,
     `${left} of ${pulse.nodes.length} nodes answer. ${left > silent.length
       ? 'They are a majority, so reads, writes and live updates still work.'
-      : 'That is not a majority, so writes to strong tables are refused.'}`]
+      : 'That is not a majority, so writes to ordered and strong tables are refused.'}`]
 }
 
 // The shared tables, for the admin; null if this address does not have the admin's API.

@@ -10,7 +10,7 @@ const rules = {
     'granted tokens': 'granted', 'the admin': 'admin' }],
   write: ['May write', { 'the owner': 'owner', 'signed-in users': 'authenticated', 'granted tokens': 'granted',
     'the admin': 'admin' }],
-  consistency: ['Consistency', { 'eventual': 'eventual', 'strong': 'strong' }],
+  consistency: ['Consistency', { 'eventual': 'eventual', 'ordered': 'ordered', 'strong': 'strong' }],
 }
 
 export function show(container, { signal }) {
@@ -65,7 +65,8 @@ function tableRules(signal) {
   }
   search.hidden = true
   every(5000, signal, load)
-  return section('Table rules', search, list, retention, saved)
+  const note = h('p.dim', 'A table’s first log makes it ordered: in a cluster, its writes then need a majority. It never becomes eventual again.')
+  return section('Table rules', search, list, note, retention, saved)
 }
 
 // It is not a <form>, because Enter must not delete entries. `done` gets a sentence about the outcome.
