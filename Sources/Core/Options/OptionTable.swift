@@ -100,7 +100,8 @@ extension Option {
             "eviction", .node, .choice { $0.eviction = $1 }, default: .value("none"),
             brief: "Whether to evict records at the memory limit.",
             doc: "What happens at --max-memory. none: writes get 507 or -OOM, and reads still "
-                + "work. lru: the least recently used records are evicted."
+                + "work. lru: the least recently used records are evicted, except those of strong "
+                + "tables, and of a cluster's ordered tables."
                 + sharedNote),
         Option(
             "max-value", .node, .byteSize(1...(512 << 20)) { $0.valueBytesMax = $1 },
@@ -239,12 +240,14 @@ extension Option {
             doc: "The heartbeat interval between nodes. A longer one delays a failover."),
         Option(
             "consistency", .cluster, .choice { $0.consistency = $1 }, default: .value("eventual"),
-            doc: "The consistency of private spaces, and of tables that do not set their own."),
+            doc: "The consistency of private spaces, and of tables that do not set their own. "
+                + "A log makes an eventual table ordered, except Redis' databases."),
         Option(
             "minority-writes", .cluster, .toggle { $0.minorityWrites = $1 }, default: .none,
             doc: "Accept read-modify-writes, such as INCR and LPOP, without a majority. They can "
                 + "overwrite what the majority wrote in the meantime. A node that is cut off "
-                + "keeps its listeners." + sharedNote),
+                + "keeps its listeners. Ordered and strong tables still need a majority."
+                + sharedNote),
         Option(
             "replicas", .cluster, .replicas { $0.replicas = $1 }, default: .value("auto"),
             doc: "The number of replicas of each record in a spread table. auto is more than half "

@@ -78,7 +78,9 @@ extension Paths {
                     .withOffset(200, "It exists with the same settings."), .badRequest, .noToken,
                     .error(404, "There is no such source."),
                     .error(
-                        409, "The key holds another type of value, or a log with other settings."),
+                        409,
+                        "The key holds another type of value, or a log with other settings. Or the table [refuses its first log](logs.md#ordered-tables)."
+                    ),
                     .tooLong, .full,
                 ], sample: .ofLog("PUT", "[]")),
             Operation(

@@ -45,7 +45,7 @@ extension Paths {
                 text: """
                     Adds an entry to a [log](logs.md), and creates the log if there is none. Every subscriber \
                     gets every entry, in order. A limit or a `ttl` that is left out stays as it is, and 0 \
-                    removes a limit.
+                    removes a limit. A table's first log makes it [ordered](logs.md#ordered-tables).
                     """,
                 access: .owner, parameters: [.table, .key, .ifMatch] + Parameter.ofAppend,
                 body: Body(text: "Any JSON as `value`.", schema: Schemas.reference("Value")),
@@ -57,7 +57,7 @@ extension Paths {
                     ), .badRequest, .noToken, .notFound,
                     .error(
                         409,
-                        "The key holds no log, a closed log, or a log that is not JSON. Or the `Idempotency-Key` had another value."
+                        "The key holds no log, a closed log, or a log that is not JSON. Or the `Idempotency-Key` had another value. Or the table [refuses its first log](logs.md#ordered-tables)."
                     ),
                     .changed, .tooLong, .notJSON, .full,
                 ],

@@ -377,12 +377,16 @@ extension Paths {
                 sample: Sample(
                     "/flights",
                     reply:
-                        #"{"table":"flights","read":"public","write":"owner","consistency":"eventual","spread":true,"logs":"strong"}"#
+                        #"{"table":"flights","read":"public","write":"owner","consistency":"eventual","spread":true}"#
                 )),
             Operation(
                 method: "PUT", name: "putTable", title: "Set a table's rules",
-                text:
-                    "They apply at once, also to open connections. `keep` and `keep_for` [trim all logs](logs.md#limit-all-logs-of-a-table) of the table.",
+                text: """
+                    They apply at once, also to open connections. `keep` and `keep_for` \
+                    [trim all logs](logs.md#limit-all-logs-of-a-table) of the table. \
+                    An [ordered table](logs.md#ordered-tables) never becomes eventual again, and \
+                    `"consistency":"eventual"` keeps logs out of a table.
+                    """,
                 access: .admin, parameters: [.table],
                 body: Body(
                     text: "A rule that is left out stays as it is.",
@@ -390,12 +394,13 @@ extension Paths {
                 replies: [
                     Reply(status: 200, text: "The rules.", schema: Schemas.reference("Table")),
                     .badRequest, .error(401, "No token, or one that has expired."), .notAdmin,
+                    .error(409, "The table can't change to this `consistency` or `spread`."),
                     .full,
                 ],
                 sample: Sample(
                     "/notes", body: #"{"read":"owner"}"#,
                     reply:
-                        #"{"table":"notes","read":"owner","write":"owner","consistency":"eventual","spread":true,"logs":"strong"}"#
+                        #"{"table":"notes","read":"owner","write":"owner","consistency":"eventual","spread":true}"#
                 )),
         ])
 }

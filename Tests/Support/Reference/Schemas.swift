@@ -61,11 +61,11 @@ enum Schemas {
         ),
         (
             "Table",
-            #"{"type":"object","required":["table","read","write","consistency","spread","logs"],"properties":{"table":{"type":"string"},"read":{"type":"string"},"write":{"type":"string"},"consistency":{"type":"string"},"spread":{"type":"boolean"},"logs":{"enum":["eventual","strong"]},"keep":{"type":"integer"},"keep_for":{"type":"string"}}}"#
+            #"{"type":"object","required":["table","read","write","consistency","spread"],"properties":{"table":{"type":"string"},"read":{"type":"string"},"write":{"type":"string"},"consistency":{"enum":["eventual","ordered","strong"]},"spread":{"type":"boolean"},"keep":{"type":"integer"},"keep_for":{"type":"string"}}}"#
         ),
         (
             "TableRules",
-            #"{"type":"object","properties":{"read":{"enum":["public","authenticated","owner","granted","admin"]},"write":{"enum":["owner","authenticated","granted","admin"]},"consistency":{"enum":["eventual","strong"]},"spread":{"type":"boolean"},"logs":{"enum":["eventual","strong"]},"keep":{"type":"integer","minimum":0,"maximum":999999999999999},"keep_for":{"type":"string","pattern":"^(0|[1-9][0-9]{0,3}(d|h|m|s|ms))$"},"table":{}},"additionalProperties":false}"#
+            #"{"type":"object","properties":{"read":{"enum":["public","authenticated","owner","granted","admin"]},"write":{"enum":["owner","authenticated","granted","admin"]},"consistency":{"enum":["eventual","ordered","strong"]},"spread":{"type":"boolean"},"keep":{"type":"integer","minimum":0,"maximum":999999999999999},"keep_for":{"type":"string","pattern":"^(0|[1-9][0-9]{0,3}(d|h|m|s|ms))$"},"table":{}},"additionalProperties":false}"#
         ),
         (
             "Secret",
