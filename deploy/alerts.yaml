@@ -110,7 +110,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has no majority. It refuses read-modify-writes, strong tables, and account changes."
+          summary: "{{ $labels.instance }} has no majority. It refuses read-modify-writes, writes to ordered and strong tables, and account changes."
       - alert: NeedletailEngineAway
         expr: needletail_cluster_engine_connected == 0
         for: 30s
