@@ -5,13 +5,14 @@ It judges only what is certain: overlapping requests may have taken effect in an
 """
 
 from bisect import bisect
-from collections import Counter, defaultdict
+from collections import Counter
 from dataclasses import dataclass
 
 from history.keys import keys_of
 from history.linearizable import NEVER, unexplained
-from history.records import ADMIN_USER, ANONYMOUS, OPTIONS, Append, View, table_of
+from history.records import A_LOG, A_VALUE, ADMIN_USER, ANONYMOUS, OPTIONS, Append, View
 from history.settings import Settings
+from history.tables import tables_of
 
 PROMISES = {
     "breakdown": "no node may crash, the cluster must heal, and its status must be true",
@@ -19,10 +20,12 @@ PROMISES = {
     "leak": "nobody may get an entry that was appended after the change that excludes them",
     "trespass": "nobody may append after the change that excludes them",
     "rule": "an acknowledged rule must hold",
+    "consistency": "only an ordered table may get a log, it must never go back, and a refusal must have its reason",
     "repetition": "an entry must come only once",
     "order": "entries must keep their order and their offsets",
     "gap": "a reader must miss no entry without being told",
     "overwrite": "an acknowledged deletion or PUT must hold until a later one",
+    "connection": "a request must find what the earlier writes of its connection have left",
     "phantom": "a key may hold only what was sent to it and not refused",
     "linearizability": "each key of a strong table must be linearizable",
     "divergence": "the replicas must end equal",
@@ -31,8 +34,10 @@ PROMISES = {
 READERS = {"public": {ANONYMOUS, "account", "granted"}, "authenticated": {"account", "granted"}, "granted": {"granted"}}
 WRITERS = {"owner": {"granted"}, "authenticated": {"granted"}, "granted": {"granted"}}
 #: A node may choose their value, as long as nobody has set them.
-CHOSEN_RULES = ["spread", "logs"]
-RULES_OF_LOGS = ["keep", "keep_for", "logs", "consistency"]
+CHOSEN_RULES = ["spread"]
+RULES_OF_LOGS = ["keep", "keep_for", "consistency"]
+#: No node loses a write in these, so even a plain one must stay.
+GENTLE_FAULTS = {"partition", "half-cut", "freeze", "stall", "busy", "restart", "backlog"}
 
 
 @dataclass
@@ -88,15 +93,16 @@ class Checker:
         self.history, self.settings = history, Settings(history)
         self.keys = keys_of(history, self.settings)
         self.appends = [one for one in history.effects if isinstance(one, Append) and not one.is_deferred]
-        self.appends_by_node_and_table = defaultdict(list)
-        for append in self.appends:
-            self.appends_by_node_and_table[append.call.node, table_of(append.topic)].append(append.call)
+        self.tables = tables_of(history, self.settings, self.keys)
+        self.keeps_plain_writes = all(strike.kind in GENTLE_FAULTS for strike in history.strikes)
 
     def violations(self):
         if self.history.breakdown:
             yield Violation("breakdown", "the cluster", self.history.breakdown)
         for key in self.keys.values():
             yield from self.check_key(key)
+        for table in self.tables.values():
+            yield from (Violation("consistency", table.name, *one) for one in table.contradictions())
         yield from self.check_writers()
         yield from self.check_registers()
         for copy in self.history.copies:
@@ -113,6 +119,7 @@ class Checker:
             return
         yield from self.check_offsets(key)
         yield from self.check_losses(key, copies)
+        yield from self.check_reads(key)
         for copy, view in zip(copies, stored):
             yield from self.check_order(key, view)
             yield from self.check_removals(key, copy)
@@ -241,14 +248,8 @@ class Checker:
         """A plain write in a cluster may lose against an older one, or be lost. One to an ordered table may not."""
         if not call.is_acknowledged or key.is_eventual:
             return False
-        return self.history.size == 1 or self.knows_a_log(call, key.table)
-
-    def knows_a_log(self, call, table):
-        """Whether the call's node has acknowledged an append to the table, and can't have forgotten that."""
-        strikes = [one for one in self.history.strikes if call.node in one.forgetful and one.began < call.ended]
-        since = max((strike.ended for strike in strikes), default=-NEVER)
-        appends = self.appends_by_node_and_table[call.node, table]
-        return any(since < append.began and append.done_at < call.began for append in appends)
+        says_so = call.is_agreed and call.began > self.history.grown_at
+        return self.history.size == 1 or says_so or self.tables[key.table].is_known_as_ordered(call)
 
     def binding_writes(self, key):
         is_alone = self.history.size == 1
@@ -279,8 +280,8 @@ class Checker:
             yield Violation("phantom", key.topic, text, list(filter(None, [key.refused_calls.get(number)])))
             return
         lasting = binding = self.binding_writes(key)
-        if not self.history.strikes and not key.entries:
-            # Without a fault, a plain PUT stays too, unless a later write or a log wins against it.
+        if self.keeps_plain_writes and not key.entries:
+            # A plain PUT stays too, unless a later write or a log wins against it.
             lasting = [write for write in key.writes if write.call.is_acknowledged]
         if number is None and (key.may_expire(copy.at) or all(write.number is None for write in lasting)):
             return
@@ -290,13 +291,32 @@ class Checker:
 
     def successor(self, key, write, binding):
         """A write that has certainly replaced this one."""
-        for later in binding:
-            if write.call.precedes(later.call):
-                return later
-        for later in [] if self.history.strikes else key.writes:
+        is_outranked = write in key.plain_writes and not self.tables[key.table].may_be_strong
+        for other in binding:
+            # A deletion that finds nothing leaves no tombstone, and a plain write may still be on its way.
+            if other is write or other.has_missed and write not in binding:
+                continue
+            if write.call.precedes(other.call) or is_outranked and not other.has_missed:
+                return other
+        for later in key.writes if self.keeps_plain_writes else []:
             if later.call.is_acknowledged and not later.may_skip and write.call.precedes_on_connection(later.call):
                 return later
         return None
+
+    def check_reads(self, key):
+        """It judges only the keys that one connection has for itself."""
+        changes = sorted([*key.writes, *key.appends], key=lambda one: one.call.position)
+        if not key.reads or key.is_eventual or len({one.call.connection for one in [*changes, *key.reads]}) > 1:
+            return
+        for read in key.reads:
+            earlier = [one for one in changes if one.call.position < read.call.position]
+            if not all(one.call.is_acknowledged for one in earlier):
+                continue
+            left = (A_LOG if isinstance(earlier[-1], Append) else earlier[-1].number) if earlier else None
+            if read.found != left and not (read.found == A_VALUE and isinstance(left, int)):
+                text = f"a request has found {read.found or 'nothing'} in place of {left or 'nothing'}"
+                yield Violation("connection", key.topic, text, [*(one.call for one in changes), read.call])
+                return
 
     def check_registers(self):
         for topic, operations in self.history.registers.items():
@@ -345,23 +365,15 @@ class Checker:
     def check_settings(self, copy):
         for (subject, name), value in copy.settings.items():
             possible = self.settings.possible(subject, name, copy.began, copy.at)
-            if not self.is_allowed(value, possible, subject, name):
+            if not self.is_allowed(value, possible, subject, name, copy):
                 text = f"{copy.stage}, {copy.node} has {name} {value}, and the last changes don't allow that"
                 yield Violation("rule", subject, text, self.last_changes(subject, name))
 
-    def is_allowed(self, value, possible, subject, name):
-        consistencies = self.settings.periods(subject, "consistency")
-        may_be_strong = any(period.value == "strong" for period in consistencies)
+    def is_allowed(self, value, possible, subject, name, copy):
         if name == "consistency":
-            # A table becomes ordered with its first log, and never goes back. A strong table stays strong.
-            was_ordered = any(period.value == "ordered" and period.call.is_acknowledged for period in consistencies)
-            if value == "eventual":
-                return bool(possible & {"eventual", None}) and (may_be_strong or not was_ordered)
-            if value == "ordered":
-                return possible != {"strong"} or was_ordered
-            return "strong" in possible or "ordered" in possible and may_be_strong
+            return self.tables[subject].may_show(value, possible, copy.began)
         # This option guards nothing, so a fault may lose its change.
-        if name == "minority-writes" and self.history.strikes or name == "logs" and may_be_strong:
+        if name == "minority-writes" and self.history.strikes:
             return True
         return value in possible or name in CHOSEN_RULES and None in possible
 

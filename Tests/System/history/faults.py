@@ -9,6 +9,7 @@ from harness import file_damage
 from harness.http1 import Connection
 from harness.members import LONG_TIMEOUT_S
 from harness.resp import Refusal
+from history.linearizable import NEVER
 from history.machines import Machine, Network, has_whole_copies
 from history.plan import SPREAD_SIZE
 from history.records import Isolation
@@ -45,6 +46,8 @@ class Cluster:
                 machine.hold()
 
     def start(self, count):
+        if count < len(self.nodes):
+            self.run.history.grown_at = NEVER
         for node in self.nodes[:count]:
             self.join(node)
             self.run.wait(lambda: is_ready(node), f"{node.name} does not become ready")
@@ -75,6 +78,7 @@ class Cluster:
             yield
         if self.is_growing:
             self.await_whole()
+            self.run.history.grown_at = self.run.now()
 
     def strike(self, fault):
         victim, *others = [self.nodes[index] for index in fault.order]

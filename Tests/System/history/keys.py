@@ -5,7 +5,18 @@ from collections import defaultdict
 from functools import cached_property
 
 from history.linearizable import NEVER
-from history.records import Append, Change, EntryDeletion, Expiry, Outcome, Trim, Write, is_redis_database, table_of
+from history.records import (
+    Append,
+    Change,
+    EntryDeletion,
+    Expiry,
+    Outcome,
+    Read,
+    Trim,
+    Write,
+    is_redis_database,
+    table_of,
+)
 
 #: A node's clock may be this far from the clients' clock, because it follows the stamps of the other nodes.
 CLOCK_SLACK_S = 1
@@ -37,10 +48,11 @@ class Key:
             if not effect.call.is_refused:
                 by_kind[type(effect)].append(effect)
         self.writes, self.trims, self.expiries = by_kind[Write], by_kind[Trim], by_kind[Expiry]
-        self.entry_deletions = by_kind[EntryDeletion]
+        self.appends, self.entry_deletions = by_kind[Append], by_kind[EntryDeletion]
+        self.reads = [one for one in effects if isinstance(one, Read)]
         self._deleted_numbers = {one.number for one in self.entry_deletions}
         shown = [*(view.seen for view in views), *(copy.log(topic) for copy in history.copies)]
-        self.entries = entries_by_number(by_kind[Append], shown)
+        self.entries = entries_by_number(self.appends, shown)
         self._by_start = sorted(self.entries.values(), key=lambda entry: entry.began)
 
         first_began = min((effect.call.began for effect in effects), default=0)
@@ -49,8 +61,10 @@ class Key:
         self.is_eventual = history.size > 1 and is_redis_database(self.table) and not is_strong
         #: A fault may cost it its newest writes.
         self.is_promised = not self.is_eventual or not history.strikes
-        # A write that no majority has seen must not replace what a majority has agreed.
-        self._replacing = [one.call for one in self.writes if not was_isolated(one.call, history.isolations)]
+        #: The writes that no majority has seen. They must not replace what a majority has agreed.
+        self.plain_writes = [one for one in self.writes if not self.is_eventual and is_plain(one.call, history)]
+        harmless = [*self.plain_writes, *(one for one in self.writes if one.has_missed and not self.is_eventual)]
+        self._replacing = [one.call for one in self.writes if one not in harmless]
 
     def entries_between(self, since, until):
         """Those that were certainly appended between these times, and that nobody has asked to delete."""
@@ -122,6 +136,11 @@ class Key:
 
 def is_refused_value(effect):
     return isinstance(effect, Append | Write) and effect.call.is_refused
+
+
+def is_plain(call, history):
+    says_so = call.is_agreed is False and history.size > 1 and call.began > history.grown_at
+    return says_so or was_isolated(call, history.isolations)
 
 
 def was_isolated(call, isolations):

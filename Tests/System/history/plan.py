@@ -8,7 +8,7 @@ import random
 from dataclasses import dataclass, field, replace
 
 from history.records import ADMIN_USER, ANONYMOUS, OPTIONS, table_of
-from history.schedule import FAULTS, SCARCITY, Schedule
+from history.schedule import FAULTS, LAG_AND_DAMAGE, RESHAPINGS, SCARCITY, Schedule
 
 #: Of each kind of operation, the share of the seeds that turn it on. Appends over HTTP are always on.
 OPERATIONS = {
@@ -21,7 +21,7 @@ OPERATIONS = {
     "outbox": 0.15,
     "batch": 0.4,
     "retry": 0.4,
-    "pipeline": 0.5,
+    "pipeline": 0.8,
     "large-value": 0.3,
     "strong-header": 0.4,
     "user-append": 0.4,
@@ -39,7 +39,7 @@ OPERATIONS = {
     "write-rule": 0.4,
     "keep-rule": 0.5,
     "keep-for-rule": 0.4,
-    "logs-rule": 0.3,
+    "ordered-rule": 0.5,
     "consistency-rule": 0.2,
     "spread-rule": 0.2,
     "table-options": 0.25,
@@ -55,7 +55,7 @@ OPERATIONS = {
     "redis-database": 0.3,
     "plain-value": 0.4,
     "strong-key": 0.4,
-    "first-log": 0.5,
+    "first-log": 0.9,
 }
 ROUNDS = ["round1", "round2", "round3"]
 #: Without it, a cluster of two nodes gets a third.
@@ -72,7 +72,6 @@ RULES = {
     "write-rule": ("write", ["owner", "authenticated", "granted", "granted", "admin"]),
     "keep-rule": ("keep", [3, 20, 0]),
     "keep-for-rule": ("keep_for", [2, 2, 86400, 0]),
-    "logs-rule": ("logs", ["eventual", "strong"]),
     "consistency-rule": ("consistency", ["eventual", "strong", "strong", "ordered"]),
     "spread-rule": ("spread", [False, True]),
 }
@@ -90,6 +89,21 @@ SIGN_OUTS = {
     "login": ["logout", "password", "disable", "delete-account"],
     "api-key": ["delete-api-key"],
 }
+#: The keys of a table that becomes ordered in a fault: whether each begins with a value, and what the majority does to it.
+#: No name begins with another, because of the deletion by prefix.
+LATE_KEYS = {
+    "idle-log": (False, ["append", "append"]),
+    "busy-log": (False, ["append"]),
+    "deleted-log": (False, ["append", "delete"]),
+    "replaced": (True, ["delete", "append", "append"]),
+    "value": (True, ["put"]),
+    "tombstone": (True, ["delete"]),
+    "untouched": (False, []),
+}
+#: What the victim of that fault gets for such a key.
+STALE_WRITES = [["put"], ["put"], ["put", "put"], ["put", "delete"], ["delete"]]
+PIPELINE_PROTOCOLS = ["http", "websocket", "redis"]
+PIPELINES_PER_ROUND = 12
 SENDS_PER_CLIENT = 100
 IDLE_LOGS = 6
 #: No run lasts that long.
@@ -120,6 +134,8 @@ class Send:
     user: str = ADMIN_USER
     #: It is repeated on the next nodes while its outcome is unknown.
     is_retried: bool = False
+    #: It waits for its node, if that is stopped or still loading.
+    awaits_node: bool = False
 
 
 @dataclass
@@ -160,6 +176,10 @@ class Round:
 
     def sends(self):
         return [send for some in [self.setup, *self.clients, *(one.sends for one in self.volleys)] for send in some]
+
+    def tables_of(self, user):
+        topics = [topic for send in self.sends() if send.user == user for topic in send.steps[0].subjects]
+        return sorted(set(map(table_of, [*self.topics, *topics])))
 
     def without(self, names):
         def kept(parts):
@@ -244,6 +264,8 @@ class Author:
         self.add_clients()
         self.add_idle_logs()
         self.add_first_logs()
+        self.add_ordered_rules()
+        self.add_pipelines()
         self.round.volleys = [Volley(at_s, sends) for at_s, sends in sorted(self.volleys.items())]
         return self.round
 
@@ -258,6 +280,12 @@ class Author:
     def order(self, first=None):
         order = self.dice.sample(range(self.size), self.size)
         return sorted(order, key=lambda index: index != first)
+
+    def order_around(self, victim):
+        return sorted(self.order(), key=lambda index: index == victim)
+
+    def between(self, since, until):
+        return round(self.dice.uniform(since, until), 2)
 
     def moment(self):
         """A time and the nodes to try. Most often it is during a fault, and the victim misses the request."""
@@ -282,10 +310,10 @@ class Author:
         at_s, order = moment
         self.volleys.setdefault(at_s, []).append(Send(kinds, order, steps, **more))
 
-    def values(self, choices, counts=CHANGE_COUNTS):
+    def values(self, choices):
         """A first value, and then one for each change. Each differs from the one before it."""
         values = [choices[-1] if self.dice.random() < 0.75 else self.dice.choice(choices)]
-        for _ in range(self.dice.choice(counts)):
+        for _ in range(self.dice.choice(CHANGE_COUNTS)):
             values.append(self.dice.choice([value for value in choices if value != values[-1]]))
         return values[::-1]
 
@@ -310,8 +338,7 @@ class Author:
                 name, choices = RULES[kind]
                 if self.dice.random() < 0.2 or follows_options and name in ["read", "write"]:
                     continue
-                # No value of `logs` excuses a loss or a leak, so storms cost it nothing.
-                first, *later = self.values(choices, [1, STORM_CHANGES] if name == "logs" else CHANGE_COUNTS)
+                first, *later = self.values(choices)
                 kinds = self.kinds_for(table, kind)
                 self.set_up(kinds, Step("rule", [table], {name: first}))
                 for moment, value in zip(self.moments(len(later), table), later):
@@ -412,6 +439,107 @@ class Author:
         for index in range(self.size):
             self.round.readers.append(Reader(kinds, self.dice.choice(ways), user, [index], topics))
 
+    # Tables that become ordered
+
+    def add_first_logs(self):
+        """In each fault a table of values gets its first log, while the victim still takes plain writes to its keys."""
+        if "first-log" not in self.kinds:
+            return
+        absences = [
+            (fault.order[fault.kind == LAG_AND_DAMAGE], fault.delay_s, fault.delay_s + fault.seconds)
+            for fault in self.round.faults
+            if fault.kind not in RESHAPINGS
+        ]
+        # Without a fault, a node is behind for milliseconds.
+        began = self.moment()[0]
+        for number, absence in enumerate([*absences, (self.order()[0], began, began + 0.03)]):
+            self.add_late_table(f"{self.round.name}-late{number}", *absence)
+
+    def add_late_table(self, table, victim, since, until):
+        ordered_at = self.between(since + min(0.3, (until - since) / 3), (since + until) / 2)
+        opening, kinds = Step("append", [f"{table}/first"]), ["first-log"]
+        if self.chance("ordered-rule", 0.4):
+            opening, kinds = Step("rule", [table], {"consistency": "ordered"}), ["first-log", "ordered-rule"]
+        for key, (has_value, actions) in LATE_KEYS.items():
+            topic = f"{table}/{key}"
+            if has_value:
+                self.set_up(["first-log"], Step("put", [topic]))
+            if actions:
+                # Behind the opening on its connection, a write must be agreed.
+                steps = [opening, *(Step(action, [topic]) for action in actions)]
+                self.send_pipeline((ordered_at, self.order_around(victim)), kinds, steps)
+            # Only a write that is later than the agreed ones would win by its time.
+            at_s = self.dice.choice([self.between(since, until), *[self.between(max(since, until - 0.4), until)] * 2])
+            self.add_stale_write(topic, (at_s, [victim]))
+        for _ in range(6):
+            moment = self.between(ordered_at, until + 1), self.order()
+            self.send_at(moment, ["first-log"], [Step("append", [f"{table}/busy-log"])])
+        if self.writers:
+            self.add_first_logs_of_user(table, ordered_at)
+
+    def add_stale_write(self, topic, moment):
+        actions = self.dice.choice(STALE_WRITES)
+        if self.dice.random() < 0.15:
+            actions = [*actions[:-1], {"put": "store", "delete": "delete-prefix"}[actions[-1]]]
+        # Only a reply over HTTP tells whether the write was plain.
+        protocol = self.dice.choice(["http", None])
+        steps = [Step(action, [topic]) for action in actions]
+        self.send_pipeline(moment, ["first-log"], steps, protocol, awaits_node=True)
+
+    def add_first_logs_of_user(self, table, ordered_at):
+        """They are refused until the admin has ordered the table."""
+        order, kinds = self.order(), ["first-log", "user-append"]
+        self.round.setup.append(Send(kinds, order, [Step("put", [f"{table}/kept"])]))
+        for at_s in [self.between(0, ordered_at), ordered_at, ordered_at + 1]:
+            self.send_at((at_s, order), kinds, [Step("append", [f"{table}/of-user"])], user=self.writers[-1])
+
+    def add_ordered_rules(self):
+        """The admin orders tables, and tries to go back. In a new table, `eventual` races with the first log."""
+        if "ordered-rule" not in self.kinds:
+            return
+
+        def send_rule(moment, table, value):
+            self.send_at(moment, self.kinds_for(table, "ordered-rule"), [Step("rule", [table], {"consistency": value})])
+
+        for table in [*self.tables, f"{self.round.name}-late0"]:
+            for moment in self.moments(2):
+                send_rule(moment, table, self.dice.choice(["ordered", "eventual", "eventual"]))
+        table, (began, _) = f"{self.round.name}-contested", self.moment()
+        for delay_s, value in [(self.dice.choice([-0.3, 0, 0]), "eventual"), (0.6, "ordered"), (0.9, "eventual")]:
+            send_rule((began + delay_s, self.order()), table, value)
+        for delay_s in [0, 0, 0.3, 0.6, 0.9]:
+            self.send_at((began + delay_s, self.order()), ["ordered-rule"], [Step("append", [f"{table}/k"])])
+
+    # The order of a connection
+
+    def add_pipelines(self):
+        """Each has a key of its own, so its replies and the key's end are certain. Half of them meet a new table."""
+        if "pipeline" not in self.kinds:
+            return
+        ordered = f"{self.round.name}-piped"
+        self.set_up(["pipeline"], Step("append", [f"{ordered}/first"]))
+        for number in range(PIPELINES_PER_ROUND):
+            table, moment = f"{self.round.name}-new{number}" if number % 2 else ordered, self.moment()
+            steps = self.pipeline_of(f"{table}/k{number}")
+            is_large = any(step.padding > 2000 for step in steps)
+            self.send_pipeline(moment, ["pipeline", *["large-value"] * is_large], steps)
+            if table != ordered and self.dice.random() < 0.4:
+                self.send_at((moment[0], self.order()), ["pipeline"], [Step("append", [f"{table}/first"])])
+
+    def pipeline_of(self, topic):
+        steps, action = [], None
+        for _ in range(self.dice.choice([2, 3, 5, 8])):
+            # Nobody can append to a key that holds a value.
+            action = self.dice.choice(["put", "delete", *["delete" if action == "put" else "append"] * 2])
+            steps.append(Step(action, [topic], padding=self.padding(0.2)))
+            steps += [Step("get", [topic])] * (self.dice.random() < 0.3)
+        return steps
+
+    def send_pipeline(self, moment, kinds, steps, protocol=None, **more):
+        is_common = all(step.action in ["append", "put", "delete", "get"] for step in steps)
+        protocol = protocol or (self.dice.choice(PIPELINE_PROTOCOLS) if is_common else "http")
+        self.send_at(moment, [*kinds, *[protocol] * (protocol != "http")], steps, protocol=protocol, **more)
+
     # The steady load
 
     def add_clients(self):
@@ -434,21 +562,6 @@ class Author:
             self.set_up(self.some("ttl"), step)
             if self.dice.random() < 0.5:
                 self.send_at((round(self.dice.uniform(0, 1.5), 2), self.order()), self.some("ttl"), [step])
-
-    def add_first_logs(self):
-        """A table of plain values gets its first log late, while other nodes still write to its keys."""
-        if "first-log" not in self.kinds:
-            return
-        table, (began, _) = f"{self.round.name}-late", self.moment()
-        self.set_up(["first-log"], Step("put", [f"{table}/value"]))
-        victims = [fault.order[0] for fault in self.round.faults] or [None]
-        for topic in [f"{table}/k{number}" for number in range(3)]:
-            for _ in range(4):
-                moment = round(began + self.dice.uniform(0, 1), 2), self.order()
-                self.send_at(moment, ["first-log"], [Step("append", [topic])])
-            for kind in self.some("put", "delete"):
-                moment = round(began + self.dice.uniform(-0.3, 0.7), 2), self.order(self.dice.choice(victims))
-                self.send_at(moment, ["first-log", kind], [Step(kind, [topic])])
 
     def padding(self, share_of_large=0.05):
         return 60_000 if self.chance("large-value", share_of_large) else self.dice.choice([0, 0, 200, 2000])
@@ -489,7 +602,9 @@ class Author:
         if step.action in ["append", "batch"] and send.protocol in ["http", "websocket"] and self.chance("ttl", 0.3):
             step.settings = {"ttl": LONG_TTL_S}
             send.kinds.append("ttl")
-        if send.protocol == "http" and way != "producer" and self.chance("strong-header", 0.5):
+        # In a cluster, an eventual stream of a Redis database refuses the header.
+        share = 0.1 if "redis-database" in send.kinds else 0.5
+        if send.protocol == "http" and way != "producer" and self.chance("strong-header", share):
             step.is_strong = True
             send.kinds.append("strong-header")
         if way == "multi":

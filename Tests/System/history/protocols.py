@@ -1,6 +1,7 @@
 """How each step of a plan goes over each protocol, and what its reply means."""
 
 import json
+import re
 from dataclasses import dataclass
 from urllib.parse import urlencode
 
@@ -10,7 +11,7 @@ from harness.members import ADMIN
 from harness.postgres import Session
 from harness.subscribers import Socket
 from harness.websocket import frame
-from history.records import Outcome, is_redis_database, table_of
+from history.records import A_LOG, A_VALUE, Outcome, is_redis_database, table_of
 
 #: The route of each action over HTTP, as openapi.json names it.
 ROUTES = {
@@ -41,8 +42,10 @@ ROUTES = {
 OWN_SIGN_OUTS = ["logout", "password", "delete-api-key"]
 USER_SECRET = "a secret of a user"
 #: Any other error of Redis' protocol leaves the outcome open.
-REDIS_REFUSALS = ("ERR", "WRONGTYPE", "NOPERM", "OOM", "LOADING", "CLUSTERDOWN", "EXECABORT")
-NOTHING_CHANGED = "nothing was changed"
+REDIS_REFUSALS = ("ERR", "WRONGTYPE", "NOPERM", "OOM", "LOADING", "CLUSTERDOWN", "EXECABORT", "TRYAGAIN")
+NOTHING_CHANGED, LOADING = "nothing was changed", "still loading"
+#: In JSON, the quotes have backslashes.
+NAMES_CONSISTENCY = re.compile(r'consistency\\?":\\?"(eventual|ordered)')
 
 
 @dataclass
@@ -98,14 +101,26 @@ class Answer:
     offset: str = None
     #: What Redis' protocol has replied, or would have.
     result: object = None
+    #: As in Call, Append and Write.
+    is_agreed: bool = None
+    is_against_rule: bool = False
+    has_missed: bool = False
 
 
 def by_status(status, error, action):
     """A deletion that finds nothing says that the key is gone."""
     if status < 300 or status == 404 and action in ["delete", "get"]:
-        return Answer(Outcome.ACKNOWLEDGED, str(status))
-    is_refused = status < 500 or status == 507 or NOTHING_CHANGED in error
-    return Answer(Outcome.REFUSED if is_refused else Outcome.UNKNOWN, f"{status} {error[:100]}")
+        return Answer(Outcome.ACKNOWLEDGED, str(status), has_missed=status == 404)
+    is_refused = status < 500 or status == 507 or NOTHING_CHANGED in error or LOADING in error
+    answer = Answer(Outcome.REFUSED if is_refused else Outcome.UNKNOWN, f"{status} {error[:100]}")
+    answer.is_against_rule = status == 409 and bool(NAMES_CONSISTENCY.search(error))
+    if status == 409 and action == "append" and not answer.is_against_rule:
+        answer.result = A_VALUE
+    return answer
+
+
+def result_of(record):
+    return A_LOG if record.get("type") == "log" else str(record["value"])
 
 
 class HTTPClient:
@@ -204,9 +219,13 @@ class HTTPClient:
         elif action == "stream-append" or action == "produce" and reply.status == 200:
             answer.offset = reply.headers["stream-next-offset"]
         elif action == "get" and reply.status == 200:
-            answer.result = str(reply.json["value"])
+            answer.result = result_of(reply.json)
         elif action == "put":
             answer.result = "OK"
+        if action in ["put", "delete"] and (token := int(reply.headers.get("x-needletail-token", 0))):
+            # The token is a stamp. It ends with the number of the member, or with 0 if it is the strong log's.
+            answer.is_agreed = token & 0xFF == 0
+            answer.text += " (agreed)" if answer.is_agreed else " (plain)"
         return [answer]
 
     @staticmethod
@@ -236,13 +255,15 @@ class SocketClient:
             job = jobs[reply["id"]]
             answer = by_status(reply["status"], reply.get("error", ""), job.step.action)
             answer.offset = reply.get("offset")
+            if job.step.action == "get" and reply["status"] == 200:
+                answer.result = result_of(reply["record"])
             yield job, [answer]
 
     @staticmethod
     def message(index, job):
-        value = {"append": {"value": job.entry_value}, "put": {"value": job.record_value}, "delete": {}}
+        value = {"append": {"value": job.entry_value}, "put": {"value": job.record_value}}
         place = {"table": table_of(job.subject), "key": job.key}
-        return {"id": index, "op": job.step.action, **place, **value[job.step.action], **job.settings}
+        return {"id": index, "op": job.step.action, **place, **value.get(job.step.action, {}), **job.settings}
 
 
 class ErrorsAsValues(resp.Redis):
@@ -284,6 +305,8 @@ class RedisClient:
                 return "XADD", job.key, "*", "n", job.number, "pad", "x" * job.step.padding
             case "put":
                 return "SET", job.key, job.record_value
+            case "get":
+                return "GET", job.key
             case "delete":
                 return "DEL", job.key
             case "delete-entry":
@@ -297,12 +320,17 @@ class RedisClient:
 
     @staticmethod
     def answer(job, reply):
-        text = str(reply)[:100]
-        if isinstance(reply, resp.Refusal):
-            is_refused = text.startswith(REDIS_REFUSALS) or NOTHING_CHANGED in str(reply)
-            return Answer(Outcome.REFUSED if is_refused else Outcome.UNKNOWN, text)
-        has_missed = job.step.action == "delete-entry" and reply == 0
-        return Answer(Outcome.REFUSED if has_missed else Outcome.ACKNOWLEDGED, text, result=reply)
+        action, text = job.step.action, str(reply)[:100].strip()
+        if not isinstance(reply, resp.Refusal):
+            outcome = Outcome.REFUSED if action == "delete-entry" and reply == 0 else Outcome.ACKNOWLEDGED
+            return Answer(outcome, text, result=reply, has_missed=action == "delete" and reply == 0)
+        if text.startswith("WRONGTYPE") and action == "get":
+            return Answer(Outcome.ACKNOWLEDGED, text, result=A_LOG)
+        is_refused = text.startswith(REDIS_REFUSALS) or NOTHING_CHANGED in str(reply)
+        answer = Answer(Outcome.REFUSED if is_refused else Outcome.UNKNOWN, text)
+        answer.is_against_rule = bool(NAMES_CONSISTENCY.search(str(reply)))
+        answer.result = A_VALUE if text.startswith("WRONGTYPE") and action == "append" else None
+        return answer
 
 
 class TransactionClient(RedisClient):

@@ -134,9 +134,10 @@ class Inspector:
         began = self.workload.run.now()
         changes = [one for one in self.history.effects if isinstance(one, Change) and "/" not in one.subject]
         topics = {one.topic for one in self.history.effects if not isinstance(one, Change)} | {*self.history.registers}
+        places = {(one.subject, one.name) for one in changes} | {(table_of(one), "consistency") for one in topics}
         with closing(Connection(self.node, LONG_TIMEOUT_S)) as self.connection:
             records = {topic: self.record(topic) for topic in sorted(topics - skipped)}
-            settings = {place: self.setting(*place) for place in sorted({(one.subject, one.name) for one in changes})}
+            settings = {place: self.setting(*place) for place in sorted(places)}
         return Copy(self.node.name, stage, began, self.workload.run.now(), records, settings)
 
     def can_read(self, topic):
@@ -175,7 +176,8 @@ class Inspector:
         if name == "signed_in":
             return self.get("/hooks", [401, 403], self.workload.credentials[subject].token) is not None
         assert name in [rule for rule, _ in RULES.values()], name
-        rules = self.get(f"/{subject}", missing=())
+        # A table whose requests were all refused may not exist.
+        rules = self.get(f"/{subject}") or {"consistency": "eventual"}
         if name == "keep_for":
             parts = re.findall(r"(\d+)([dhms])", rules.get(name, ""))
             return sum(int(count) * SECONDS_BY_UNIT[unit] for count, unit in parts)

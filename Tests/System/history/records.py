@@ -12,6 +12,8 @@ from history.linearizable import NEVER
 ADMIN_USER, ANONYMOUS = "admin", "anonymous"
 #: The subject of the settings that CONFIG SET changes.
 OPTIONS = "options"
+#: What a Read has found, if it has no number.
+A_LOG, A_VALUE = "a log", "a value"
 
 
 class Outcome(Enum):
@@ -35,6 +37,8 @@ class Call:
     position: int = 0
     request: str = ""
     reply: str = ""
+    #: Whether a majority has agreed on a PUT or DELETE. None if the reply does not tell.
+    is_agreed: bool = None
 
     @property
     def is_acknowledged(self):
@@ -67,6 +71,8 @@ class Append:
     offset: str = None
     #: PostgreSQL acknowledges it, and a node applies it later.
     is_deferred: bool = False
+    #: Its refusal names the rule `consistency`.
+    is_against_rule: bool = False
 
 
 @dataclass(frozen=True)
@@ -85,6 +91,18 @@ class Write:
     number: int = None
     #: A deletion by prefix takes only the keys that its node knows.
     may_skip: bool = False
+    #: The deletion has found nothing.
+    has_missed: bool = False
+
+
+@dataclass(frozen=True)
+class Read:
+    """A GET, or an append that is refused because its key holds a value."""
+
+    call: Call
+    topic: str
+    #: A value's number, A_VALUE, A_LOG or None.
+    found: object
 
 
 @dataclass(frozen=True)
@@ -183,7 +201,7 @@ class History:
     size: int = 3
     #: By user: "granted" if the user's token lists the tables, and otherwise "account".
     roles: dict = field(default_factory=dict)
-    #: Append, EntryDeletion, Write, Trim, Expiry and Change.
+    #: Append, EntryDeletion, Write, Read, Trim, Expiry and Change.
     effects: list = field(default_factory=list)
     views: list = field(default_factory=list)
     #: By topic, the operations on a key of a strong table.
@@ -191,6 +209,8 @@ class History:
     copies: list = field(default_factory=list)
     strikes: list = field(default_factory=list)
     isolations: list = field(default_factory=list)
+    #: Until then the cluster grew, and its first node may have been a single one.
+    grown_at: float = -NEVER
     #: By action and protocol, the last refusal of each that has never been acknowledged. It tests nothing.
     useless: dict = field(default_factory=dict)
     #: What ended the run early: a crash, a cluster that does not heal, or a status that lies.

@@ -25,7 +25,7 @@ from history.faults import Cluster, DoesNotHeal, is_ready
 from history.machines import FAKETIME, StatusWatcher, status_of
 from history.plan import PLAIN, SPREAD_SIZE, STRONG, Send, Step
 from history.readers import Inspector, Observer, hook_views
-from history.records import Change, Outcome, Strike, table_of
+from history.records import Change, Outcome, Strike
 from history.report import transcript
 from history.schedule import POWER_CUTS, SCARCITY
 from history.threads import Run
@@ -149,7 +149,7 @@ class Player:
         sends = [Send([], [0], [Step("rule", [table], settings)]) for table, settings in rules]
         for one in self.plan.rounds:
             for user, credential in one.users.items():
-                self.workload.add_user(user, credential, sorted(set(map(table_of, one.topics))))
+                self.workload.add_user(user, credential, one.tables_of(user))
         with closing(Client(self.workload, VOLLEY_TIMEOUT_S)) as client:
             for send in sends:
                 self.run.wait(lambda: client.perform(send) is Outcome.ACKNOWLEDGED, f"{send.steps} is refused")
@@ -195,7 +195,10 @@ class Player:
 
         def perform(send):
             with closing(Client(self.workload, VOLLEY_TIMEOUT_S)) as client:
-                client.perform(send, await_others)
+                if send.awaits_node:
+                    client.perform_when_loaded(send)
+                else:
+                    client.perform(send, await_others)
 
         return [self.run.spawn(perform, send) for send in volley.sends]
 

@@ -7,6 +7,8 @@ import pytest
 from history.checker import check
 from history.linearizable import Operation
 from history.records import (
+    A_LOG,
+    A_VALUE,
     ANONYMOUS,
     OPTIONS,
     Append,
@@ -18,6 +20,7 @@ from history.records import (
     History,
     Isolation,
     Outcome,
+    Read,
     Seen,
     Strike,
     Trim,
@@ -36,6 +39,14 @@ def at(second, outcome=Outcome.ACKNOWLEDGED, lasts=1, **more):
 
 def piped(position):
     return at(50, connection=1, position=position)
+
+
+def plain(second):
+    return at(second, node="node2", is_agreed=False)
+
+
+def agreed(second):
+    return at(second, node="node3", is_agreed=True)
 
 
 def appends(*numbers):
@@ -108,6 +119,47 @@ ENDINGS = {
         [*appends(1), Expiry(at(10), TOPIC, 3600), Write(at(15), TOPIC, 7)],
         None,
         ["overwrite"],
+    ),
+    "a deletion that finds nothing takes nothing": (
+        [*appends(1), Write(at(15), TOPIC, has_missed=True)],
+        None,
+        ["loss"],
+    ),
+    "a PUT behind the first append of its connection holds": (
+        [Append(piped(1), TOPIC, 1), Write(piped(2), TOPIC, 7)],
+        log(1),
+        ["overwrite"],
+    ),
+    "so does a deletion behind the rule": (
+        [Write(plain(1), TOPIC, 7), rule(at(5), consistency="ordered"), Write(at(15), TOPIC)],
+        7,
+        ["overwrite"],
+    ),
+    # Plain writes of a node that is behind
+    "a plain PUT loses against a log": ([*appends(1), Write(plain(15), TOPIC, 7)], log(1), []),
+    "and must not replace it": ([*appends(1), Write(plain(15), TOPIC, 7)], 7, ["loss"]),
+    "nor an agreed value": ([Write(agreed(5), TOPIC, 1), Write(plain(15), TOPIC, 7)], 7, ["overwrite"]),
+    "nor an agreed tombstone": ([Write(agreed(5), TOPIC), Write(plain(15), TOPIC, 7)], 7, ["overwrite"]),
+    "a plain deletion loses too": ([Write(agreed(5), TOPIC, 1), Write(plain(15), TOPIC)], None, ["overwrite"]),
+    "an agreed deletion may miss a plain PUT": (
+        [Write(plain(5), TOPIC, 7), Write(agreed(15), TOPIC, has_missed=True)],
+        7,
+        [],
+    ),
+    "but no agreed one": ([Write(agreed(5), TOPIC, 7), Write(agreed(15), TOPIC, has_missed=True)], 7, ["overwrite"]),
+    # What a connection finds
+    "a read finds the PUT before it": ([Write(piped(1), TOPIC, 7), Read(piped(2), TOPIC, 7)], 7, []),
+    "or overtakes it": ([Write(piped(1), TOPIC, 7), Read(piped(2), TOPIC, None)], 7, ["connection"]),
+    "or is overtaken": ([Read(piped(1), TOPIC, A_LOG), Append(piped(2), TOPIC, 1)], log(1), ["connection"]),
+    "an append finds the value that is deleted before it": (
+        [Write(piped(1), TOPIC, 7), Write(piped(2), TOPIC), Read(piped(3), TOPIC, A_VALUE)],
+        None,
+        ["connection"],
+    ),
+    "another connection may have written": (
+        [Write(piped(1), TOPIC, 7), Write(at(50), TOPIC, 8), Read(piped(2), TOPIC, 8)],
+        8,
+        [],
     ),
     "nobody wrote the value": ([], 7, ["phantom"]),
     "one entry is deleted": ([*appends(1, 2, 3), EntryDeletion(at(40), TOPIC, 2)], log(1, 3), []),
@@ -223,6 +275,16 @@ def test_a_write_on_a_node_that_is_cut_off_does_not_replace_an_agreed_log():
     assert (broken(effects, 7), broken(effects, 7, isolations=[Isolation("node2", 2, 30)])) == ([], ["loss"])
 
 
+def test_a_plain_write_to_another_key_outlasts_a_partition_but_perhaps_no_crash():
+    effects = [Write(plain(15), TOPIC, 7)]
+    assert broken(effects, None, strikes=[Strike("partition", "node2", 2, 30)]) == ["overwrite"]
+    assert broken(effects, None, strikes=[Strike("kill", "node2", 16, 30)]) == []
+
+
+def test_two_nodes_lose_no_append_either():
+    assert broken(appends(1, 2), log(1), size=2, strikes=[Strike("partition", "node2", 2, 30)]) == ["loss"]
+
+
 def test_a_node_with_a_new_disk_may_take_a_write_as_a_plain_one():
     wipe = Strike("wipe", "node1", 12, 13, forgetful=("node1",))
     assert broken([*appends(1), Write(at(15), TOPIC)], log(1), strikes=[wipe]) == []
@@ -247,15 +309,55 @@ def test_what_a_restart_may_change(effects, before, after, promises):
 @pytest.mark.parametrize(
     ("changes", "shown", "promises"),
     [
-        (["eventual"], "ordered", []),
-        (["strong", "ordered"], "strong", []),
+        (["eventual"], "ordered", ["rule"]),
+        (["eventual", "ordered"], "ordered", []),
+        (["strong", "ordered"], "strong", ["rule"]),
         (["strong"], "eventual", ["rule"]),
-        (["ordered", "eventual"], "eventual", ["rule"]),
+        (["ordered", "eventual"], "eventual", ["consistency"]),
     ],
 )
 def test_which_consistency_a_table_ends_with(changes, shown, promises):
     effects = [rule(at(10 * index), consistency=value) for index, value in enumerate(changes)]
     assert broken(effects, None, settings={("t", "consistency"): shown}) == promises
+
+
+@pytest.mark.parametrize(
+    ("table", "shown", "promises"),
+    [("t", "ordered", []), ("t", "eventual", ["rule"]), ("db1", "eventual", []), ("db1", "ordered", ["rule"])],
+)
+def test_a_log_orders_its_table_unless_that_is_a_redis_database(table, shown, promises):
+    topic, settings = f"{table}/k", {(table, "consistency"): shown}
+    assert broken([Append(at(5), topic, 1)], log(1), topic=topic, settings=settings) == promises
+
+
+EVENTUAL, VALUE = rule(at(1), consistency="eventual"), Write(at(1), "t/value", 7)
+BY_USER = Append(at(10, user="ada"), TOPIC, 1)
+#: Each table ends with entry 1, which is appended at 10 s.
+FIRST_LOGS = {
+    "in an eventual table": ([EVENTUAL, *appends(1)], ["consistency"]),
+    "that was ordered in time": ([EVENTUAL, rule(at(5), consistency="ordered"), *appends(1)], []),
+    "or too late": ([EVENTUAL, rule(at(15), consistency="ordered"), *appends(1)], ["consistency"]),
+    "together with the rule": ([rule(at(10), consistency="eventual"), *appends(1)], ["consistency"]),
+    "before the rule": ([*appends(1), rule(at(15), consistency="eventual")], ["consistency"]),
+    "which is refused": ([*appends(1), rule(at(15, REFUSED), consistency="eventual")], []),
+    "of a user": ([BY_USER], []),
+    "of a user beside a value": ([VALUE, BY_USER], ["consistency"]),
+    "after the rule": ([VALUE, rule(at(5), consistency="ordered"), BY_USER], []),
+    "of the admin beside a value": ([VALUE, *appends(1)], []),
+    "after a refusal without a reason": (
+        [VALUE, Append(at(5, REFUSED), TOPIC, 9, is_against_rule=True), *appends(1)],
+        ["consistency"],
+    ),
+    "after a user was refused": (
+        [VALUE, Append(at(5, REFUSED, user="ada"), TOPIC, 9, is_against_rule=True), *appends(1)],
+        [],
+    ),
+}
+
+
+@pytest.mark.parametrize(("effects", "promises"), FIRST_LOGS.values(), ids=FIRST_LOGS)
+def test_a_first_log(effects, promises):
+    assert broken(effects, log(1)) == promises
 
 
 def test_two_rules_that_arrive_together_both_hold():

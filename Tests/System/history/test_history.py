@@ -16,11 +16,6 @@ from history.schedule import LAG_AND_DAMAGE, MEETING_S, Fault
 from history.shortening import TRIES, broken_promises, needless
 from plugins.reports import repeat_command
 
-#: A cluster breaks promises with these. The gate leaves them out, and so does `--without=known`.
-KNOWN_TO_FAIL = [
-    # A log can be written in two orders.
-    *["strong-header", "logs-rule", "minority-writes", "put", "delete", "two-nodes", "force", "grow"],
-]
 #: A random seed seldom has the first ones, because they have so many forms.
 DAMAGE_AND_OUTAGES = [
     *["wipe", "forget", "flip", "cut", "older", LAG_AND_DAMAGE, "full-disk", "power", "power-all"],
@@ -32,10 +27,6 @@ ONE_SEED, SHORTEN = f"{FILE}::test_a_random_seed", f"{FILE}::test_shorten"
 
 def listed(config, option):
     return list(filter(None, (config.getoption(option) or "").split(",")))
-
-
-def dropped_names(config):
-    return [name for given in listed(config, "without") for name in (KNOWN_TO_FAIL if given == "known" else [given])]
 
 
 def command(test, seed, faults, without, *options):
@@ -50,9 +41,7 @@ def judge(plan, home, repeat=None, shorten=None):
     history = record(plan, home)
     print(summary(history))
     if violations := check(history):
-        known = [name for name in plan.names() if name in KNOWN_TO_FAIL and plan.size > 1]
         lines = [explain(history, violations), f"all requests: {home}/history.txt"]
-        lines += [f"in this plan, and known to fail: {' '.join(known)}"] if known else []
         failure = AssertionError("\n".join([*lines, *([f"to shorten it: {shorten}"] if shorten else [])]))
         failure.repeat = repeat
         raise failure
@@ -92,9 +81,9 @@ def test_three_nodes_with_overlapping_faults(home):
     bursts = [
         [Fault("kill", [0, 1, 2], delay_s=2, seconds=2), Fault("half-cut", [1, 0, 2], delay_s=3, seconds=3)],
         [Fault(LAG_AND_DAMAGE, [1, 2, 0], seconds=MEETING_S, damage="older", files="engine", lag="partition")],
+        [Fault("partition", [2, 0, 1], delay_s=1, seconds=4)],
     ]
-    kinds = [kind for kind in OPERATIONS if kind not in KNOWN_TO_FAIL]
-    history = judge(plan_with(SEED, 3, kinds, bursts), home)
+    history = judge(plan_with(SEED, 3, list(OPERATIONS), bursts), home)
     assert_all_actions_work(history)
     assert reject_mutations(history, 12) == set(MUTATIONS)
 
@@ -107,18 +96,18 @@ def test_one_node_with_restarts(home):
 
 @pytest.mark.soak
 def test_a_random_seed(home, seed, pytestconfig):
-    judge_seed(seed, listed(pytestconfig, "faults"), dropped_names(pytestconfig), home)
+    judge_seed(seed, listed(pytestconfig, "faults"), listed(pytestconfig, "without"), home)
 
 
 @pytest.mark.soak
 def test_a_seed_with_damage(home, seed):
-    judge_seed(seed, DAMAGE_AND_OUTAGES, KNOWN_TO_FAIL, home)
+    judge_seed(seed, DAMAGE_AND_OUTAGES, [], home)
 
 
 @pytest.mark.manual
 def test_shorten(home, pytestconfig):
     """It prints the command for the shortest plan that still breaks the promise."""
-    faults, given = listed(pytestconfig, "faults"), dropped_names(pytestconfig)
+    faults, given = listed(pytestconfig, "faults"), listed(pytestconfig, "without")
     plan = plan_of(SEED, faults).without(given)
     runs = broken_promises(plan, home)
     worst = next((name for name in PROMISES if any(name in broken for broken in runs)), None)

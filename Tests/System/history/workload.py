@@ -12,8 +12,10 @@ from harness.postgres import Session
 from harness.subscribers import make_token
 from history.linearizable import NEVER, Operation
 from history.plan import SIGN_OUTS, STEADY, STRONG, Send, Step
-from history.protocols import CLIENTS, USER_SECRET, Answer, Credential, Job
+from history.protocols import CLIENTS, LOADING, USER_SECRET, Answer, Credential, Job
 from history.records import (
+    A_LOG,
+    A_VALUE,
     ADMIN_USER,
     ANONYMOUS,
     Append,
@@ -22,6 +24,7 @@ from history.records import (
     EntryDeletion,
     Expiry,
     Outcome,
+    Read,
     Trim,
     Write,
     table_of,
@@ -29,6 +32,8 @@ from history.records import (
 
 #: A client soon tries again. A volley waits until its node gives the request up, because its outcome matters more.
 CLIENT_TIMEOUT_S, VOLLEY_TIMEOUT_S = 3, 15
+#: A node that starts is behind for little longer than this.
+LOADING_PAUSE_S = 0.02
 #: It outlasts any wrong clock.
 TOKEN_S = 86400
 #: The search for an order stays short, and no later write hides a loss, because the strong keys are soon left alone.
@@ -164,7 +169,8 @@ def is_unique(stream_id):
 def effects_of(job, subject, call, answer, is_deferred):
     action, settings = job.step.action, job.step.settings
     if action in APPENDS:
-        effects = [Append(call, subject, job.number, answer.offset, is_deferred)]
+        effects = [Append(call, subject, job.number, answer.offset, is_deferred, answer.is_against_rule)]
+        effects += [Read(call, subject, A_VALUE)] if answer.result == A_VALUE else []
         for name, value in settings.items():
             effects.append(Expiry(call, subject, value) if name == "ttl" else Change(call, subject, name, value))
         return effects
@@ -174,7 +180,10 @@ def effects_of(job, subject, call, answer, is_deferred):
         case "put" | "store":
             return [Write(call, subject, job.number)]
         case "delete" | "delete-log" | "delete-prefix":
-            return [Write(call, subject, may_skip=action == "delete-prefix")]
+            return [Write(call, subject, may_skip=action == "delete-prefix", has_missed=answer.has_missed)]
+        case "get":
+            found = answer.result if answer.result in [None, A_LOG] else int(answer.result)
+            return [Read(call, subject, found)] if call.is_acknowledged else []
         case "delete-entry":
             return [EntryDeletion(call, subject, job.entry[0])]
         case "trim":
@@ -195,6 +204,8 @@ class Client:
 
     def __init__(self, workload, timeout_s=CLIENT_TIMEOUT_S):
         self.workload, self.timeout_s, self.links = workload, timeout_s, {}
+        #: The last reply says that the node has not loaded its files yet.
+        self.has_met_loading = False
 
     def perform(self, send, when_connected=lambda: None):
         """Returns the least certain outcome, or None if nothing was sent."""
@@ -209,6 +220,13 @@ class Client:
             if not send.is_retried or outcome is not Outcome.UNKNOWN:
                 break
         return outcome
+
+    def perform_when_loaded(self, send):
+        """A node that has just started gets it as early as it can take it."""
+        run = self.workload.run
+        end = run.now() + self.timeout_s
+        while (not self.perform(send) or self.has_met_loading) and run.now() < end:
+            run.pause(LOADING_PAUSE_S)
 
     def connect(self, place):
         index, protocol, user = place
@@ -229,8 +247,9 @@ class Client:
             for subject, answer in zip(job.step.subjects, answers):
                 reply = " ".join(filter(None, [answer.text, answer.offset]))
                 call = Call(began, ended, answer.outcome, node, user, connection, job.number, request, reply)
-                self.workload.record(job, subject, call, answer, protocol)
+                self.workload.record(job, subject, replace(call, is_agreed=answer.is_agreed), answer, protocol)
                 outcomes.add(answer.outcome)
+                self.has_met_loading = LOADING in reply or reply.startswith("LOADING")
         return next(one for one in [Outcome.UNKNOWN, Outcome.REFUSED, Outcome.ACKNOWLEDGED] if one in outcomes)
 
     def all_answers(self, place, jobs):
