@@ -235,6 +235,30 @@ struct StampTests {
         #expect(times.last == 51)
     }
 
+    @Test(arguments: [
+        // A plain write never replaces an agreed one.
+        (earlier: Stamp.agreedOrigin, later: UInt8(1), laterWins: false),
+        (Stamp.agreedOrigin, 254, false),
+        (1, Stamp.agreedOrigin, true),
+        // Within a rank, the time decides.
+        (2, 1, true),
+        (Stamp.agreedOrigin, Stamp.agreedOrigin, true),
+        // A single node has no rank.
+        (Stamp.agreedOrigin, 0, true),
+        (0, Stamp.agreedOrigin, true),
+        (1, 0, true),
+        (0, 1, true),
+    ])
+    func `of two writes exactly one replaces the other`(
+        earlier: UInt8, later: UInt8, laterWins: Bool
+    ) {
+        let first = Stamp(milliseconds: 1000, counter: 0, origin: earlier)
+        let second = Stamp(milliseconds: 2000, counter: 0, origin: later)
+        #expect(second.replaces(first) == laterWins)
+        #expect(first.replaces(second) != laterWins)
+        #expect(!first.replaces(first))
+    }
+
     @Test func `a stamp that is ahead is followed`() {
         var clock = HybridClock(origin: 1)
         let ahead = Stamp(milliseconds: 1000 + HybridClock.driftMaxMs, counter: 9, origin: 2)
