@@ -29,6 +29,15 @@ private struct NoRecords: Records {
         #expect(counts.wipes > 50 && counts.copies > 100 && counts.lost > 50)
     }
 
+    @Test func `keep the last agreed write of a key when they become ordered in a storm`() throws {
+        var counts = EventualTrial.Counts()
+        for seed in 0..<Self.seeds {
+            counts.add(try EventualTrial.run(seed: seed, ordersTables: true))
+        }
+        #expect(counts.agreed > 400 && counts.outranked > 50)
+        #expect(counts.crashes > 300 && counts.wipes > 50 && counts.copies > 100)
+    }
+
     @Test func `a node is ready although a dead member has changes that it missed`() {
         var records = NoRecords()
         var writer = Replica(1, epoch: 1, members: [1, 2], from: .init())

@@ -17,6 +17,10 @@ public enum Flaw: String, CaseIterable, Sendable {
     case mergedByArrival = "merged-by-arrival"
     /// A node assumes that all members could apply its splices.
     case spliceUnconfirmed = "splice-unconfirmed"
+    /// The later stamp wins, also that of a plain write against an agreed one.
+    case rankIgnored = "rank-ignored"
+    /// Agreed tombstones are dropped at the horizon, although later plain writes have lost to them.
+    case agreedTombstonesDropEarly = "agreed-tombstones-drop-early"
     /// A batch that omits entries of this node's groups moves the cursor.
     case maskUnchecked = "mask-unchecked"
     /// A gainer takes a copy from a replica that lacks changes which the gainer has skipped.

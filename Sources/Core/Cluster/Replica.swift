@@ -207,6 +207,10 @@ public struct Replica: Sendable {
     /// A relay brings old tombstones that a complete member may lack. So a stamp becomes the
     /// horizon only when all members have also passed the claims that followed those relays.
     private var nextHorizon: (stamp: Stamp, newestClaim: Stamp)?
+    /// The host drops agreed tombstones only up to here. Such a tombstone also beats plain writes
+    /// with later stamps, and those can arrive again until the horizon has passed them too.
+    public private(set) var agreedHorizon = Stamp(rawValue: 0)
+    private var nextAgreedHorizon: (stamp: Stamp, newestClaim: Stamp)?
 
     var last: UInt64 { unstoredStart + UInt64(unstored.count) }
 
@@ -534,9 +538,25 @@ public struct Replica: Sendable {
             guard lowest > next.newestClaim else { return }
             horizon = max(horizon, next.stamp)
             dropped = horizon
+            advanceAgreedHorizon(toward: next.stamp)
             records.dropTombstones(upTo: horizon)
         }
         nextHorizon = lowest > horizon ? (lowest, newestClaim) : nil
+    }
+
+    /// Called when `stamp` has become the horizon. Every member has read the strong log up to
+    /// there, and has made a claim since. So the claims cover all plain writes to the tables that
+    /// were ordered by then.
+    private mutating func advanceAgreedHorizon(toward stamp: Stamp) {
+        if flaw == .agreedTombstonesDropEarly {
+            agreedHorizon = horizon
+            return
+        }
+        if let next = nextAgreedHorizon {
+            guard horizon >= next.newestClaim else { return }
+            agreedHorizon = next.stamp
+        }
+        nextAgreedHorizon = (stamp, newestClaim)
     }
 
     // MARK: The stream `E`

@@ -4,8 +4,8 @@ import Simulation
 
 /// `cluster-soak [SEEDS] [FIRST] [FLAW]`: simulated storms over a cluster. A seed that finds something
 /// is printed with the command that replays it, and the exit status is 1. With the name of a flaw, or
-/// `flaws` for all, a rule is left out, and the first seed that notices is printed. With `lease` or
-/// `spread`, only the storms over the home or over moving groups run.
+/// `flaws` for all, a rule is left out, and the first seed that notices is printed. With `home`,
+/// `spread` or `ordered`, only the storms over the write lease, moving groups or ordered tables run.
 let arguments = Array(CommandLine.arguments.dropFirst())
 let seeds = arguments.first.flatMap { UInt64($0) } ?? 100_000
 let first = arguments.dropFirst().first.flatMap { UInt64($0) } ?? 0
@@ -20,7 +20,7 @@ func firstFinding(_ flaw: Flaw) -> Finding? {
     return nil
 }
 
-if let named, named != "home", named != "spread" {
+if let named, !["home", "spread", "ordered"].contains(named) {
     let flaws = named == "flaws" ? Flaw.allCases : Flaw(rawValue: named).map { [$0] } ?? []
     var missed = flaws.isEmpty
     for flaw in flaws {
@@ -32,6 +32,7 @@ if let named, named != "home", named != "spread" {
 }
 
 var counts = EventualTrial.Counts()
+var ordered = EventualTrial.Counts()
 var strong = StrongTrial.Counts()
 var lease = LeaseTrial.Counts()
 let trace: ((String) -> Void)? = seeds == 1 ? { print($0) } : nil
@@ -40,6 +41,10 @@ var spread = SpreadTrial.Counts()
 var found = 0
 for seed in first..<first + seeds {
     do throws(Finding) {
+        if named == "ordered" || named == nil {
+            ordered.add(try EventualTrial.run(seed: seed, ordersTables: true, trace: trace))
+        }
+        if named == "ordered" { continue }
         // Storms over moving groups and over the home take far longer than the others.
         if named == "spread" || named == nil && (seeds == 1 || seed % 23 == 0) {
             spread.add(try SpreadTrial.run(seed: seed, trace: trace))
@@ -65,5 +70,5 @@ for seed in first..<first + seeds {
     }
 }
 print("\(seeds) seeds, \(found) findings\neventual: \(counts)\nstrong: \(strong)\nhome: \(lease)")
-print("passed: \(forwarded)\nspread: \(spread)")
+print("passed: \(forwarded)\nspread: \(spread)\nordered: \(ordered)")
 exit(found == 0 ? 0 : 1)

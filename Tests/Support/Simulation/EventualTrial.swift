@@ -7,6 +7,9 @@ import Keyspace
 ///
 /// Then the faults stop, and all nodes must converge. Each record must be as new as the newest
 /// write that had to survive.
+///
+/// With `ordersTables`, the strong log orders one table after another during the storm. A node that
+/// is behind in the log still takes plain writes. The last agreed write of a key must win.
 public struct EventualTrial {
     public struct Counts: Sendable {
         public var writes = 0
@@ -14,6 +17,9 @@ public struct EventualTrial {
         public var wipes = 0
         public var copies = 0
         public var lost = 0
+        public var agreed = 0
+        /// Plain writes that lose to an agreed write with an earlier stamp.
+        public var outranked = 0
         public init() {}
 
         public mutating func add(_ other: Counts) {
@@ -22,12 +28,14 @@ public struct EventualTrial {
             wipes += other.wipes
             copies += other.copies
             lost += other.lost
+            agreed += other.agreed
+            outranked += other.outranked
         }
     }
 
     private struct Node {
         var origin: Origin
-        var records = SimulatedRecords()
+        var records: SimulatedRecords
         var replica: Replica
         var isUp = true
         var isCut = false
@@ -37,6 +45,8 @@ public struct EventualTrial {
         var sync: (Replica.SyncPoint, count: Int)?
         /// Distinguishes the current copy's records from those of earlier copies.
         var copies = 0
+        /// The position in the strong log that the current copy brings.
+        var copiedPosition = 0
 
         mutating func run<Result>(
             _ body: (inout Replica, inout SimulatedRecords) -> Result
@@ -51,7 +61,7 @@ public struct EventualTrial {
         case read(Int, run: Int, Origin, after: UInt64)
         case wasRead(Int, run: Int, Origin, [(sequence: UInt64, batch: Batch)])
         case requestCopy(Int, run: Int, of: Int)
-        case copy(Int, run: Int, CopyHead, from: Int, sourceRun: Int)
+        case copy(Int, run: Int, CopyHead, position: Int, from: Int, sourceRun: Int)
         /// One record of a copy. Records are read key by key, each in its state at that moment.
         case copied(Int, run: Int, number: Int, from: Int, sourceRun: Int, key: UInt8, Entry?)
         case relay(Int, run: Int, after: Stamp, key: UInt8)
@@ -68,11 +78,13 @@ public struct EventualTrial {
 
     private let seed: UInt64
     private let flaw: Flaw?
+    private let ordersTables: Bool
     private var random: Random
     private var now: Int64 = 1_000_000
     private var nodes: [Node] = []
     private var flights: [InFlight] = []
     private var engine: [Origin: SimulatedSubject<Batch>] = [:]
+    private var log = SimulatedStrongLog()
     private var writes: [Write] = []
     private var nextOrigin: Origin = 1
     private var trimmed: Set<Origin> = []
@@ -84,26 +96,30 @@ public struct EventualTrial {
 
     /// `trace` receives one line per event, to trace a replayed seed.
     public static func run(
-        seed: UInt64, flaw: Flaw? = nil, trace: ((String) -> Void)? = nil
+        seed: UInt64, flaw: Flaw? = nil, ordersTables: Bool = false,
+        trace: ((String) -> Void)? = nil
     ) throws(Finding) -> Counts {
-        var trial = EventualTrial(seed: seed, flaw: flaw)
+        var trial = EventualTrial(seed: seed, flaw: flaw, ordersTables: ordersTables)
         trial.trace = trace
-        for _ in 0..<50 + trial.random.below(400) { trial.step() }
+        for _ in 0..<50 + trial.random.below(400) {
+            if ordersTables { try trial.stepStrongLog() }
+            trial.step()
+        }
         try trial.healAndVerify()
         return trial.counts
     }
 
-    private init(seed: UInt64, flaw: Flaw?) {
+    private init(seed: UInt64, flaw: Flaw?, ordersTables: Bool) {
         self.seed = seed
         self.flaw = flaw
+        self.ordersTables = ordersTables
         random = Random(seed: seed)
         let count = 2 + random.below(3)
         let origins = (1...count).map { Origin($0) }
         nextOrigin = Origin(count + 1)
         for origin in origins {
             engine[origin] = SimulatedSubject()
-            var records = SimulatedRecords()
-            records.mergesByArrival = flaw == .mergedByArrival
+            var records = SimulatedRecords(flaw: flaw)
             let (epoch, found) = records.recover()
             nodes.append(
                 Node(
@@ -125,7 +141,7 @@ public struct EventualTrial {
     // MARK: Fault injection
 
     /// Whether this trial has more faults, and fault-free periods of any length.
-    private var isRough: Bool { seed % 7 == 2 }
+    private var isRough: Bool { seed % 7 == 2 || ordersTables && seed % 2 == 0 }
 
     private mutating func step() {
         now += Int64(random.once(in: 4) ? random.below(400) : random.below(20))
@@ -151,14 +167,16 @@ public struct EventualTrial {
             } else if random.once(in: 4) {
                 now += 86_400_000
             } else {
-                runWithoutFaults()
+                runWithoutFaults(rounds: isRough ? random.below(30) : 8)
             }
         }
     }
 
     /// Runs without faults for a while, so that tombstones are dropped. Messages already in flight
     /// arrive afterwards.
-    private mutating func runWithoutFaults() {
+    private mutating func runWithoutFaults(
+        rounds: Int, until isDone: (Self) -> Bool = { _ in false }
+    ) {
         let delayed = flights
         flights = []
         isHealed = true
@@ -166,14 +184,18 @@ public struct EventualTrial {
             nodes[index].isCut = false
             if !nodes[index].isUp { start(index) }
         }
-        for _ in 0..<(isRough ? random.below(30) : 8) { runRound() }
+        // One node may stay behind in the strong log, while its claims go on.
+        let behind = ordersTables && random.once(in: 3) ? random.below(nodes.count) : nil
+        for _ in 0..<rounds where !isDone(self) { runRound(behind: behind) }
         isHealed = false
         flights += delayed
     }
 
-    private mutating func runRound() {
+    private mutating func runRound(behind: Int? = nil) {
         now += 600
+        if ordersTables { propose(.idle, at: behind == 0 ? 1 : 0) }
         for index in nodes.indices {
+            if index != behind { followLog(index, to: log.end) }
             tick(index)
             beginSync(index)
             endSync(index)
@@ -186,13 +208,16 @@ public struct EventualTrial {
     /// In these trials a change of an existing record travels as a splice.
     private var hasCollections: Bool { seed % 4 == 1 }
 
-    private mutating func write(_ index: Int) {
+    private mutating func randomKey() -> [UInt8] { [UInt8(random.below(Int(EventualTrial.keys)))] }
+
+    private mutating func write(_ index: Int, key: [UInt8]? = nil) {
         guard nodes[index].isUp, !nodes[index].replica.isNew else { return }
         guard let stamp = nodes[index].replica.nextStamp(at: clock(index)) else {
             beginSync(index)
             return endSync(index)
         }
-        let key = [UInt8(random.below(Int(EventualTrial.keys)))]
+        let key = key ?? randomKey()
+        guard !log.isOrdered(key, at: nodes[index].records.logPosition) else { return }
         let existing = nodes[index].records.records[key]
         let isDelete =
             existing.map { !$0.isTombstone } ?? false && random.once(in: hasCollections ? 5 : 2)
@@ -210,13 +235,17 @@ public struct EventualTrial {
     private mutating func tick(_ index: Int) {
         guard nodes[index].isUp else { return }
         let time = clock(index)
+        let before = nodes[index].replica.agreedHorizon
         execute(nodes[index].run { $0.tick(at: time, &$1) }, of: index)
+        let after = nodes[index].replica.agreedHorizon
+        if after > before { nodes[index].records.dropAgreedTombstones(upTo: after) }
     }
 
     private mutating func beginSync(_ index: Int) {
         guard nodes[index].isUp, nodes[index].sync == nil else { return }
         if flaw != .spliceUnconfirmed { confirmSplices(index) }
         var point = nodes[index].replica.beginSync(at: clock(index))
+        if ordersTables { point.limitCoverage(to: log.stamp(at: nodes[index].records.logPosition)) }
         point.advanceClaim(to: nodes[index].replica.advanceClock(at: clock(index)))
         nodes[index].records.keep(point)
         nodes[index].sync = (point, nodes[index].records.count)
@@ -288,8 +317,7 @@ public struct EventualTrial {
         let old = nodes[index].origin
         nodes[index].isUp = false
         let unstored = Set(nodes[index].replica.unstored.map(\.stamp.rawValue))
-        nodes[index].records = SimulatedRecords()
-        nodes[index].records.mergesByArrival = flaw == .mergedByArrival
+        nodes[index].records = SimulatedRecords(flaw: flaw)
         // Writes that have left the queue of unstored changes are in `E`, unless they were dropped or trimmed.
         let mustSurvive = writes.filter {
             $0.entry.stamp.origin == old && !trimmed.contains(old) && !$0.mayBeLost
@@ -342,6 +370,87 @@ public struct EventualTrial {
             writes[position].mayBeLost = true
             counts.lost += 1
         }
+    }
+
+    // MARK: The strong log
+
+    private mutating func stepStrongLog() throws(Finding) {
+        let index = random.below(nodes.count)
+        let key = randomKey()
+        let other = random.below(nodes.count)
+        switch random.below(100) {
+        case 0..<3:
+            guard canPropose(index), !log.isOrdered(key, at: log.end) else { return }
+            propose(.mark(key), at: index)
+            if !random.once(in: 4) { try draft(key, at: index) }
+            // A stale write matters most if its stamp is ahead of the log's.
+            if random.once(in: 2) { nodes[other].clockMs = 4000 }
+            write(other, key: key)
+        case 3..<9: try draft(key, at: index)
+        case 9: propose(.idle, at: index)
+        case 10: followLog(index, to: random.below(log.end + 1))
+        case 11:
+            // A node asks for a copy when the log is trimmed beyond its position.
+            guard other != index, nodes[index].records.logPosition < log.end else { return }
+            flights.append(.requestCopy(index, run: nodes[index].runs, of: other))
+        case 12..<20:
+            // These faults make the nodes merge old writes again, just after a tombstone has gone.
+            guard let last = log.agreed[key], last.isTombstone,
+                last.stamp > nodes[index].replica.agreedHorizon
+            else { return }
+            runWithoutFaults(rounds: 60) { $0.nodes[index].replica.agreedHorizon >= last.stamp }
+            if random.once(in: 2) { wipe(other) } else { crash(other) }
+        default: break
+        }
+    }
+
+    private func reachesLog(_ index: Int) -> Bool {
+        nodes[index].isUp && !nodes[index].isCut && !nodes[index].replica.isNew
+    }
+
+    private func canPropose(_ index: Int) -> Bool {
+        reachesLog(index) && 2 * nodes.count { $0.isUp && !$0.isCut } > nodes.count
+    }
+
+    private mutating func followLog(_ index: Int, to end: Int) {
+        guard reachesLog(index) else { return }
+        while nodes[index].records.logPosition < end {
+            let position = nodes[index].records.logPosition
+            if case .record(let entry) = log.proposals[position].change {
+                nodes[index].records.merge(entry)
+            }
+            nodes[index].records.advanceLog(to: position + 1)
+        }
+    }
+
+    private mutating func propose(_ change: SimulatedStrongLog.Change, at index: Int) {
+        guard canPropose(index) else { return }
+        if case .mark(let key) = change {
+            trace?("\(now) node \(nodes[index].origin) orders \(key[0])")
+        }
+        log.append(change, stamp: log.nextStamp(at: clock(index)))
+        followLog(index, to: log.end)
+    }
+
+    /// Deletes, replaces or appends to the record that the node has at the log's end.
+    private mutating func draft(_ key: [UInt8], at index: Int) throws(Finding) {
+        guard canPropose(index), log.isOrdered(key, at: log.end) else { return }
+        followLog(index, to: log.end)
+        let existing = nodes[index].records.living[key]
+        guard log.allows(existing, for: key) else {
+            throw finding("a draft did not read the last agreed write")
+        }
+        let stamp = log.nextStamp(at: clock(index), after: nodes[index].replica.newestStamp)
+        var entry = Entry(key: key, value: [UInt8(truncatingIfNeeded: log.end)], stamp: stamp)
+        if let existing, random.once(in: 2) {
+            entry.value = existing.value + entry.value
+        } else if existing != nil, !random.once(in: 4) {
+            entry = Entry(key: key, value: [], stamp: stamp, isTombstone: true)
+        }
+        trace?("\(now) node \(nodes[index].origin) drafts \(describe(entry))")
+        counts.agreed += 1
+        log.append(.record(entry), stamp: stamp)
+        followLog(index, to: log.end)
     }
 
     // MARK: The network and the engine
@@ -418,11 +527,15 @@ public struct EventualTrial {
             guard nodes[other].isUp, !nodes[other].isCut, !nodes[index].isCut,
                 let copy = nodes[other].replica.makeCopyHead()
             else { return }
-            flights.append(.copy(index, run: run, copy, from: other, sourceRun: nodes[other].runs))
-        case .copy(let index, let run, let copy, let other, let otherRun):
+            flights.append(
+                .copy(
+                    index, run: run, copy, position: nodes[other].records.logPosition, from: other,
+                    sourceRun: nodes[other].runs))
+        case .copy(let index, let run, let copy, let position, let other, let otherRun):
             guard isRunning(index, run), nodes[index].run({ $0.beginReceivingCopy(copy, &$1) })
             else { return }
             nodes[index].copies += 1
+            nodes[index].copiedPosition = position
             flights.append(
                 .copied(
                     index, run: run, number: nodes[index].copies, from: other, sourceRun: otherRun,
@@ -433,6 +546,10 @@ public struct EventualTrial {
             if let entry { _ = nodes[index].run { $0.merge(copied: [entry], &$1) } }
             guard key + 1 < EventualTrial.keys else {
                 counts.copies += 1
+                // A copy that has ended early brings no position.
+                if ordersTables, nodes[index].run({ $0.merge(copied: [], &$1) }) {
+                    nodes[index].records.advanceLog(to: nodes[index].copiedPosition)
+                }
                 return nodes[index].run { $0.finishReceivingCopy(&$1) }
             }
             guard isRunning(other, otherRun) else { return }
@@ -480,10 +597,16 @@ public struct EventualTrial {
             nodes[index].isCut = false
             if !nodes[index].isUp { start(index) }
         }
-        let newest = writes.reduce(Stamp(rawValue: 0)) { max($0, $1.entry.stamp) }
+        counts.outranked = writes.count { write in
+            log.agreed[write.entry.key].map { $0.stamp < write.entry.stamp } ?? false
+        }
+        let newest = writes.reduce(log.stamp(at: log.end)) { max($0, $1.entry.stamp) }
         for _ in 0..<200 {
             runRound()
-            if nodes.allSatisfy({ $0.replica.horizon > newest }) { return try compareReplicas() }
+            let horizons = nodes.map {
+                ordersTables ? $0.replica.agreedHorizon : $0.replica.horizon
+            }
+            if horizons.allSatisfy({ $0 > newest }) { return try compareReplicas() }
         }
         throw finding("the nodes never agreed on what everybody has")
     }
@@ -505,6 +628,10 @@ public struct EventualTrial {
             throw finding("nodes \(nodes[0].origin) and \(node.origin) have different records")
         }
         for key in 0..<EventualTrial.keys {
+            guard log.allows(first[[key]], for: [key]) else {
+                throw finding("a key does not hold its last agreed write")
+            }
+            if log.agreed[[key]] != nil { continue }
             let all = writes.lazy.map(\.entry.whole).filter { $0.key == [key] }
             let kept = writes.lazy.filter { $0.entry.key == [key] && !$0.mayBeLost }
             guard let newest = kept.map(\.entry).max(by: { $0.stamp < $1.stamp }) else { continue }
@@ -547,7 +674,7 @@ public struct EventualTrial {
                 + "\(messages.map { describe($0.batch) })"
         case .requestCopy(let index, _, let other):
             "\(nodes[index].origin) asks \(nodes[other].origin) for a copy"
-        case .copy(let index, _, let copy, let other, _):
+        case .copy(let index, _, let copy, _, let other, _):
             "\(nodes[other].origin) begins a copy for \(nodes[index].origin), complete "
                 + "\(copy.complete.milliseconds)"
         case .copied(let index, _, _, _, _, let key, _): "copy to \(nodes[index].origin) of \(key)"
@@ -555,5 +682,7 @@ public struct EventualTrial {
         }
     }
 
-    private func finding(_ what: String) -> Finding { Finding(seed: seed, what: what) }
+    private func finding(_ what: String) -> Finding {
+        Finding(seed: seed, what: ordersTables ? "ordered: \(what)" : what)
+    }
 }

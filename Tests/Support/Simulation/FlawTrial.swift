@@ -9,6 +9,8 @@ extension Flaw {
         case .pointerMovesEarly, .gapIgnored, .lostTailIgnored, .tombstonesDropEarly, .stampsReused,
             .oldCopyMerged, .mergedByArrival, .spliceUnconfirmed:
             _ = try EventualTrial.run(seed: seed, flaw: flaw)
+        case .rankIgnored, .agreedTombstonesDropEarly:
+            _ = try EventualTrial.run(seed: seed, flaw: flaw, ordersTables: true)
         case .maskUnchecked, .gainWithoutCover, .readyBeforeSync, .leftoversKept,
             .tombstonesDropInCopy, .sweptAboveHorizon, .twoPlanners:
             _ = try SpreadTrial.run(seed: seed, flaw: flaw)

@@ -10,6 +10,8 @@ struct SimulatedRecords: Records {
         case cursor(Origin, Cursor)
         case stored(Mark, UInt64)
         case horizon(Stamp)
+        case agreedHorizon(Stamp)
+        case logPosition(Int)
         case synced(Replica.SyncPoint)
         case left(Origin)
         case relay(Bool)
@@ -21,11 +23,19 @@ struct SimulatedRecords: Records {
     private(set) var synced = 0
     private(set) var records: [[UInt8]: Entry] = [:]
     var living: [[UInt8]: Entry] { records.filter { !$0.value.isTombstone } }
-    /// Merges by arrival order instead of by stamp, to test that the trial notices.
-    var mergesByArrival = false
+    /// How many proposals of the strong log this node has applied.
+    private(set) var logPosition = 0
+    private let flaw: Flaw?
+
+    init(flaw: Flaw?) { self.flaw = flaw }
 
     private func lacks(_ entry: Entry) -> Bool {
-        records[entry.key].map { $0.stamp < entry.stamp || mergesByArrival } ?? true
+        guard let existing = records[entry.key] else { return true }
+        return switch flaw {
+        case .mergedByArrival: true
+        case .rankIgnored: entry.stamp > existing.stamp
+        default: entry.stamp.replaces(existing.stamp)
+        }
     }
 
     mutating func merge(_ entry: Entry) {
@@ -66,7 +76,24 @@ struct SimulatedRecords: Records {
 
     mutating func dropTombstones(upTo stamp: Stamp) {
         items.append(.horizon(stamp))
-        records = records.filter { !$0.value.isTombstone || $0.value.stamp > stamp }
+        removeTombstones(upTo: stamp, agreed: false)
+    }
+
+    mutating func dropAgreedTombstones(upTo stamp: Stamp) {
+        items.append(.agreedHorizon(stamp))
+        removeTombstones(upTo: stamp, agreed: true)
+    }
+
+    private mutating func removeTombstones(upTo stamp: Stamp, agreed: Bool) {
+        records = records.filter { _, entry in
+            !entry.isTombstone || entry.stamp > stamp || entry.stamp.isAgreed != agreed
+        }
+    }
+
+    mutating func advanceLog(to position: Int) {
+        guard position > logPosition else { return }
+        items.append(.logPosition(position))
+        logPosition = position
     }
 
     mutating func sync(_ count: Int) { synced = max(synced, count) }
@@ -97,11 +124,13 @@ struct SimulatedRecords: Records {
         items.removeLast(items.count - min(items.count, synced + extra))
         synced = items.count
         records = [:]
+        logPosition = 0
         for item in items {
             switch item {
             case .merged(let entry), .own(let entry): apply(entry)
-            case .horizon(let stamp):
-                records = records.filter { !$0.value.isTombstone || $0.value.stamp > stamp }
+            case .horizon(let stamp): removeTombstones(upTo: stamp, agreed: false)
+            case .agreedHorizon(let stamp): removeTombstones(upTo: stamp, agreed: true)
+            case .logPosition(let position): logPosition = position
             default: break
             }
         }
@@ -114,7 +143,7 @@ struct SimulatedRecords: Records {
         var base: UInt64 = 0
         for item in items {
             switch item {
-            case .merged: break
+            case .merged, .agreedHorizon, .logPosition: break
             case .left(let origin): found.cursors[origin] = nil
             case .relay(let isOwed): found.hasPendingRelay = isOwed
             case .new: found.isNew = true
