@@ -43,10 +43,11 @@ import Testing
         #expect(from.readEntries().isEmpty && !from.isValid)
     }
 
-    @Test func `logs stay strong with two members, until force or the last member ends that`() {
+    @Test func `a cluster expects its third member back, until force or the last member ends that`()
+    {
         var membership = Membership()
         for number in 1...3 {
-            #expect(!membership.keepsLogsStrong)
+            #expect(!membership.expectsThree)
             let member = Membership.Member(
                 origin: 0, nodeID: "", address: "n\(number)", engineAddress: "", engineName: "")
             _ = membership.add(member, at: 0)
@@ -55,11 +56,11 @@ import Testing
         #expect(Membership(packed: membership.packed.dropLast()) == membership)
         var forced = membership
         forced.removeByForce([3], at: 0)
-        #expect(!forced.keepsLogsStrong)
+        #expect(!forced.expectsThree)
         membership.remove(3, at: 0)
-        #expect(Membership(packed: membership.packed)?.keepsLogsStrong == true)
+        #expect(Membership(packed: membership.packed)?.expectsThree == true)
         membership.remove(2, at: 0)
-        #expect(!membership.keepsLogsStrong)
+        #expect(!membership.expectsThree)
     }
 
     @Test func `two nodes never have the same number, and a removed one's rests for a week`() {

@@ -271,6 +271,30 @@ import Wire
         #expect(other.retention == info.retention)
     }
 
+    @Test func `the mark of an ordered table is stored, and no later rule takes it away`() throws {
+        var tables = Tables(seed: 1)
+        let number = tables.findOrCreate(bytes("t").bytes, in: .shared)
+        let fresh = tables[try #require(number)]
+        func reloaded(_ info: TableInfo) -> TableInfo {
+            var loaded = fresh
+            let stored = written { TableSettingsBody.writeStored(info, into: &$0) }
+            TableSettingsBody.readStored(bytes(stored))?.apply(to: &loaded, inherited: TableRules())
+            return loaded
+        }
+        var info = fresh
+        TableSettings.firstLog.apply(to: &info, inherited: TableRules())
+        #expect(reloaded(info).isOrdered && !reloaded(info).isConfigured)
+        TableSettings(consistency: .strong).apply(to: &info, inherited: TableRules())
+        #expect(reloaded(info).isOrdered && reloaded(info).isConfigured)
+    }
+
+    @Test func `the rule logs is refused, and ignored where it was stored`() {
+        let body = #"{"read":"owner","logs":"eventual"}"#
+        #expect(settings(body) == .refused(.logs))
+        #expect(TableSettingsBody.readStored(bytes(body))?.read == .owner)
+        #expect(settings(#"{"ordered":true}"#) == .refused(.unknownField(1..<10)))
+    }
+
     @Test func `a retention that is no number or duration is refused`() {
         for value in ["-1", "1.5", "\"5\"", "null"] {
             #expect(settings("{\"keep\":\(value)}") == .refused(.badKeep))
@@ -298,20 +322,19 @@ import Wire
 
     @Test func `what is shown of a table can be sent back`() {
         for (read, write) in zip(ReadRule.allCases, [.owner] + WriteRule.allCases) {
-            for consistency in [TableConsistency.eventual, .strong] {
+            for consistency in [TableConsistency.eventual, .ordered, .strong] {
                 let shown = withExact(bytes("t.-1")) { name in
                     written(TableSettingsBody.byteCountMax(name.bytes)) {
                         TableSettingsBody.write(
                             name.bytes, rules: TableRules(read: read, write: write),
-                            consistency: consistency, spread: false, logs: consistency, into: &$0)
+                            consistency: consistency, spread: false, into: &$0)
                     }
                 }
                 #expect(
                     settings(shown)
                         == .settings(
                             .init(
-                                read: read, write: write, consistency: consistency, spread: false,
-                                logs: consistency)
+                                read: read, write: write, consistency: consistency, spread: false)
                         ))
             }
         }
@@ -319,13 +342,12 @@ import Wire
             written {
                 TableSettingsBody.write(
                     name.bytes, rules: TableRules(), consistency: .strong, spread: true,
-                    logs: .strong,
                     into: &$0)
             }
         }
         #expect(
             shown
-                == "{\"table\":\"t\",\"read\":\"public\",\"write\":\"owner\",\"consistency\":\"strong\",\"spread\":true,\"logs\":\"strong\"}"
+                == "{\"table\":\"t\",\"read\":\"public\",\"write\":\"owner\",\"consistency\":\"strong\",\"spread\":true}"
         )
     }
 }

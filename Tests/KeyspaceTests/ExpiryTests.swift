@@ -72,7 +72,7 @@ struct ExpiryTests {
     {
         let shard = try Shard()
         let start = shard.now
-        shard.space.setAgreedRecords(of: 0, to: .all)
+        shard.space.setAgreed(0, to: true)
         shard.space.setAgreedTime(ms: start)
         shard.put("soon", "1", expiry: .at(start + 1000))
         shard.put("late", "1", expiry: .at(start + 3_600_000))
@@ -95,9 +95,8 @@ struct ExpiryTests {
         shard.space.audit()
     }
 
-    @Test func `a plain value expires without the cluster, also beside agreed logs`() throws {
+    @Test func `a plain value expires without the cluster`() throws {
         let shard = try Shard()
-        shard.space.setAgreedRecords(of: 0, to: .logs)
         shard.space.setAgreedTime(ms: 0)
         shard.put("k", "1", expiry: .at(shard.now + 100))
         shard.now += 1000

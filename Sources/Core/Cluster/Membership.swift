@@ -43,8 +43,8 @@ public struct Membership: Equatable, Sendable {
     public var number: UInt64 = 0
     public var members: [Member] = []
     public var former: [Former] = []
-    /// The cluster has had three members. Its logs stay strong while one of them is replaced.
-    public private(set) var keepsLogsStrong = false
+    /// The cluster has had three members, so two are a problem that its operator has to know of.
+    public private(set) var expectsThree = false
 
     /// How long the number of a removed member stays unused.
     static let formerMs: Int64 = 7 * 24 * 3_600_000
@@ -55,19 +55,19 @@ public struct Membership: Equatable, Sendable {
 
     public var origins: [Origin] { members.map(\.origin) }
 
-    /// Adds a member under a free number; nil if all 255 are taken. Removes any previous member at
+    /// Adds a member under a free number; nil if all 254 are taken. Removes any previous member at
     /// that address, since a node with a new disk is a new member.
     public mutating func add(_ member: Member, at now: Int64) -> Member? {
         former.removeAll { now - $0.sinceMs > Membership.formerMs }
         for gone in members where gone.address == member.address { remove(gone.origin, at: now) }
         let taken = Set(origins + former.map(\.origin))
-        guard let origin = (1...Origin.max).first(where: { !taken.contains($0) }) else {
+        guard let origin = (1..<Stamp.agreedOrigin).first(where: { !taken.contains($0) }) else {
             return nil
         }
         var member = member
         member.origin = origin
         members.append(member)
-        if members.count >= 3 { keepsLogsStrong = true }
+        if members.count >= 3 { expectsThree = true }
         number += 1
         return member
     }
@@ -76,14 +76,14 @@ public struct Membership: Equatable, Sendable {
         guard self[origin] != nil else { return }
         members.removeAll { $0.origin == origin }
         former.append(Former(origin: origin, sinceMs: now))
-        if members.count == 1 { keepsLogsStrong = false }
+        if members.count == 1 { expectsThree = false }
         number += 1
     }
 
     /// `CLUSTER FORGET` with FORCE. The survivors begin again, as a cluster of their size.
     public mutating func removeByForce(_ origins: [Origin], at now: Int64) {
         for origin in origins { remove(origin, at: now) }
-        keepsLogsStrong = members.count >= 3
+        expectsThree = members.count >= 3
     }
 
     /// Returns whether the document has changed.
@@ -115,7 +115,7 @@ public struct Membership: Equatable, Sendable {
             packer.put(one.origin)
             packer.put(one.sinceMs)
         }
-        packer.put(keepsLogsStrong)
+        packer.put(expectsThree)
         return packer.bytes
     }
 
@@ -128,7 +128,7 @@ public struct Membership: Equatable, Sendable {
             former.append(Former(origin: from.read(Origin.self), sinceMs: from.read(Int64.self)))
         }
         // A document of version 1.2.0 ends here.
-        keepsLogsStrong = from.remainingBytes > 0 ? from.readFlag() : members.count >= 3
+        expectsThree = from.remainingBytes > 0 ? from.readFlag() : members.count >= 3
         guard from.isValid else { return nil }
     }
 }

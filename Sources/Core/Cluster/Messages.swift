@@ -1,6 +1,6 @@
 public import Keyspace
 
-/// The number of a node in its stamps, 1 to 255. A node with a new disk gets a new one.
+/// The number of a node in its stamps, 1 to 254. A node with a new disk gets a new one.
 public typealias Origin = UInt8
 
 /// A position in the chain of changes that a node sends. Each start of the node begins a new epoch,
@@ -31,17 +31,6 @@ public struct Entry: Equatable, Sendable {
     /// ignores it. So a host includes such a write in its claim (see `Replica`) only after all
     /// members have confirmed that they have it on disk, or after it has written the whole record.
     public var isSplice = false
-    /// How the entry has reached this node. It is not part of a message.
-    public var route = Route.chain
-
-    public enum Route: Sendable {
-        /// As a change of a member, which may be an eventual write.
-        case chain
-        /// In the strong log, or in a copy or a relay that stands for a later part of it.
-        case strongLog
-        /// In such a relay, but another member may be further still. See `RelayRoutes`.
-        case regrouping
-    }
 
     /// The `key` of a guard's record.
     public static let guardMark = Array("guard".utf8)
@@ -210,7 +199,7 @@ public protocol Records {
     /// before it reports following a member.
     mutating func persistRelay(isPending: Bool)
     /// Drops the tombstones up to a stamp. Every member has them, so the deleted records cannot
-    /// come back.
+    /// come back. Agreed tombstones stay until `Replica.agreedHorizon` has passed them.
     mutating func dropTombstones(upTo stamp: Stamp)
     /// The group of an entry of a spread table; nil: every member keeps the entry.
     func group(of entry: Entry, under map: Placement) -> Int?

@@ -51,8 +51,6 @@ public enum PeerMessage: Equatable, Sendable {
     /// With `isPrompt`, it names the present end without waiting for its shards.
     case requestEnd(id: UInt64, isPrompt: Bool = false)
     case end(id: UInt64, Mark)
-    /// Like `requestEnd`, but the receiver answers only once its rules `logs` have this digest.
-    case requestLogRules(id: UInt64, digest: [UInt8])
     /// Precedes `end`: the sender has applied the strong log up to this sequence.
     case applied(id: UInt64, sequence: UInt64)
     /// How many subscribers does a key have on the receiver?
@@ -129,9 +127,6 @@ public enum PeerMessage: Equatable, Sendable {
                 packer.put(one.message.packed(from: sender))
             }
         case .requestRelay: packer.put(UInt8(41))
-        case .requestLogRules(let id, let digest):
-            packer.put(kind: 71, id: id)
-            packer.put(digest)
         case .applied(let id, let sequence):
             packer.put(kind: 70, id: id)
             packer.put(sequence)
@@ -225,7 +220,6 @@ public enum PeerMessage: Equatable, Sendable {
             }
             message = .groups(map: map, messages)
         case 41: message = .requestRelay
-        case 71: message = .requestLogRules(id: from.read(UInt64.self), digest: from.readBytes())
         case 70: message = .applied(id: from.read(UInt64.self), sequence: from.read(UInt64.self))
         case 80: message = .serving(from.readServingReport(), from.readAllSenderCounts())
         case 81: message = .strongLog(LogReport(from: &from))

@@ -3,8 +3,8 @@ import Safety
 public import Wire
 
 /// A table's settings, as the admin sends them with `PUT /{t}` and as `GET /{t}` shows them:
-/// `{"table":"t","read":"public","write":"owner","consistency":"eventual","spread":true,
-/// "logs":"strong"}`. `keep` and `keep_for` follow if they are set.
+/// `{"table":"t","read":"public","write":"owner","consistency":"eventual","spread":true}`.
+/// `keep` and `keep_for` follow if they are set.
 ///
 /// A missing member leaves its setting unchanged. Unknown members are refused: a misspelt one could
 /// leave a table open that should be closed. `table` is ignored, so that a client can send back
@@ -19,7 +19,7 @@ public enum TableSettingsBody {
         case invalid(offset: Int, JSONFault)
         /// The name, with its quotes.
         case unknownField(Range<Int>)
-        case repeatedField, badRead, badWrite, badConsistency, badSpread, badLogs
+        case repeatedField, badRead, badWrite, badConsistency, badSpread, logs
         case badKeep, badKeepFor
 
         /// The error for the client.
@@ -31,13 +31,15 @@ public enum TableSettingsBody {
             case .unknownField(let range):
                 let name = ClientText(member: range, in: body)
                 return
-                    "Unknown field \(name): a table has the settings read, write, consistency, spread, logs, keep and keep_for"
+                    "Unknown field \(name): a table has the settings read, write, consistency, spread, keep and keep_for"
             case .repeatedField: return "A setting is given more than once"
             case .badRead: return "read must be public, authenticated, owner, granted or admin"
             case .badWrite: return "write must be owner, authenticated, granted or admin"
-            case .badConsistency: return "consistency must be eventual or strong"
+            case .badConsistency: return "consistency must be eventual, ordered or strong"
             case .badSpread: return "spread must be true or false"
-            case .badLogs: return "logs must be eventual or strong"
+            case .logs:
+                return
+                    "The rule logs is gone: a table that holds a log is ordered, and the streams of Redis' databases are eventual"
             case .badKeep: return "keep must be a number of entries; 0 removes the limit"
             case .badKeepFor:
                 return
@@ -46,7 +48,9 @@ public enum TableSettingsBody {
         }
     }
 
-    public static func parse(_ body: RawSpan) -> Parsed {
+    public static func parse(_ body: RawSpan) -> Parsed { parse(body, isStored: false) }
+
+    private static func parse(_ body: RawSpan, isStored: Bool) -> Parsed {
         var members = JSONMembers(body)
         var settings = TableSettings()
         while true {
@@ -78,9 +82,10 @@ public enum TableSettingsBody {
                     }
                     settings.spread = isTrue
                 } else if member.isNamed("logs", in: body) {
-                    if settings.logs != nil { return .refused(.repeatedField) }
-                    guard let logs = parseConsistency(value) else { return .refused(.badLogs) }
-                    settings.logs = logs
+                    // Version 1.3.0 has stored this rule.
+                    guard isStored else { return .refused(.logs) }
+                } else if isStored, member.isNamed("ordered", in: body) {
+                    settings.isOrdered = true
                 } else if member.isNamed("keep", in: body) {
                     if settings.keepCount != nil { return .refused(.repeatedField) }
                     guard let count = WholeNumber.parse(value) else { return .refused(.badKeep) }
@@ -106,7 +111,7 @@ public enum TableSettingsBody {
 
     public static func write(
         _ table: RawSpan, rules: TableRules, consistency: TableConsistency,
-        spread: Bool, logs: TableConsistency, retention: LogRetention = LogRetention(),
+        spread: Bool, retention: LogRetention = LogRetention(),
         into writer: inout ByteWriter
     ) {
         writer.write("{\"table\":")
@@ -119,13 +124,16 @@ public enum TableSettingsBody {
         writer.write(keyword(for: consistency))
         writer.write("\"")
         writeSpread(spread, into: &writer)
-        writeField(",\"logs\":\"", value: keyword(for: logs), into: &writer)
         writeRetention(retention, into: &writer)
         writer.write("}")
     }
 
+    /// The stored settings of a table that has held a log, and that no operator has configured.
+    private static var onlyOrdered: StaticString { "{\"ordered\":true}" }
+
     /// Writes a table's settings as they are stored. Inherited settings are left out.
     public static func writeStored(_ info: TableInfo, into writer: inout ByteWriter) {
+        if info.isOrdered, !info.isConfigured { return writer.write(onlyOrdered) }
         writer.write("{\"table\":0")
         if let read = info.own.read {
             writeField(",\"read\":\"", value: read.keyword, into: &writer)
@@ -137,16 +145,15 @@ public enum TableSettingsBody {
             writeField(",\"consistency\":\"", value: keyword(for: info.consistency), into: &writer)
         }
         if let spread = info.spread { writeSpread(spread, into: &writer) }
-        if info.logs != .inherited {
-            writeField(",\"logs\":\"", value: keyword(for: info.logs), into: &writer)
-        }
+        if info.isOrdered { writer.write(",\"ordered\":true") }
         writeRetention(info.retention, into: &writer)
         writer.write("}")
     }
 
     /// Reads what `writeStored` wrote; nil if it is invalid.
     public static func readStored(_ value: [UInt8]) -> TableSettings? {
-        guard case .settings(var settings) = parse(value.bytes) else { return nil }
+        if value.bytes.equals(onlyOrdered) { return .firstLog }
+        guard case .settings(var settings) = parse(value.bytes, isStored: true) else { return nil }
         // A limit that was removed is not stored, and must end on the other nodes too.
         settings.keepCount = settings.keepCount ?? 0
         settings.keepForMs = settings.keepForMs ?? 0
@@ -189,9 +196,7 @@ public enum TableSettingsBody {
     }
 
     private static func parseConsistency(_ value: RawSpan) -> TableConsistency? {
-        if isString(value, equalTo: "eventual") { return .eventual }
-        if isString(value, equalTo: "strong") { return .strong }
-        return nil
+        [.eventual, .ordered, .strong].first { isString(value, equalTo: keyword(for: $0)) }
     }
 
     /// Parses 0, or a duration with a unit. An admin who writes 30 may mean days. Thirty seconds
@@ -205,7 +210,11 @@ public enum TableSettingsBody {
     }
 
     public static func keyword(for consistency: TableConsistency) -> StaticString {
-        consistency == .strong ? "strong" : "eventual"
+        switch consistency {
+        case .inherited, .eventual: "eventual"
+        case .ordered: "ordered"
+        case .strong: "strong"
+        }
     }
 
     private static func isString(_ value: RawSpan, equalTo keyword: StaticString) -> Bool {

@@ -81,7 +81,7 @@ extension Keyspace {
         var page = unsafe beginListing(
             table, prefix: nothing.bytes, after: nothing.bytes, steps: .max)
         while let record = unsafe nextRecord(&page, at: .min) {
-            guard unsafe record.stamp <= stamp, unsafe isCovered(record) else { continue }
+            guard unsafe record.isCovered(by: stamp), unsafe isCovered(record) else { continue }
             unsafe gone.append(index.find(index.hash(of: record), table: table, key: record.key))
         }
         for ref in gone {
@@ -101,6 +101,6 @@ extension [Clearing] {
     /// The index of the earliest clearing of the record's table that happened after its last write.
     @inline(never)
     func index(covering record: Record) -> Int? {
-        firstIndex { unsafe $0.table == record.table && record.stamp <= $0.upTo }
+        firstIndex { unsafe $0.table == record.table && record.isCovered(by: $0.upTo) }
     }
 }

@@ -1,12 +1,13 @@
-/// The records of a table that a majority has agreed on. A node neither evicts them, nor removes
-/// them because its own clock says so.
-public enum AgreedRecords: Sendable { case none, logs, all }
-
-extension UnsafeMutablePointer<Keyspace.TableState> {
-    func isAgreed(_ record: Record) -> Bool {
-        let (agreed, kind) = unsafe (self[Int(record.table)].agreed, record.kind)
-        return agreed == .all || (agreed == .logs && kind == .log)
+extension Record {
+    /// Whether a write with this stamp wins. The parts of logs are deleted by plain writes, once the
+    /// agreed head no longer needs them.
+    @inline(always)
+    func isReplaced(by other: Stamp) -> Bool {
+        unsafe table == LogParts.table ? other > stamp : other.replaces(stamp)
     }
+
+    /// Whether an eviction or a clearing with this stamp removes the record.
+    func isCovered(by limit: Stamp) -> Bool { unsafe stamp == limit || isReplaced(by: limit) }
 }
 
 extension Keyspace.Settings {
@@ -33,7 +34,13 @@ extension Keyspace {
         writtenBytesMax = Keyspace.clusterValueBytesMax
     }
 
-    /// Lets the agreed records go that have expired by this time. `.max`: the node decides alone.
+    /// The node decides alone from now on, so its writes may replace agreed records.
+    public mutating func disableClusterMode() {
+        clock = HybridClock(origin: 0, last: clock.last)
+        setAgreedTime(ms: .max)
+    }
+
+    /// Lets the agreed records go that have expired by this time.
     public mutating func setAgreedTime(ms: Int64) {
         agreedTimeMs = ms
         wheel.unparkRecords()
@@ -88,7 +95,7 @@ extension Keyspace {
     public mutating func applyRemoteEviction(_ key: Key, upTo stamp: Stamp) {
         beginWrite(expecting: 0)
         let ref = unsafe index.find(key.hash, table: key.table, key: key.bytes)
-        guard ref != 0, unsafe records[ref].stamp <= stamp, unsafe !records[ref].isTombstone else {
+        guard ref != 0, unsafe records[ref].isCovered(by: stamp) && !records[ref].isTombstone else {
             return
         }
         let record = unsafe records[ref]
@@ -119,14 +126,17 @@ extension Keyspace {
     }
 
     /// Drops at most `budget` tombstones that every node has: those up to `stamp`. Returns true if
-    /// more remain. Those that were made after `madeByMs` stay.
-    public mutating func dropTombstones(upTo stamp: Stamp, madeByMs: Int64 = .max, budget: Int)
-        -> Bool
-    {
+    /// more remain. Those that were made after `madeByMs` stay, and so do agreed ones after
+    /// `agreedUpTo`.
+    public mutating func dropTombstones(
+        upTo stamp: Stamp, agreedUpTo: Stamp = Stamp(rawValue: .max), madeByMs: Int64 = .max,
+        budget: Int
+    ) -> Bool {
         beginWrite(expecting: 0)
         unsafe logBookkeeping.pointee.horizon = max(stamp, logBookkeeping.pointee.horizon)
         var left = budget
         while let oldest = tombstones.oldest, oldest.stamp <= stamp, oldest.sinceMs <= madeByMs {
+            if oldest.stamp.isAgreed, oldest.stamp > agreedUpTo { break }
             guard left > 0 else { return true }
             dropOldestTombstone()
             left -= 1

@@ -121,6 +121,7 @@ public enum Condition: Equatable, Sendable, BitwiseCopyable {
     }
 
     public var kind: Kind
+    @inlinable public var writes: Bool { kind != .get && kind != .touch && kind != .count }
     public var key: Key
     /// The owner of a record that the command creates.
     public var principal: Principal
@@ -185,9 +186,13 @@ public typealias CommitPosition = UInt64
         /// The journal cannot accept the write, so it was not applied. The shard sets this status,
         /// not the keyspace.
         case unwritable
-        /// The key holds a strong log, which only a write through consensus may change. The shard
-        /// sets this status, too.
-        case strongLog
+        /// The table has become ordered since the write was accepted as a plain one. The shard sets
+        /// this status and the next two.
+        case needsMajority
+        /// A cluster has to order the table before it takes a log.
+        case notOrdered
+        /// The admin has made the table eventual, so it takes no log.
+        case eventualTable
     }
 
     /// The reply to a write that the journal cannot accept.

@@ -89,7 +89,8 @@ public struct ReservationRefused: Error, CustomStringConvertible {
         var expirySecondsSum: Int64 = 0
         /// The table's records are never evicted.
         var isEvictionExempt = false
-        var agreed = AgreedRecords.none
+        /// A node neither evicts its records, nor removes them because its own clock says so.
+        var isAgreed = false
     }
 
     var settings: Settings
@@ -131,8 +132,6 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     var isRestoring = false
     /// Startup loaded more than the memory limit, and the shard may still be above the limit.
     var isOverfull = false
-    /// A member evicts no log until it knows the rules of its tables.
-    public var keepsAllLogs: Bool
     /// The time of day that a majority has confirmed. An agreed record that expires later stays
     /// here, although this node's clock may already hide it. `.max` on a single node.
     public internal(set) var agreedTimeMs: Int64
@@ -225,7 +224,6 @@ public struct ReservationRefused: Error, CustomStringConvertible {
         unsafe logBookkeeping = .allocate(capacity: 1)
         unsafe logBookkeeping.initialize(to: LogBookkeeping())
         tracksRecency = settings.eviction == .lru
-        keepsAllLogs = settings.origin != 0
         agreedTimeMs = settings.agreedTimeMs
         random = settings.seed | 1
     }

@@ -113,7 +113,7 @@ extension Keyspace {
         beginWrite(expecting: bytesNeeded)
         unsafe clock.advance(to: incoming.stamp)
         var ref = unsafe index.find(key.hash, table: key.table, key: key.bytes)
-        if ref != 0, unsafe records[ref].stamp >= incoming.stamp { return .stale }
+        if ref != 0, unsafe !records[ref].isReplaced(by: incoming.stamp) { return .stale }
         guard ref != 0, unsafe !records[ref].isTombstone, unsafe records[ref].stamp == base,
             unsafe records[ref].kind == kind
         else { return .baseMismatch }

@@ -26,8 +26,8 @@
     }
 }
 
-/// Applying replayed and replicated records. The highest stamp wins, so anything may be applied in
-/// any order and any number of times.
+/// Applying replayed and replicated records. `Stamp.replaces` says which wins, so anything may be
+/// applied in any order and any number of times.
 extension Keyspace {
     public enum ApplyResult: Sendable {
         case applied
@@ -52,7 +52,7 @@ extension Keyspace {
         unsafe clock.advance(to: incoming.stamp)
         let key = unsafe incoming.key
         let ref = unsafe index.find(key.hash, table: key.table, key: key.bytes)
-        if ref != 0, unsafe records[ref].stamp >= incoming.stamp { return .stale }
+        if ref != 0, unsafe !records[ref].isReplaced(by: incoming.stamp) { return .stale }
         if unsafe incoming.isTombstone {
             guard let tombstone = unsafe storeTombstone(incoming, over: ref, at: now)
             else { return .outOfMemory }
@@ -90,7 +90,7 @@ extension Keyspace {
     public mutating func dropEvicted(_ key: Key, upTo stamp: Stamp) {
         beginWrite(expecting: 0)
         let ref = unsafe index.find(key.hash, table: key.table, key: key.bytes)
-        guard ref != 0, unsafe records[ref].stamp <= stamp, unsafe !records[ref].isTombstone else {
+        guard ref != 0, unsafe records[ref].isCovered(by: stamp) && !records[ref].isTombstone else {
             return
         }
         unsafe removeWithoutTombstone(ref, hash: key.hash)

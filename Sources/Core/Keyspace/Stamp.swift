@@ -53,7 +53,7 @@ extension Stamp {
 /// the stamps stay ahead: order matters more than accurate time.
 public struct HybridClock: Sendable {
     public private(set) var last: Stamp
-    let origin: UInt8
+    public let origin: UInt8
 
     /// How far ahead of our own clock a peer's stamp may be before we refuse to follow it. Clocks
     /// kept by NTP differ by milliseconds; a minute is a broken clock, and following it would

@@ -4,31 +4,41 @@ public struct TableSettings: Equatable, Sendable, BitwiseCopyable {
     public var write: WriteRule?
     public var consistency: TableConsistency?
     public var spread: Bool?
-    public var logs: TableConsistency?
+    /// See `TableInfo.isOrdered`.
+    public var isOrdered = false
+    /// False if only a log has brought these settings about.
+    public var isFromOperator = true
     /// The rules `keep` and `keep_for`. 0 removes the limit.
     public var keepCount: Int?
     public var keepForMs: Int64?
 
     public init(
         read: ReadRule? = nil, write: WriteRule? = nil, consistency: TableConsistency? = nil,
-        spread: Bool? = nil, logs: TableConsistency? = nil
+        spread: Bool? = nil
     ) {
         self.read = read
         self.write = write
         self.consistency = consistency
         self.spread = spread
-        self.logs = logs
+    }
+
+    /// What its first log does to a table.
+    public static var firstLog: TableSettings {
+        var settings = TableSettings()
+        settings.isOrdered = true
+        settings.isFromOperator = false
+        return settings
     }
 
     /// `inherited`: the rules of tables that have none of their own.
     public func apply(to info: inout TableInfo, inherited: TableRules) {
-        info.isConfigured = true
+        if isFromOperator { info.isConfigured = true }
         if let read { info.own.read = read }
         if let write { info.own.write = write }
         info.rules = info.own.resolved(inheriting: inherited)
         if let consistency { info.consistency = consistency }
         if let spread { info.spread = spread }
-        if let logs { info.logs = logs }
+        if isOrdered || consistency == .ordered { info.isOrdered = true }
         if let keepCount { info.retention.count = keepCount }
         if let keepForMs { info.retention.ageMs = keepForMs }
     }

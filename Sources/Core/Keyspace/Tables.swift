@@ -6,6 +6,8 @@ public typealias TableNumber = UInt32
 /// A table's consistency setting. `inherited` follows `--consistency`.
 public enum TableConsistency: UInt8, Sendable, BitwiseCopyable {
     case inherited, eventual, strong
+    /// Writes need a majority, and reads don't. No request can ask for it.
+    case ordered
 }
 
 /// The rules that an operator set for a table. A nil rule falls back to `--table-read` or
@@ -48,8 +50,9 @@ public struct TableInfo: Sendable {
     public var rules: TableRules
     public var own = ExplicitRules()
     public var consistency = TableConsistency.inherited
-    /// The operator's rule `logs`.
-    public var logs = TableConsistency.inherited
+    /// The table has held a log, or the operator has made it ordered. This is never cleared. A strong
+    /// table may have it too.
+    public var isOrdered = false
     /// The operator's rules `keep` and `keep_for`.
     public var retention = LogRetention()
     /// The table is one of Redis' databases, in any space.

@@ -41,7 +41,8 @@ extension Keyspace {
     private mutating func nextRemovableExpiredRecord(at now: Int64, steps: inout Int) -> Ref {
         let (records, tables, agreedTimeMs) = unsafe (records, tables, agreedTimeMs)
         return unsafe wheel.nextExpired(at: now, in: records, budget: &steps) {
-            unsafe records[$0].expiresAt > agreedTimeMs && tables.isAgreed(records[$0])
+            unsafe records[$0].expiresAt > agreedTimeMs
+                && (records[$0].stamp.isAgreed || tables[Int(records[$0].table)].isAgreed)
         }
     }
 
@@ -239,10 +240,10 @@ extension Keyspace {
         if Int(table) < tablesCapacity { unsafe tables[Int(table)].isEvictionExempt = isKept }
     }
 
-    /// Says which of a table's records only the cluster may remove.
-    public mutating func setAgreedRecords(of table: TableNumber, to agreed: AgreedRecords) {
-        if agreed != .none { ensureTable(table) }
-        if Int(table) < tablesCapacity { unsafe tables[Int(table)].agreed = agreed }
+    /// Says whether only the cluster may remove a table's records.
+    public mutating func setAgreed(_ table: TableNumber, to isAgreed: Bool) {
+        if isAgreed { ensureTable(table) }
+        if Int(table) < tablesCapacity { unsafe tables[Int(table)].isAgreed = isAgreed }
     }
 
     /// Advances the recency counter each time a 64th of the memory limit has been written. A record
@@ -267,13 +268,12 @@ extension Keyspace {
         let space = unsafe records
         let recency = recency
         let internalTables = settings.internalTables
-        let keepsAllLogs = keepsAllLogs
         let tables = unsafe tables
         @unsafe func isEvictable(_ candidate: Ref) -> Bool {
             let record = unsafe space[candidate]
             return unsafe candidate != ref && !record.isTombstone && record.table >= internalTables
-                && !tables[Int(record.table)].isEvictionExempt && !tables.isAgreed(record)
-                && !(record.kind == .log && keepsAllLogs)
+                && !tables[Int(record.table)].isEvictionExempt
+                && !tables[Int(record.table)].isAgreed
         }
         for _ in 0..<32 where sampled < 24 {
             random ^= random << 13

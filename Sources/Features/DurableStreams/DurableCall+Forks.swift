@@ -348,7 +348,7 @@ extension DurableCall {
         throws(DurableReply) -> Lineage
     {
         guard let record = try unsafe LogAccess.authorizedLog(for: work, key, on: &shard) else {
-            throw .noLog
+            throw shard.refusalOfBlindDeletion.map { unsafe DurableReply($0) } ?? .noLog
         }
         let lineage = unsafe lineage(of: record, on: &shard)
         if lineage.forks.isEmpty {

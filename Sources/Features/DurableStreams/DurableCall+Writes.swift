@@ -43,7 +43,7 @@ extension DurableCall {
 
     func createLog(mayRelease: Bool = true, on shard: inout Shard) {
         guard let body else { return }
-        unsafe runStep(at: name, writes: true, bytes: body.span, on: &shard) {
+        unsafe runStep(at: name, writes: true, makesLog: true, bytes: body.span, on: &shard) {
             (shard, work, key) throws(DurableReply) in
             try unsafe self.createLog(work, key, on: &shard)
         } next: { (shard, creation: Creation) in

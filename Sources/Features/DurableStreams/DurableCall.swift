@@ -54,7 +54,8 @@ final class DurableCall {
     ///
     /// `run` checks access itself. `bytes` become its `work.value`. If the client has left, the call ends.
     func runStep<Value>(
-        at name: LogName, writes: Bool, bytes: RawSpan = RawSpan(), on shard: inout Shard,
+        at name: LogName, writes: Bool, makesLog: Bool = false, bytes: RawSpan = RawSpan(),
+        on shard: inout Shard,
         run: @escaping (inout Shard, TableWork, Key) throws(DurableReply) -> Value,
         then: @escaping (inout Shard, Result<Value, DurableReply>) -> Void
     ) {
@@ -72,7 +73,7 @@ final class DurableCall {
             return then(&shard, .failure(.noLog))
         }
         let result = StepResult<Value>()
-        let logStep = unsafe LogStep { shard, work, key in
+        let logStep = unsafe LogStep(makesLog: makesLog) { shard, work, key in
             do throws(DurableReply) {
                 result.value = unsafe .success(try run(&shard, work, key))
                 return true
@@ -125,12 +126,13 @@ final class DurableCall {
 
     /// A step whose failure is the call's reply.
     func runStep<Value>(
-        at name: LogName, writes: Bool, bytes: RawSpan = RawSpan(), on shard: inout Shard,
+        at name: LogName, writes: Bool, makesLog: Bool = false, bytes: RawSpan = RawSpan(),
+        on shard: inout Shard,
         run: @escaping (inout Shard, TableWork, Key) throws(DurableReply) -> Value,
         next: @escaping (inout Shard, Value) -> Void
     ) {
         unsafe runStep(
-            at: name, writes: writes, bytes: bytes, on: &shard, run: run,
+            at: name, writes: writes, makesLog: makesLog, bytes: bytes, on: &shard, run: run,
             then: { shard, result in
                 switch result {
                 case .success(let value): next(&shard, value)

@@ -87,15 +87,7 @@ final class RunBatch {
         guard route.isStored else {
             return publishNextMessage(ofRunAt: index, in: table, on: &shard)
         }
-        if run.kind == .entries,
-            shard.mustWaitForLogRulesChange(in: table)
-                || RunRouter.route(of: run, on: &shard) != route
-        {
-            return finishRun(
-                at: index, result: RunResult(delayReason: "The table's rule logs is changing"),
-                on: &shard)
-        }
-        let step = unsafe LogStep { shard, work, key in
+        let step = unsafe LogStep(makesLog: run.kind == .entries) { shard, work, key in
             output.result = unsafe run.execute(work, key, deadlineMs: deadlineMs, on: &shard)
             return true
         }
@@ -106,7 +98,7 @@ final class RunBatch {
             if workReply?.status != .ok {
                 result = unsafe RunResult(
                     delayReason: workReply?.error?.string ?? "The node is too busy")
-                if workReply?.status == .contentTooLarge {
+                if workReply?.status.isFinal == true {
                     result.failures = [result.delayReason]
                     result.delayReason = ""
                 }

@@ -50,8 +50,9 @@ enum RunRouter {
         if run.kind == .messages { return RunRoute(group: nil, isStrong: false, isStored: false) }
         return RunRoute(
             group: shard.leaseGroup(of: RecordName(table: table, key: run.key)),
-            isStrong: shard.store.isStrong(table)
-                || (run.kind == .entries && shard.store.hasStrongLogs(table)),
+            isStrong: run.kind == .entries
+                ? shard.store.logsNeedMajority(in: table)
+                : shard.store.writesNeedMajority(in: table),
             isStored: true)
     }
 

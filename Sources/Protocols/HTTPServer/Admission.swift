@@ -111,11 +111,8 @@ public enum Admission {
     static func mustWaitForRemoteWrite(
         _ connection: Connection, _ raw: RawSpan, on shard: inout Shard
     ) -> Bool {
-        if shard.hasPendingLogWrite(connection) {
-            let kind = pathKind(raw, on: shard)
-            guard shard[.http].head.method == .post, kind == .append || kind == .log else {
-                return true
-            }
+        if shard.hasPendingOrderedWrite(connection), !isOrderedWrite(raw, on: &shard) {
+            return true
         }
         let field = shard[.http].head.valueRange(of: .xNeedletailToken)
         let stamp = field.flatMap {
@@ -155,6 +152,18 @@ public enum Admission {
                 "This node cannot confirm that it has the write that X-Needletail-Token names")
         }
         return true
+    }
+
+    /// Whether the request whose head was just parsed queues behind earlier ordered writes of its key.
+    private static func isOrderedWrite(_ raw: RawSpan, on shard: inout Shard) -> Bool {
+        let method = shard[.http].head.method
+        let range = shard[.http].head.path
+        let path = TablePath.parse(raw.slice(range), scratch: shard.requestScratch)
+        if method == .post { return path.kind == .append || path.kind == .log }
+        guard path.kind == .key, method == .put || method == .patch || method == .delete,
+            let table = shard.store.table(path.table, adding: false)
+        else { return false }
+        return shard.store.isOrdered(table)
     }
 
     /// What the request whose head was just parsed is about.

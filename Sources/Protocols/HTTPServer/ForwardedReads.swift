@@ -240,9 +240,7 @@ enum ForwardedReads {
         var next = indices.lowerBound
         let table = unsafe reads[next].table
         // The table may have stopped being public since the read was forwarded.
-        guard shard.store.rules(of: table).read == .open,
-            !(shard.store.usesConsensusForLogs && shard.hasDivertedWrites),
-            !shard.mail.hasBacklog(to: target)
+        guard shard.store.rules(of: table).read == .open, !shard.mail.hasBacklog(to: target)
         else { return next }
         let mayWait = shard.hasLocks
         // It has no capacity until the first reply is known, so that no message is empty.

@@ -51,14 +51,12 @@ enum PlainReads {
             connection.flags.isDisjoint(
                 with: isSingleShard
                     ? [.defersReplies, .refused, .needsTLS, .logsRefusals]
-                    : [.refused, .needsTLS, .logsRefusals, .writesStrongLog])
+                    : [.refused, .needsTLS, .logsRefusals, .hasOrderedWrite])
         else { return 0 }
         // A key may be locked by a transaction. The general path waits for the lock.
         guard !shard.hasLocks else { return 0 }
         let table = shard[.http].tableCache.number
-        if shard.store.isInCluster,
-            shard.store.isStrong(table) || shard.store.isSpread(table) || shard.hasDivertedWrites
-        {
+        if shard.store.isInCluster, shard.store.isStrong(table) || shard.store.isSpread(table) {
             return 0
         }
         let isPublic = shard.store.tables[table].rules.read == .open

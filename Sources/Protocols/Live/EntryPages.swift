@@ -123,7 +123,7 @@ public enum EntryPages {
         if hasRead(logRequest) { return !isLog }
         // A node that has missed the end would send the entries again.
         return isLog && logRequest.from != .end && shard.clusterRefusal != nil
-            && shard.store.hasStrongLogs(topic.table)
+            && shard.store.consistency(of: topic.table) == .ordered
     }
 
     private static func addRenderedEntries(

@@ -13,7 +13,7 @@ package enum ForeignPresence {
 
     /// The replies to a call, by their number on the wire.
     private static var replyStatuses: [Reply.Status] {
-        [.found, .notOwner, .outOfMemory, .overQuota, .unwritable, .strongLog]
+        [.found, .notOwner, .outOfMemory, .overQuota, .unwritable]
     }
 
     package static func location(of name: RecordName, on shard: inout Shard) -> KeyLocation {

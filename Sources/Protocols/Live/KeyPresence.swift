@@ -110,7 +110,6 @@ enum KeyPresence {
         switch status {
         case .notOwner: .error(.unauthorized, Shard.notOwner)
         case .outOfMemory: .outOfMemory
-        case .strongLog: shard.refusalOutcome(for: status)
         case .overQuota: .error(.insufficientStorage, "The record would exceed its owner's quota")
         default: .error(.serviceUnavailable, "The node can't write the held record now: try again")
         }
@@ -203,12 +202,12 @@ enum KeyPresence {
         }
     }
 
-    /// Changes a present record: at once, or in a strong table after consensus.
+    /// Changes a present record: at once, or in a strong or ordered table after consensus.
     static func writePresentRecord(
         _ name: RecordName, on shard: inout Shard, _ write: @escaping (inout Store) -> Reply.Status,
         then: @escaping (inout Shard, Reply.Status) -> Void
     ) {
-        guard shard.store.isStrong(name.table) else {
+        guard shard.store.writesNeedMajority(in: name.table) else {
             let status = write(&shard.store)
             shard.announceKeyChangesIfAny()
             return then(&shard, status)

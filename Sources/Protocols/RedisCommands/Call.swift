@@ -256,9 +256,9 @@ public import Wire
     /// before its first write.
     func refusalToReplaceKey(at index: Int) -> Reply.Status? {
         guard mayOverwrite(arguments[index]) else { return .notOwner }
-        guard store.usesConsensusForLogs, !store.isDrafting else { return nil }
+        guard store.isInCluster else { return nil }
         let key = unsafe makeStoreKey(arguments[index])
-        return unsafe store.holdsStrongLog(key) ? .strongLog : nil
+        return unsafe store.bypassesMajority(writing: key) ? .needsMajority : nil
     }
 
     public func mayOverwrite(_ key: RawSpan) -> Bool {

@@ -216,10 +216,6 @@ extension Call {
     /// written.
     func mayCopyToOtherKey(_ record: Record) -> Bool {
         guard unsafe record.kind == .log else { return true }
-        if unsafe store.hasStrongLogs(record.table) {
-            refuseWrite(.strongLog)
-            return false
-        }
         guard unsafe Log(record).hasParts else { return true }
         out.writeError(
             "ERR a stream cannot be renamed, moved or copied once it has had 16 KiB of entries, a group, a producer or keep_for"
@@ -610,6 +606,8 @@ extension Call {
             return out.writeError(RedisError.syntax)
         }
         if metadata.command == .flushdb {
+            // The table may have become ordered while the command waited for its locks.
+            if store.writesNeedMajority(in: context.table) { return refuseWrite(.needsMajority) }
             store.clearTable(context.table)
         } else {
             store.recordFlush(of: nil)

@@ -77,6 +77,9 @@ extension Call {
         }
     }
 
+    /// Whether the payload of RESTORE claims to be a stream.
+    public static func isStream(payload: RawSpan) -> Bool { RDBPayload.isStream(payload) }
+
     /// A stream takes several writes, and nothing brings back the value that it replaces.
     private func restoreStream(_ stream: RDBStream, expiry: Expiry) {
         var creation = makeLogWrite(keyAt: 1, creates: true)

@@ -24,8 +24,11 @@ public enum RedisError {
         "ERR a command may do at most 70 ms of work in one step: ask for less at once"
     }
 
-    public static var strongLog: StaticString {
-        "ERR streams under the table rule \"logs\":\"strong\" do not support this: send one command for each stream, without BLOCK, scripts or FLUSHDB, or set \"logs\":\"eventual\""
+    public static var needsMajority: StaticString {
+        "TRYAGAIN The table has just become ordered, so nothing was changed"
+    }
+    public static var notOrdered: StaticString {
+        "ERR in a cluster, this request can't give a table its first log: send XADD by itself, or set the table's rule \"consistency\":\"ordered\""
     }
 
     /// Why the store refused a write.
@@ -37,7 +40,10 @@ public enum RedisError {
         case .tooLarge where isInCluster, .grownTooLarge where isInCluster:
             "ERR a key must be 1 to 1024 bytes, and a value in a cluster at most 14 MiB (a list: 7 MiB)"
         case .overQuota: overQuota
-        case .strongLog: strongLog
+        case .needsMajority: needsMajority
+        case .notOrdered: notOrdered
+        case .eventualTable:
+            "ERR the table has the rule \"consistency\":\"eventual\", so it takes no stream: use another table, or make it ordered"
         case .tooLarge: "ERR a key must be 1 to 1024 bytes"
         case .grownTooLarge: "ERR a list must be at most 256 MiB, and a string 512 MiB"
         case .unwritable:

@@ -61,12 +61,6 @@ enum ClusterCommands {
         if writes, let block = shard.peers.leaseWaiters.block, block.refusesAll {
             return refuseWrite(session, block, on: &shard)
         }
-        if isReadModifyWrite,
-            shard.mustWaitForLogRulesChange(in: shard[.sessions][session].context.table)
-        {
-            shard.pauseForLogRulesChange(connection) { _, _ in }
-            return .waits
-        }
         if let verdict = StrongCommands.admitCommand(
             connection, session, metadata: metadata, arguments: arguments, on: &shard)
         {

@@ -181,19 +181,11 @@ enum CommandMail {
         {
             return
         }
-        if shard.store.usesConsensusForLogs,
-            StrongStreams.mustDivertToStrongLog(
-                head.metadata, arguments, context: head.context, on: &shard)
+        // It was sent as a plain write. Its client's later writes may have been agreed meanwhile.
+        if shard.store.isInCluster, head.context.step == .whole, !head.context.ownsLocks,
+            head.metadata.flags.contains(.write), shard.store.isOrdered(head.context.table)
         {
-            if let reason = StrongStreams.refusalToDivert(
-                head.metadata, arguments, context: head.context, on: &shard)
-            {
-                return refuseCommand(head, from: sender, reason: reason, on: &shard)
-            }
-            StrongStreams.divertToStrongLog(
-                head.metadata, arguments, context: head.context, ticket: head.ticket, from: sender,
-                on: &shard)
-            return freeArguments(head, on: &shard)
+            return refuseCommand(head, from: sender, reason: RedisError.needsMajority, on: &shard)
         }
         if head.context.step == .whole,
             LongCommands.isLong(head.metadata, arguments, context: head.context, on: &shard)

@@ -246,8 +246,8 @@ enum Sessions {
             flushReplies(connection, on: &shard)
             let left = arriving.count - size
             let awaitsTopic = !isDone && shard[.sessions][session].publishWaitsSinceMs != nil
-            let awaitsLog = !isDone && connection.flags.contains(.writesStrongLog)
-            if connection.flags.contains(.awaitsCluster) || awaitsTopic || awaitsLog {
+            let awaitsWrite = !isDone && connection.flags.contains(.hasOrderedWrite)
+            if connection.flags.contains(.awaitsCluster) || awaitsTopic || awaitsWrite {
                 // The command's last byte stays in the input, so that the retry completes it again.
                 arriving.rewind(to: size - 1)
                 return count - left - 1

@@ -1,4 +1,5 @@
 import Buffers
+import HTTPAPI
 import Keyspace
 import Pools
 import RedisCommands
@@ -7,7 +8,7 @@ import ShardRuntime
 import Storage
 import Wire
 
-/// Commands on the strong tables of a cluster.
+/// Commands on the strong tables of a cluster, and writes to its ordered tables.
 enum StrongCommands {
     enum StrongUse {
         case none
@@ -19,7 +20,7 @@ enum StrongCommands {
     }
 
     static var notOnStrongTables: StaticString {
-        "ERR strong tables do not support this: blocking, flushing, SORT patterns and moves between databases need eventual tables"
+        "ERR strong and ordered tables do not support this: blocking, flushing, SORT patterns and moves between databases need eventual tables"
     }
 
     static func consensusRequirement(
@@ -35,22 +36,33 @@ enum StrongCommands {
             return .none
         case .move, .copy:
             if let target = Execution.targetTable(metadata, arguments, context: context, on: shard),
-                target != context.table
+                shard.store.isStrong(target)
             {
-                return shard.store.isStrong(target) || shard.store.isStrong(context.table)
-                    ? .unsupported : .none
+                return requirementInDraft(metadata, arguments, context: context, on: shard)
             }
         default: break
         }
-        return shard.store.isStrong(context.table)
-            ? consensusRequirementOnStrongTable(metadata, arguments) : .none
+        let needsConsensus =
+            switch shard.store.consistency(of: context.table) {
+            case .strong: true
+            case .ordered: mayWrite(metadata)
+            case .eventual, .inherited:
+                writesLog(metadata, arguments) && shard.store.logsNeedMajority(in: context.table)
+            }
+        return needsConsensus
+            ? requirementInDraft(metadata, arguments, context: context, on: shard) : .none
     }
 
-    static func consensusRequirementOnStrongTable(
-        _ metadata: CommandMetadata, _ arguments: RESPArguments
+    /// What a command needs if its table needs consensus.
+    static func requirementInDraft(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
+        on shard: borrowing Shard
     ) -> StrongUse {
         switch metadata.command {
-        case .flushdb: .unsupported
+        case .flushdb, .flushall: .unsupported
+        case .move, .copy:
+            Execution.targetTable(metadata, arguments, context: context, on: shard)
+                ?? context.table == context.table ? .keys : .unsupported
         case .debug: arguments[1].equalsOption("populate") ? .unsupported : .none
         case .sort, .sortRO: CrossShardSort.sortsByOtherKeys(arguments) ? .unsupported : .keys
         case .keys, .scan, .dbsize, .randomkey, .object, .watch: .readBarrier
@@ -60,6 +72,27 @@ enum StrongCommands {
         case let command where command.runsScript:
             metadata.keyIndices(in: arguments).first == nil ? .none : .keys
         default: metadata.hasKeys && !metadata.flags.contains(.pubsub) ? .keys : .none
+        }
+    }
+
+    /// Whether a command makes a log at its first key, if that holds nothing.
+    static func makesLog(_ metadata: CommandMetadata, _ arguments: RESPArguments) -> Bool {
+        switch metadata.command {
+        case .xadd: arguments.count > 2 && !arguments[2].equalsOption("nomkstream")
+        case .xgroup:
+            arguments.count > 5
+                && (5..<arguments.count).contains {
+                    arguments[$0].equalsOption("mkstream")
+                }
+        case .restore: arguments.count > 3 && Call.isStream(payload: arguments[3])
+        default: false
+        }
+    }
+
+    private static func writesLog(_ metadata: CommandMetadata, _ arguments: RESPArguments) -> Bool {
+        switch metadata.command {
+        case .xadd, .xtrim, .xdel, .xsetid, .xgroup, .xreadgroup, .xack, .xclaim, .xautoclaim: true
+        default: makesLog(metadata, arguments)
         }
     }
 
@@ -82,20 +115,16 @@ enum StrongCommands {
         if shard[.sessions][session].queue != nil {
             guard metadata.command == .exec else { return nil }
             return admitExec(connection, session, metadata: metadata, on: &shard)
-                ?? StrongStreams.awaitLogWrites(connection, on: &shard)
+                ?? awaitOrderedWrites(of: connection, on: &shard)
         }
-        if let verdict = StrongStreams.admitCommand(
-            connection, metadata: metadata, arguments: arguments, context: context,
-            isFlushAllowed: barrierResult, on: &shard)
-        {
-            return verdict
-        }
-        if shard[.sessions][session].readsLocally, !mayWrite(metadata), !metadata.command.runsScript
-        {
-            return nil
-        }
-        switch consensusRequirement(metadata, arguments, context: context, on: &shard) {
-        case .none: return nil
+        let readsLocally =
+            shard[.sessions][session].readsLocally && !mayWrite(metadata)
+            && !metadata.command.runsScript
+        let use =
+            readsLocally
+            ? .none : consensusRequirement(metadata, arguments, context: context, on: &shard)
+        switch use {
+        case .none: return awaitOrderedWrites(of: connection, on: &shard)
         case .unsupported: return refuseCommand(notOnStrongTables, on: &shard)
         case .readBarrier:
             guard let barrierResult else {
@@ -109,7 +138,17 @@ enum StrongCommands {
         }
     }
 
-    static func proposeCommand(
+    /// Keeps a command that needs no consensus behind the connection's ordered writes.
+    private static func awaitOrderedWrites(of connection: Connection, on shard: inout Shard)
+        -> Monitors.HookVerdict?
+    {
+        guard shard.hasPendingOrderedWrite(connection) else { return nil }
+        if shard.pauseIfEarlierRepliesPending(connection) { return .waits }
+        connection.flags.remove(.hasOrderedWrite)
+        return nil
+    }
+
+    private static func proposeCommand(
         _ metadata: CommandMetadata, _ arguments: RESPArguments, for connection: Connection,
         context: RESPContext, on shard: inout Shard
     ) -> Monitors.HookVerdict {
@@ -133,28 +172,34 @@ enum StrongCommands {
         guard var queue = shard[.sessions][session].queue, !queue.isBroken else { return nil }
         Multi.assignContexts(&queue, session, on: &shard)
         let watched = shard[.sessions][session].watched
-        var hasStrong = watched.contains { shard.store.isStrong($0.table) }
-        var hasOthers = watched.contains { !shard.store.isStrong($0.table) }
-        for (index, entry) in queue.entries.enumerated() {
-            let use = queue.withArguments(at: index) {
-                consensusRequirement(entry.metadata, $0, context: entry.context, on: &shard)
+        var tables = Set(watched.map(\.table))
+        var needsConsensus = tables.contains { shard.store.isStrong($0) }
+        var fitsDraft = true
+        for (index, entry) in queue.entries.enumerated() where entry.metadata.command != .ping {
+            tables.insert(entry.context.table)
+            queue.withArguments(at: index) { arguments in
+                let (metadata, context) = (entry.metadata, entry.context)
+                // Only a new log takes the other commands of an eventual table along.
+                let isPlain =
+                    writesLog(metadata, arguments) && !makesLog(metadata, arguments)
+                    && !shard.store.writesNeedMajority(in: context.table)
+                if !isPlain,
+                    consensusRequirement(metadata, arguments, context: context, on: &shard) != .none
+                {
+                    needsConsensus = true
+                }
+                if requirementInDraft(metadata, arguments, context: context, on: shard) != .keys {
+                    fitsDraft = false
+                }
             }
-            if use != .none { hasStrong = true }
-            if use != .keys, entry.metadata.command != .ping { hasOthers = true }
         }
-        let logUse =
-            hasStrong
-            ? .none : StrongStreams.consensusRequirement(of: queue, watched: watched, on: &shard)
-        guard hasStrong || logUse != .none else { return nil }
+        guard needsConsensus else { return nil }
         guard shard.replySlots.hasFreeSlots(.request) else { return waitForReplySlot(on: &shard) }
         shard[.sessions][session].discardTransaction()
         InfoCommand.countCommand(metadata, on: &shard)
-        if logUse == .unsupported {
-            return refuseCommand(StrongStreams.notInLogTransaction, on: &shard)
-        }
-        if hasStrong, hasOthers {
+        guard fitsDraft, tables.isSubset(of: [shard[.sessions][session].context.table]) else {
             return refuseCommand(
-                "EXECABORT A transaction on a strong table takes only commands on keys of that table",
+                "EXECABORT A transaction on a strong or ordered table takes only commands on keys of that table",
                 on: &shard)
         }
         return propose(
@@ -196,11 +241,13 @@ enum StrongCommands {
             return refuseCommand(RedisError.outOfClientMemory, on: &shard)
         }
         var names = (watched ?? []).map { RecordName(table: $0.table, key: $0.key) }
+        var newLog: RecordName?
         for (index, entry) in queue.entries.enumerated() {
             queue.withArguments(at: index) { arguments in
                 for index in entry.metadata.keyIndices(in: arguments)
                 where arguments[index].count <= Key.bytesMax && names.count <= strongKeysMax {
                     names.append(.init(table: context.table, key: Array(arguments[index])))
+                    if newLog == nil, makesLog(entry.metadata, arguments) { newLog = names.last }
                 }
             }
         }
@@ -209,36 +256,32 @@ enum StrongCommands {
             let offset = shard.store.tables[name.table].slotOffset
             return Slot.forKey(name.key.bytes, offset: offset)
         }
-        let isOfLogs = shard.store.hasStrongLogs(context.table)
         guard slots.allSatisfy({ $0 == slots[0] }) else {
-            return refuseCommand(
-                isOfLogs ? StrongStreams.logsCrossSlots : SpreadKeys.crossSlot, on: &shard)
+            return refuseCommand(SpreadKeys.crossSlot, on: &shard)
         }
         Sessions.flushReplies(connection, on: &shard)
         guard connection.state == .open else { return .handled }
         for entry in queue.entries { InfoCommand.countCommand(entry.metadata, on: &shard) }
         let ticket = CommandMail.reserveReplyTicket(for: connection, in: reservation, on: &shard)
         let request = makeStrongRequest(
-            queue, watched: watched, names: names, context: context, for: shard.shardIndex,
-            ticket: ticket, on: &shard)
-        if isOfLogs {
-            request.role = .logWrite
-            connection.flags.insert(.writesStrongLog)
-        }
+            queue, watched: watched, names: names, context: context, ticket: ticket, on: &shard)
+        request.newLog = newLog
+        let isStrong = shard.store.isStrong(context.table)
+        if !isStrong { connection.flags.insert(.hasOrderedWrite) }
         let target = Slot.shard(ofGroup: Slot.group(of: slots.first ?? 0), shards: shard.shardCount)
-        // A diverted command has this tenant too, so the two keep their order.
-        let tenant = isOfLogs ? Tenant(context.caller) : shard.tenant(of: connection)
+        let tenant = shard.tenant(of: connection)
+        // The client's earlier reads of an ordered table may still wait for their turn.
         shard.proposeStrongRequest(
             request, bytes: queue.bytes, for: tenant, on: target,
-            behindMailOf: isOfLogs ? tenant : nil)
+            behindMailOf: isStrong ? nil : tenant)
         return .handled
     }
 
-    /// `caller` is the shard that has the ticket.
-    static func makeStrongRequest(
+    private static func makeStrongRequest(
         _ queue: CommandQueue, watched: [WatchedKey]?, names: [RecordName],
-        context: RESPContext, for caller: Int, ticket: UInt64, on shard: inout Shard
+        context: RESPContext, ticket: UInt64, on shard: inout Shard
     ) -> StrongRequest {
+        let caller = shard.shardIndex
         let request = StrongRequest(
             names, writes: queue.entries.contains { mayWrite($0.metadata) },
             growthBytes: queue.entries.contains {
@@ -291,7 +334,8 @@ enum StrongCommands {
         }
         guard queue.entries.count == 1 || fitsOneTurn(queue, on: &shard) else {
             out.writeError(
-                "EXECABORT This transaction is too much work for a strong table: split it")
+                "EXECABORT This transaction is too much work for a strong or ordered table: split it"
+            )
             return LongText(unsafe Array(out.written))
         }
         if watched != nil { out.beginArray(queue.entries.count) }
@@ -350,13 +394,13 @@ enum StrongCommands {
         case .notHere: Shard.notHereReply
         case .missingHead: "-TRYAGAIN A part of the stream has not reached this node yet\r\n"
         case .revoked: "-TRYAGAIN \(Shard.revokedMeanwhile)\r\n"
-        case .logRuleChanged:
-            "-TRYAGAIN The table rule \"logs\" is changing: nothing was changed\r\n"
+        case .refused(let refusal):
+            "-\(refusal.status == .serviceUnavailable ? "TRYAGAIN" : "ERR") \(refusal.message.string)\r\n"
         case .outOfMemory: "-OOM command not allowed when used memory > 'maxmemory'.\r\n"
         case .tooSlow:
-            "-ERR a script on a strong table is limited to 256 commands and 64 ms: nothing was changed\r\n"
+            "-ERR a script on a strong or ordered table is limited to 256 commands and 64 ms: nothing was changed\r\n"
         case .tooLarge:
-            "-ERR a request on a strong table names at most 4096 keys and writes at most 14 MiB\r\n"
+            "-ERR a request on a strong or ordered table names at most 4096 keys and writes at most 14 MiB\r\n"
         }
     }
 

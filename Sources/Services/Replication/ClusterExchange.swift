@@ -48,7 +48,7 @@ public final class ClusterExchange: @unchecked Sendable {
         /// Removes all records of spread tables in these groups, before any later message.
         case drop(GroupSet, ClusterWalk)
         /// Every node has the deletions up to this stamp, so their tombstones can be dropped.
-        case dropTombstones(upTo: Stamp)
+        case dropTombstones(upTo: Stamp, agreedUpTo: Stamp)
         case reply(ticket: UInt64, body: [UInt8])
         case refusal(ticket: UInt64, status: UInt16, reason: String)
         /// A message that was published on another node.
@@ -175,12 +175,8 @@ public final class ClusterExchange: @unchecked Sendable {
     public let newestStamp = Immortal(Atomic<UInt64>(0))
     /// The stamp of the strong log after this node's last proposal.
     public let committedStamp = Atomic<UInt64>(0)
-    /// See `Membership.keepsLogsStrong`. Unlike `view`, it is known from the start. `topology`
-    /// follows each change.
-    public let keepsLogsStrong: Atomic<Bool>
-    /// The digest of the rules `logs` by which each shard writes. A shard that is not here writes
-    /// nothing yet.
-    private let logRules = Guarded<[Int: [UInt8]]>([:])
+    /// Since its start, the node has once had all changes of a majority of the members.
+    public let hasCaughtUp = Atomic(false)
     /// The cluster state that this node reports; nil if the node is alone.
     public let view: Guarded<ClusterView?>
     /// What this node lacks of the bytes of files; nil: it knows of no file.
@@ -204,7 +200,6 @@ public final class ClusterExchange: @unchecked Sendable {
     public init(shardWakers: [Waker], cluster: ClusterFile?) throws(SystemError) {
 
         self.shardWakers = shardWakers
-        keepsLogsStrong = Atomic(cluster?.membership.keepsLogsStrong ?? false)
         startsNew = cluster?.isNew ?? false
         startsAs = cluster?.origin ?? 0
         var first = cluster.map { _ in
@@ -246,14 +241,6 @@ public final class ClusterExchange: @unchecked Sendable {
         appliedGuardBatches.add(1, ordering: .releasing)
         sendToAllShards(.guardsApplied)
         wakeThread()
-    }
-
-    public func setLogRulesDigest(_ digest: [UInt8], of shard: Int) {
-        logRules.withLock { $0[shard] = digest }
-    }
-
-    func allShardsHave(logRules digest: [UInt8]) -> Bool {
-        logRules.withLock { $0.values.allSatisfy { $0 == digest } }
     }
 
     // MARK: The thread's life

@@ -247,15 +247,6 @@ extension ClusterThread {
         }
     }
 
-    /// A copy from a member that is further stands for a part of the strong log.
-    private func route(of copying: IncomingCopy) -> Entry.Route? {
-        if journal.next.isRegrouping { return relayRoute(from: copying.from) }
-        let isFurther = copying.committed.entries.contains {
-            $0.stamp > journal.next.committedStamp
-        }
-        return isFurther ? .strongLog : .chain
-    }
-
     func receiveCopyReply(_ payload: [UInt8]) {
         var from = Unpacker(payload)
         guard var copying, from.read(UInt8.self) == Batch.format else { return }
@@ -284,9 +275,7 @@ extension ClusterThread {
         }
         let isLast = from.readFlag()
         let entries = from.readEntries()
-        guard from.isValid, let route = route(of: copying) else { return }
-        journal.laterRoute = route
-        defer { journal.laterRoute = .chain }
+        guard from.isValid else { return }
         if copying.isGain { moves.copiedBytes += UInt64(payload.count) }
         guard ownReplica.merge(copied: entries, &journal) else {
             self.copying = nil

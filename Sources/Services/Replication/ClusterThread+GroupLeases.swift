@@ -109,12 +109,8 @@ extension ClusterThread {
 
     /// Records which leases the changes belong to that `body` receives from a member's chain.
     func trackingChanges(from origin: Origin, _ body: () -> Void) {
-        // A batch that is left out shows as a gap, and is read again.
-        guard let route = relayRoute(from: origin) else { return }
         journal.newestMerged.removeAll(keepingCapacity: true)
-        journal.laterRoute = route
         body()
-        journal.laterRoute = .chain
         guard !journal.newestMerged.isEmpty, let mark = replica?.marks[origin] else { return }
         for (group, stamp) in journal.newestMerged {
             groupLeases.received.record(mark, of: origin, for: group, stamp: stamp)

@@ -270,7 +270,6 @@ extension ClusterThread {
         if supervisor != nil { journal.next.formerEngines += gone.map(\.engineName) }
         let before = Set(journal.next.membership.origins)
         let now = Set(membership.origins)
-        warnIfLogsBecomeEventual(under: membership)
         journal.next.membersSequence = sequence
         journal.next.membership = withKnownAddresses(membership)
         for origin in now.subtracting(before).sorted() {
@@ -289,15 +288,6 @@ extension ClusterThread {
         }
         supervisor?.setRoutes(routes, advertise: settings.engineAddress)
         if now != before { (provisionDueMs, provisionSoonUntilMs) = (0, nowMs + 3000) }
-    }
-
-    func warnIfLogsBecomeEventual(under membership: Membership) {
-        guard journal.next.membership.keepsLogsStrong, membership.members.count == 2,
-            !membership.keepsLogsStrong
-        else { return }
-        log.warn(
-            "logs are eventual now",
-            ("hint", "with two nodes, a crash or a partition can lose appends: add a third"))
     }
 
     /// Gives the streams one replica per member, up to five. Normally the first live member does
@@ -370,6 +360,9 @@ extension ClusterThread {
         if ballot != health.ballot { health.sendDueMs = 0 }
         sendHealth()
         if replica != nil, !readiness.wasAway, hasSeenAll { catchUp = .done }
+        if catchUp == .done, !readiness.needsRound, 2 * (alive.count + 1) > view.nodes.count {
+            exchange.hasCaughtUp.store(true, ordering: .relaxed)
+        }
         view.isCaughtUp = catchUp == .done && nowMs >= awaitsReplicasUntilMs
         view.isReturning = readiness.isReturning
         view.reachableByOthers = serving.rule.reachableByOthers
@@ -411,7 +404,6 @@ extension ClusterThread {
         let before = exchange.view.withLock { $0?.nodes ?? [] }
         reportProblems(view)
         exchange.view.withLock { $0 = view }
-        exchange.keepsLogsStrong.store(journal.next.membership.keepsLogsStrong, ordering: .relaxed)
         if !before.elementsEqual(
             view.nodes, by: { ($0.origin, $0.isAlive) == ($1.origin, $1.isAlive) })
         {

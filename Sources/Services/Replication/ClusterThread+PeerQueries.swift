@@ -8,8 +8,6 @@ public struct PeerQuery: Sendable {
         case writes(upTo: Stamp)
         /// Waits until this node has all writes that the living members have made so far.
         case allWrites
-        /// The same, once their rules `logs`, and those of all shards here, have this digest.
-        case logRules([UInt8])
         /// Succeeds once every member has applied the strong log as far as this node has now.
         case strongLogOnAll
         /// Adds up the subscribers of a key in the shared space.
@@ -89,17 +87,7 @@ extension ClusterThread {
             case .allWrites:
                 request = .requestEnd(id: id)
                 silent = living.filter { query.marks[$0] == nil }
-                result = hasAllWrites(of: living, for: query) ? 0 : nil
-            case .logRules(let digest):
-                request = .requestLogRules(id: id, digest: digest)
-                repeatMs = Self.soonMs
-                isLate = nowMs >= query.beganMs + Self.queryMs
-                // A member that has just joined has written nothing, and may not listen yet.
-                let writers = living.filter { replica?.marks[$0]?.epoch ?? 0 > 0 }
-                silent = writers.filter { query.marks[$0] == nil }
-                // Another shard of this node may still have strong writes under the former rules.
-                let hasChangedHere = exchange.allShardsHave(logRules: digest)
-                result = hasChangedHere && hasAllWrites(of: writers, for: query) ? 0 : nil
+                result = hasAllWrites(for: query) ? 0 : nil
             case .strongLogOnAll:
                 request = .requestEnd(id: id)
                 repeatMs = Self.soonMs
@@ -153,9 +141,9 @@ extension ClusterThread {
         }
     }
 
-    private func hasAllWrites(of origins: Set<Origin>, for query: PeerQuery) -> Bool {
+    private func hasAllWrites(for query: PeerQuery) -> Bool {
         hasAppliedStrongLog(upTo: query.sequences)
-            && origins.allSatisfy { origin in
+            && living.allSatisfy { origin in
                 let latest = Stamp(rawValue: ~0xFF | UInt64(origin))
                 return replica?.hasWrites(upTo: latest, before: query.marks[origin]) == true
             }

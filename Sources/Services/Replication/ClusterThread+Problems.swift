@@ -42,7 +42,7 @@ extension ClusterThread {
         let nodes = view?.nodes ?? []
         let dead = nodes.filter { !$0.isAlive && !$0.isMe }
         report(.memberDead, nodes: dead, state: "unreachable")
-        let lacksThird = nodes.count == 2 && journal.next.membership.keepsLogsStrong
+        let lacksThird = nodes.count == 2 && journal.next.membership.expectsThree
         problems.raiseOrClear(
             .twoMembers,
             lacksThird ? "Only two nodes are left, so appends stop if one of them fails." : nil)

@@ -70,7 +70,6 @@ extension ClusterThread {
 
     func receive(_ report: LogReport, from sender: Origin) {
         logWatch.monitor.receive(report, from: sender, at: nowMs)
-        if journal.next.isRegrouping { relayRoutes.recordLastLogStamp(report.stamp, of: sender) }
         execute(strong: strong.group.recordPosition(report.position, of: sender, &journal))
         updateStrongLogMajority()
     }

@@ -73,12 +73,6 @@ extension ClusterThread {
         }
     }
 
-    /// See `RelayRoutes.route`.
-    func relayRoute(from origin: Origin) -> Entry.Route? {
-        guard journal.next.isRegrouping, others.contains(origin) else { return .chain }
-        return relayRoutes.route(from: origin, own: journal.next.committedStamp, others: others)
-    }
-
     private func endRegroupingIfComplete() {
         // Once the replica has recovered its lost changes, every member has sent all its records.
         let reports = logReports
@@ -122,10 +116,6 @@ extension ClusterThread {
     private func rebuildCluster(_ plan: RegroupPlan) {
         let membership = plan.membership
         flushToShards()
-        relayRoutes = RelayRoutes()
-        for (origin, report) in logReports {
-            relayRoutes.recordLastLogStamp(report.stamp, of: origin)
-        }
         link = nil
         isConnected = false
         supervisor?.stop(isGraceful: false)
@@ -133,7 +123,6 @@ extension ClusterThread {
         let removesMembers = journal.next.membership.origins.contains { membership[$0] == nil }
         let file = journal.next.regrouped(as: membership, clusterID: plan.clusterID)
         guard saveAndWait(file) else { return }
-        warnIfLogsBecomeEventual(under: membership)
         journal = ReplicaJournal(file, shards: exchange.shardCount)
         regroupPlan = nil
         for number in walks.keys { exchange.sendToAllShards(.endWalk(number: number)) }

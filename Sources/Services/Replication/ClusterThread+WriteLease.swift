@@ -152,10 +152,6 @@ extension ClusterThread {
         case .strongLog(let report): receive(report, from: sender)
         case .regroup(let membership, let id): planRegrouping(as: membership, clusterID: id)
         case .requestEnd(let id, isPrompt: false): sendChainEndAfterBarrier(id: id, to: sender)
-        case .requestLogRules(let id, let digest):
-            if exchange.allShardsHave(logRules: digest) {
-                sendChainEndAfterBarrier(id: id, to: sender)
-            }
         case .requestEnd(let id, isPrompt: true): sendChainEndPromptly(id: id, to: sender)
         case .end(let id, let mark) where id == readiness.round?.id:
             readiness.round?.ends[sender] = mark

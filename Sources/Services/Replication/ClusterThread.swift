@@ -179,7 +179,6 @@ final class ClusterThread {
 
     // Changes of membership.
     var regroupPlan: RegroupPlan?
-    var relayRoutes = RelayRoutes()
     var calls = RollCalls()
     var admissions = Admissions()
     /// Members named by `CLUSTER FORGET` that are still in the membership document.
@@ -522,7 +521,8 @@ final class ClusterThread {
         sendLogProgressIfDue()
         if let horizon = journal.horizon {
             journal.horizon = nil
-            exchange.sendToAllShards(.dropTombstones(upTo: horizon))
+            let agreed = replica?.agreedHorizon ?? Stamp(rawValue: 0)
+            exchange.sendToAllShards(.dropTombstones(upTo: horizon, agreedUpTo: agreed))
         }
     }
 

@@ -29,8 +29,6 @@ struct ReplicaJournal: Records {
     var isEpochNew = false
     /// The entries that are written now come from this node's own shards.
     var isOwn = false
-    /// The route of the entries that are merged now, if they are later than the strong log here.
-    var laterRoute = Entry.Route.chain
     var mergedCount: UInt64 = 0
     var horizon: Stamp?
     /// The strong log's growth since the last trim, and the threshold for the next trim.
@@ -54,8 +52,6 @@ struct ReplicaJournal: Records {
 
     mutating func merge(_ entry: Entry) {
         guard let shard = shard(of: entry) else { return }
-        var entry = entry
-        if entry.route == .chain, entry.stamp > next.committedStamp { entry.route = laterRoute }
         if entry.isGuard {
             guards.append(entry)
         } else {
@@ -71,8 +67,6 @@ struct ReplicaJournal: Records {
 
     /// Merges a record of the strong log, which every member reads whole, unless it is for others.
     mutating func merge(committed entry: Entry) {
-        var entry = entry
-        entry.route = .strongLog
         guard let map = next.inventory?.map else { return merge(entry) }
         let keeps = ([map] + maps).map { $0.isEntryKept(entry, by: next.origin) }
         guard keeps.contains(true) else { return }

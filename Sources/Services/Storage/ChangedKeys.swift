@@ -159,10 +159,11 @@ extension Store {
         // The key may have held a stream until now.
         if hasBlockedConsumers { return true }
         guard change.kind == .updated else { return false }
-        // A client that blocked before its table became strong would pop without
+        // A client that blocked before its table became strong or ordered would pop without
         // consensus.
         let kind = unsafe change.record.kind
-        return kind == .log || (kind == .list || kind == .sortedSet) && !isStrong(change.table)
+        return kind == .log
+            || (kind == .list || kind == .sortedSet) && !writesNeedMajority(in: change.table)
     }
 
     /// Makes the clients that wait for a key check it again, although its record is unchanged.

@@ -1,4 +1,4 @@
-import Cluster
+public import Cluster
 import Keyspace
 import Safety
 
@@ -37,6 +37,8 @@ public struct LogSweep {
     /// The next round begins if the journal has passed this position, or at this time.
     var position: CommitPosition = 0
     var dueMs: Int64 = 0
+    /// The members that lived when this slice began, lowest first.
+    var living: [Origin] = []
     /// The pages that were written since they last hastened the sweep.
     var pageCount = 0
 
@@ -45,7 +47,7 @@ public struct LogSweep {
     static var hasteningPages: Int { 256 }
     public static var slicePauseMs: Int64 { 10 }
     public static var roundPauseMs: Int64 { 1000 }
-    /// The node that wrote a log last cleans it up. In every n-th round, other nodes do so too.
+    /// One node cleans a log up. In every n-th round, the others do so too.
     static var takeoverRounds: Int { 8 }
 }
 
@@ -79,7 +81,8 @@ extension Store {
     }
 
     /// The tasks of the next slice of the sweep. Schedules the slice after it.
-    public mutating func findLogCleanupTasks() -> [LogCleanupTask] {
+    public mutating func findLogCleanupTasks(living: [Origin]) -> [LogCleanupTask] {
+        logs.sweep.living = living.sorted()
         var tasks: [LogCleanupTask] = []
         for _ in 0..<LogSweep.anchorsPerSlice {
             guard let parts = keyspace.popEndedLog() else {
@@ -167,9 +170,7 @@ extension Store {
             }
         }
         logs.sweep.dueMs = 0
-        let isMine =
-            unsafe !isInCluster
-            || last.map { unsafe $0.stamp.origin == pendingChanges.origin } ?? hasEnded
+        let isMine = unsafe !isInCluster || last.map { unsafe isFirstToClean($0) } ?? hasEnded
         guard isMine || logs.sweep.round % LogSweep.takeoverRounds == 0 else { return nil }
         let name = unsafe RecordName(table: table, key: Array(key.bytes))
         let mayHaveExpired = unsafe last.map { unsafe $0.expiry != nil } ?? true
@@ -181,6 +182,19 @@ extension Store {
             ? task : nil
     }
 
+    /// The node that wrote a log last cleans it up. An agreed record names no node, so the first of
+    /// its living replicas does.
+    mutating func isFirstToClean(_ head: Record) -> Bool {
+        let (stamp, table) = unsafe (head.stamp, head.table)
+        guard stamp.isAgreed else { return stamp.origin == pendingChanges.origin }
+        var nodes = logs.sweep.living
+        if let mapView, isSpread(table) {
+            let replicas = unsafe mapView.map.replicas(of: group(of: head.key.bytes, in: table))
+            nodes = replicas.filter(nodes.contains)
+        }
+        return nodes.first == pendingChanges.origin
+    }
+
     private func matchingLog(_ record: Record, with parts: LogParts) -> Log? {
         unsafe record.kind == .log && Log(record).parts == parts ? Log(record) : nil
     }
@@ -189,9 +203,7 @@ extension Store {
     private mutating func hasLogEnded(_ task: LogCleanupTask, lastVersion last: Record?) -> Bool {
         guard isInCluster, !task.hasEnded, let parts = task.parts else { return true }
         if keyspace.hasAllWrites(upTo: parts.id) { return true }
-        // A later write may still lose to a strong log. See `LogConflicts`.
-        guard !hasStrongLogs(task.head.table) else { return false }
-        return unsafe last.map { unsafe $0.stamp >= parts.id } == true
+        return unsafe last.map { unsafe !parts.id.replaces($0.stamp) } == true
     }
 
     /// Applies the retention of the log and of its table. False: more entries must go.

@@ -171,6 +171,21 @@ extension Store {
         }
     }
 
+    /// The stamp of the key's record or tombstone, even if it has expired.
+    public mutating func stamp(of name: RecordName) -> Stamp? {
+        unsafe lastVersion(of: name)?.stamp
+    }
+
+    /// The key of the record that an entry carries.
+    public mutating func recordName(of entry: Entry) -> RecordName? {
+        unsafe entry.value.withUnsafeBytes { bytes in
+            guard let record = unsafe JournalRecord(encoded: bytes),
+                let table = unsafe findOrAddTable(in: record.space, named: record.table.bytes)
+            else { return nil }
+            return unsafe RecordName(table: table, key: Array(record.key))
+        }
+    }
+
     /// Encodes a record for replication, even if it has expired. Otherwise its former value would
     /// stay on the other nodes.
     public mutating func replicationEntry(of name: RecordName, withValue: Bool = true) -> Entry? {

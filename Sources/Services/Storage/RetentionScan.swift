@@ -9,7 +9,7 @@ import Safety
 struct RetentionScan {
     /// With `LogSweep.slicePauseMs`, a shard examines about 25,000 records a second.
     private static var recordsPerSlice: Int { 256 }
-    /// A log that another node has written last waits for up to `LogSweep.takeoverRounds` rounds.
+    /// A log that another node should clean up waits for up to `LogSweep.takeoverRounds` rounds.
     /// They must fit into the ten minutes within which a rule reaches every log.
     private static var pauseMsMax: Int64 { 30_000 }
 
@@ -65,7 +65,7 @@ struct RetentionScan {
         }
         let includesAll = !store.isInCluster || round.isMultiple(of: LogSweep.takeoverRounds)
         return unsafe heads.compactMap { head in
-            guard unsafe includesAll || head.stamp.origin == store.pendingChanges.origin,
+            guard unsafe includesAll || store.isFirstToClean(head),
                 unsafe store.retentionDueMs(of: Log(head), in: table) <= store.wallMs,
                 unsafe store.location(of: head.key.bytes, in: table) == .here
             else { return nil }

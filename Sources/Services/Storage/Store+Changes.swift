@@ -13,8 +13,8 @@ extension Store {
     @unsafe @inlinable
     public mutating func execute(_ command: borrowing Command) -> Reply {
         guard unsafe hasJournalCapacity(for: command) else { return .unwritable }
-        if usesConsensusForLogs, unsafe bypassesConsensus(command) {
-            return unsafe Reply(.strongLog)
+        if isInCluster, command.writes, unsafe bypassesMajority(writing: command.key) {
+            return unsafe Reply(.needsMajority)
         }
         let reply = unsafe keyspace.execute(command, at: wallMs)
         if keyspace.changeCount > 0 { dispatchChanges() }

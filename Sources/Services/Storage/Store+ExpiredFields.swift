@@ -11,9 +11,10 @@ extension Store {
     public enum ExpiredFields { case gone, more, refused }
 
     /// The strong log tells the time every second. If it has not for much longer, the node is cut
-    /// off or its clock is ahead, and the fields of strong tables stay. A draft has the log's time.
+    /// off or its clock is ahead, and the fields that a majority has written stay. A draft has the log's time.
     public mutating func mayExpireFields(in table: TableNumber) -> Bool {
-        isDrafting || wallMs - Self.agreedTimeLagMsMax <= keyspace.agreedTimeMs || !isStrong(table)
+        isDrafting || wallMs - Self.agreedTimeLagMsMax <= keyspace.agreedTimeMs
+            || !writesNeedMajority(in: table)
     }
 
     /// Removes one batch of a hash's expired fields. This invalidates `record`.

@@ -82,7 +82,7 @@ extension Store {
 
     /// An eventual log may lose an entry in a failover, and keep the record that remembers it.
     private mutating func mayLoseEntries(in table: TableNumber) -> Bool {
-        isInCluster && !isStrong(table) && !hasStrongLogs(table)
+        isInCluster && !logsNeedMajority(in: table)
     }
 
     /// Appends, and stores the idempotency key, as one transaction. The writer pays for the key.

@@ -95,7 +95,7 @@ extension Store {
         _ name: RawSpan, of key: Key, with command: Command, chargesWriter: Bool = false
     ) -> Reply {
         guard name.count <= LogParts.sideNameBytesMax else { return unsafe Reply(.tooLarge) }
-        if !isDrafting, hasStrongLogs(key.table) { return unsafe Reply(.strongLog) }
+        if let status = refusalOfLogWrite(in: key.table) { return unsafe Reply(status) }
         guard var head = unsafe keyspace.get(key, at: wallMs), unsafe head.kind == .log,
             unsafe Log(head).hasParts || command.kind != .delete
         else { return unsafe Reply(.missing) }
@@ -189,8 +189,8 @@ extension Store {
         _ write: LogWrite, entries: UnsafeBufferPointer<UnwrittenLogEntry>
     ) -> LogReply {
         let key = unsafe write.key
-        if usesConsensusForLogs, !isDrafting, hasStrongLogs(key.table) {
-            return unsafe LogReply(.refused(.strongLog))
+        if isInCluster, let status = refusalOfLogWrite(in: key.table) {
+            return unsafe LogReply(.refused(status))
         }
         var write = write
         write.tableRetention = retention(of: key.table)
@@ -224,6 +224,7 @@ extension Store {
         }
         unsafe reply.record = record
         reply.position = result.position
+        if reply.isCreated { markOrdered(key.table) }
         if isDrafting { recordDraftedEdit(formerExpiry: formerExpiry) }
         if logs.plan.pageCount > 0, !isDrafting { speedUpLogSweep(afterPages: logs.plan.pageCount) }
         if logs.plan.freesPages, !isDrafting, let parts = unsafe Log(record).parts {
@@ -237,6 +238,7 @@ extension Store {
     private mutating func refusalOfLogPlan(for write: borrowing LogWrite, isCreation: Bool)
         -> Reply.Status?
     {
+        if isCreation, let status = unsafe refusalOfNewLog(in: write.key.table) { return status }
         if limits.quota != nil, let user = userOverQuota(after: write, isCreation: isCreation) {
             countRefusal(at: .quota, of: user)
             return .overQuota

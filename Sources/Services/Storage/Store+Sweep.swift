@@ -60,7 +60,7 @@ extension Store {
         guard unsafe record.stamp <= stamp else { return false }
         unsafe name.key.withUnsafeBytes {
             unsafe keyspace.applyRemoteEviction(
-                Key(name.table, $0, hasher: keyspace.hasher), upTo: stamp)
+                Key(name.table, $0, hasher: keyspace.hasher), upTo: record.stamp)
         }
         for index in 0..<keyspace.changeCount {
             let change = keyspace.change(at: index)

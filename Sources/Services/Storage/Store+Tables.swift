@@ -5,12 +5,13 @@ public import Safety
 /// Which tables are strong, and what that means on a single node: a write is synced before a client
 /// sees it. In a cluster, see the drafts of strong requests.
 extension Store {
-    /// The table's own setting, or else `--consistency`.
+    /// Strong by the table's own setting, or else by `--consistency`. Otherwise ordered or eventual.
     public mutating func consistency(of table: TableNumber) -> TableConsistency {
         ensureTableIsKnown(table)
         let own = tables[table].consistency
-        guard own == .inherited else { return own }
-        return limits.isStrongByDefault && table >= ReservedTable.count ? .strong : .eventual
+        let isStrongByDefault = limits.isStrongByDefault && table >= ReservedTable.count
+        if own == .strong || (own == .inherited && isStrongByDefault) { return .strong }
+        return tables[table].isOrdered ? .ordered : .eventual
     }
 
     /// The table's rule `spread`: its own, or else true for all but Redis' databases.
@@ -32,7 +33,6 @@ extension Store {
     public mutating func updateStrongTables(evicts: Bool) {
         limits.evicts = evicts
         keyspace.setEviction(limits.evicts ? .lru : .none)
-        keyspace.keepsAllLogs = false
         hasStrongTables = limits.isStrongByDefault
         for table in 0..<TableNumber(tables.count) {
             let isStrong = consistency(of: table) == .strong
@@ -42,6 +42,7 @@ extension Store {
             }
             updateAgreedRecords(of: table)
         }
+        updateAgreedRecords(of: ReservedTable.logs)
     }
 
     @inline(never)

@@ -46,10 +46,6 @@ public struct Store: ~Copyable {
     public let registry: TableRegistry
     public var registryGeneration = 0
     public var hasStrongTables = false
-    /// The cluster has three members or more, so the rule `logs` is in force.
-    public var usesConsensusForLogs = false
-    /// `--minority-writes`, under which the rule `logs` begins with `eventual`.
-    public var acceptsMinorityWrites = false
     public let owners: OwnerNumbers
     public let contentTypes: ContentTypes
     var grants: GrantCopies

@@ -33,6 +33,8 @@ public final class TableRegistry: @unchecked Sendable {
         /// How many numbers belong to awaited tables, with or without subscribers.
         var awaitedNumberCount = 0
         var spreadExceptions: Set<[UInt8]> = []
+        /// Ordered tables whose stored settings don't say so yet.
+        var unstoredMarks: Set<TableNumber> = []
 
         mutating func recordChange(of number: TableNumber) -> Int {
             if changes.count >= TableRegistry.changesMax {
@@ -142,24 +144,43 @@ public final class TableRegistry: @unchecked Sendable {
     /// Changes a table's settings for every shard. Each shard applies them from its next turn on.
     public func changeSettings(of number: TableNumber, to change: TableSettings) {
         state.withLock { state in
-            if state.tables[number].isAwaited { Self.makePermanent(number, in: &state) }
-            var info = state.tables[number]
-            change.apply(to: &info, inherited: state.tables.inherited)
-            let generation = state.recordChange(of: number)
-            if info.rules.shownRead != state.tables[number].rules.shownRead {
-                info.readRuleGeneration = generation
-            }
-            state.tables[number] = info
-            if let spread = change.spread,
-                let name = unsafe state.tables.name(of: number).map(Array.init)
-            {
-                state.spreadExceptions.remove(name)
-                if spread != Placement.isSpreadByDefault(name) {
-                    state.spreadExceptions.insert(name)
-                }
-            }
-            settings.store(generation, ordering: .releasing)
+            if change.isOrdered { state.unstoredMarks.remove(number) }
+            apply(change, to: number, in: &state)
         }
+    }
+
+    /// Makes a table ordered before its settings are stored.
+    func markOrdered(_ number: TableNumber) {
+        state.withLock { state in
+            guard !state.tables[number].isOrdered else { return }
+            state.unstoredMarks.insert(number)
+            apply(.firstLog, to: number, in: &state)
+        }
+    }
+
+    /// One of the tables that `markOrdered` has left to be stored. The caller has to store it.
+    public func takeUnstoredMark() -> TableNumber? {
+        state.withLock { $0.unstoredMarks.popFirst() }
+    }
+
+    private func apply(_ change: TableSettings, to number: TableNumber, in state: inout State) {
+        if state.tables[number].isAwaited { Self.makePermanent(number, in: &state) }
+        var info = state.tables[number]
+        change.apply(to: &info, inherited: state.tables.inherited)
+        let generation = state.recordChange(of: number)
+        if info.rules.shownRead != state.tables[number].rules.shownRead {
+            info.readRuleGeneration = generation
+        }
+        state.tables[number] = info
+        if let spread = change.spread,
+            let name = unsafe state.tables.name(of: number).map(Array.init)
+        {
+            state.spreadExceptions.remove(name)
+            if spread != Placement.isSpreadByDefault(name) {
+                state.spreadExceptions.insert(name)
+            }
+        }
+        settings.store(generation, ordering: .releasing)
     }
 
     /// Changes the rules of all tables that have none of their own. With `notifiesAnyway`, the

@@ -41,6 +41,11 @@ public enum RDBPayload {
         return payload
     }
 
+    /// Whether the payload's type is one of those of a stream.
+    public static func isStream(_ payload: RawSpan) -> Bool {
+        payload.first == 15 || payload.first == 19 || payload.first == 21
+    }
+
     public enum Refusal: Error {
         /// The payload is corrupt, or comes from a newer server.
         case footer

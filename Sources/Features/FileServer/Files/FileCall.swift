@@ -137,7 +137,7 @@ extension FileCall {
         if let reason = unsafe shard.writeRefusal?.error {
             return reply(.failure(.unavailable(reason.string)))
         }
-        let isStrong = shard.store.isStrong(table)
+        let isStrong = shard.store.writesNeedMajority(in: table)
         guard !isStrong, change.ifMatch != nil || change.ifNoneMatch != nil else {
             return submit(change, isStrong: isStrong, reply: reply, on: &shard)
         }

@@ -222,7 +222,8 @@ final class Upload {
             expiresAtMs: ttlMs > 0 ? shard.turn.wallMs + ttlMs : 0,
             ifMatch: options.ifMatch, ifNoneMatch: options.ifNoneMatch)
         call.apply(change, on: &shard) { shard, result in
-            if case .failure(.unavailable) = result, shard.store.isStrong(call.table) {
+            if case .failure(.unavailable) = result, shard.store.writesNeedMajority(in: call.table)
+            {
                 held.keepAfterRelease()
             }
             var isStored = false

@@ -79,6 +79,21 @@ extension WebSocketSession {
         submit(request, as: kind, by: caller, on: &shard)
     }
 
+    /// Reads don't take the way of ordered writes. Nor do a put and a delete, until the first append
+    /// has ordered the table.
+    func wouldOvertakeOrderedWrite(_ message: RawSpan, on shard: inout Shard) -> Bool {
+        guard !orderedTables.isEmpty,
+            case .request(let request) = SocketRequest.parse(message, scratch: shard.requestScratch),
+            let table = shard.store.table(request.table, adding: false),
+            orderedTables.contains(table)
+        else { return false }
+        switch request.operation {
+        case .get, .keys: return true
+        case .put, .delete: return !shard.store.isOrdered(table)
+        default: return false
+        }
+    }
+
     // MARK: Work on a key
 
     private func submit(
@@ -108,6 +123,9 @@ extension WebSocketSession {
             : unsafe shard.submitOperation(work, from: isMessage ? nil : connection) {
                 makeTicket(for: id, in: $1, on: &$0)
             }
+        if case .pending = submitted, shard.store.isInCluster, unsafe shard.isOrderedWrite(work) {
+            orderedTables.insert(table)
+        }
         unsafe replyUnlessPending(id: id, submitted: submitted, on: &shard)
     }
 
@@ -257,6 +275,7 @@ extension WebSocketSession {
             id: id.bytes, status: result.status, body: result.body.bytes,
             isRecord: result.tag != nil)
         unsafe send(reply, error: result.error, sharedBody: long, on: &shard)
+        if pendingCount == 0 { resumePostponedMessage(on: &shard) }
         // Other operations may have waited for this one.
         shard.makeRunnable(connection)
     }

@@ -1,7 +1,9 @@
 import Accounts
+import Buffers
 import Cluster
 import HTTPServer
 import Identity
+import Keyspace
 import Live
 import Monitoring
 import Pools
@@ -40,6 +42,8 @@ final class WebSocketSession: StreamHandler {
     var credential: Credential
     /// Operations whose replies are pending.
     var pendingCount: UInt32 = 0
+    /// The tables in which some of them may be ordered writes.
+    var orderedTables: Set<TableNumber> = []
     /// Who has signed in while some were pending.
     var nextTenant: Tenant?
     /// It refers back to the session, so `didClose` clears it.
@@ -47,6 +51,8 @@ final class WebSocketSession: StreamHandler {
 
     private let purpose: Purpose
     private var isClosed = false
+    /// `message` is whole, and waits for the pending operations. So does all later input.
+    private var isMessagePostponed = false
     private var reader = WebSocketReader()
     private var ending = WebSocketCloseState()
     /// When the next ping is due, or when the client's time to answer a Close ends.
@@ -97,7 +103,9 @@ final class WebSocketSession: StreamHandler {
 
     func consumeInput(_ bytes: RawSpan, from connection: Connection, on shard: inout Shard) -> Int {
         let count = bytes.count
-        if pendingCount >= Self.pendingMax || Listings.isListingKeys(for: connection, on: shard) {
+        if pendingCount >= Self.pendingMax || isMessagePostponed
+            || Listings.isListingKeys(for: connection, on: shard)
+        {
             return 0
         }
         if purpose == .pusher, pusher?.hasUnreadReplies(on: &shard) == true { return 0 }
@@ -153,7 +161,7 @@ final class WebSocketSession: StreamHandler {
             }
             return
         }
-        if part.isFirst, part.isLast {
+        if part.isFirst, part.isLast, !wouldOvertakeOrderedWrite(payload, on: &shard) {
             incompleteSinceMs = 0
             return handleMessage(payload, isText: part.isText, on: &shard)
         }
@@ -163,8 +171,25 @@ final class WebSocketSession: StreamHandler {
         }
         incompleteSinceMs = 0
         let whole = message
+        isMessagePostponed = part.isText && wouldOvertakeOrderedWrite(whole.bytes, on: &shard)
+        guard !isMessagePostponed else { return }
         handleMessage(whole.bytes, isText: part.isText, on: &shard)
         releaseMessageBuffer(on: &shard)
+    }
+
+    /// Call when no operation is pending any more.
+    func resumePostponedMessage(on shard: inout Shard) {
+        orderedTables = []
+        guard isMessagePostponed else { return }
+        shard.runLater(onShard: shard.shardIndex) { [self] shard in
+            guard isActive, isMessagePostponed else { return }
+            isMessagePostponed = false
+            shard.replyMemory.tenant = shard.tenant(of: connection)
+            let whole = message
+            handleOperationMessage(whole.bytes, on: &shard)
+            releaseMessageBuffer(on: &shard)
+            if isActive { shard.makeRunnable(connection) }
+        }
     }
 
     private func handleMessage(_ message: RawSpan, isText: Bool, on shard: inout Shard) {

@@ -126,6 +126,11 @@ final class BatchAppend {
             let message = unsafe outcome.error ?? ""
             throw RequestRefusal(status: outcome.status, message: message.addingTopic(topic))
         }
+        if parameters.consistency == .strong, shard.store.isInCluster,
+            !shard.store.logsNeedMajority(in: table)
+        {
+            throw .badRequest(ErrorText(Shard.strongStream))
+        }
         let held = HeldBytes(countedIn: shard.clientMemory, for: shard.tenant(of: connection))
         try Self.growReservation(held, to: request.bodySpan.count, on: &shard)
         guard let slot = shard.replySlots.reserve(for: .request) else {
@@ -133,11 +138,7 @@ final class BatchAppend {
         }
         var format = format
         if shard.store.isInCluster { format.insert(.withToken) }
-        if shard.store.hasStrongLogs(table)
-            || shard.needsConsensus(table: table, requested: parameters.consistency, isRead: false)
-        {
-            format.insert(.committed)
-        }
+        if shard.store.logsNeedMajority(in: table) { format.insert(.committed) }
         Authorization.addLocalRights(to: &caller, for: connection, request: request, on: &shard)
         self.table = table
         self.caller = caller

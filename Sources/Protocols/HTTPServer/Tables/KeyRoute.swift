@@ -105,6 +105,11 @@ public enum KeyRoute {
         {
             return
         }
+        if work.kind == .delete || work.kind == .deleteEntry,
+            let refusal = shard.refusalOfBlindDeletion
+        {
+            return unsafe connection.replyOutcome(format, refusal, on: &shard)
+        }
         guard
             shard.needsConsensus(table: nil, requested: work.consistency, isRead: work.kind == .get)
         else {

@@ -64,7 +64,10 @@ enum PrefixRoutes {
         if deletes, !query.hasPrefix {
             return connection.replyError(format, .badRequest, message: missingPrefix, on: &shard)
         }
-        let isStrong = shard.needsConsensus(table: table, requested: consistency, isRead: !deletes)
+        let isOrdered =
+            shard.store.isInCluster && table.map { shard.store.consistency(of: $0) } == .ordered
+        let isStrong =
+            !isOrdered && shard.needsConsensus(table: table, requested: consistency, isRead: false)
         if deletes, let refusal = isStrong ? PrefixDeletion.notInStrongTable : shard.writeRefusal {
             return unsafe connection.replyOutcome(format, refusal, on: &shard)
         }
@@ -78,22 +81,27 @@ enum PrefixRoutes {
             return connection.replyError(format, .serviceUnavailable, message: .tooBusy, on: &shard)
         }
         // Later requests of the connection must see the result.
-        let ticket = shard.enqueuePendingReply(
-            connection,
-            format: shard.store.isInCluster && deletes ? format.union(.withToken) : format,
-            in: slot, pauses: true
-        )
+        var format = format
+        if deletes, shard.store.isInCluster { format.insert(.withToken) }
+        if deletes, isOrdered { format.insert(.committed) }
+        let ticket = shard.enqueuePendingReply(connection, format: format, in: slot, pauses: true)
         let finish = { (shard: inout Shard, result: Result<PrefixResult, GatherFailure>) in
             shard.mail.prefixRequests.release(1, from: tenant)
-            replyPrefixResult(
-                PrefixResult(result), as: deletes ? "deleted" : "count", ticket: ticket, on: &shard)
+            var result = PrefixResult(result)
+            if deletes, result.count == 0, result.failure == nil,
+                let refusal = shard.refusalOfBlindDeletion
+            {
+                result = unsafe PrefixResult(refusal)
+            }
+            replyPrefixResult(result, as: deletes ? "deleted" : "count", ticket: ticket, on: &shard)
         }
         let author = shard.author(of: caller)
         let prefix = Array(query.prefix)
         let hasToken = request.value(of: .xNeedletailToken) != nil
+        // A deletion in an ordered table has to find every key that a majority has agreed on.
         let freshness = Listings.requiredFreshness(
-            of: table, consistency: deletes ? .eventual : consistency, hasToken: hasToken,
-            on: &shard)
+            of: table, consistency: !deletes ? consistency : isOrdered ? .strong : .eventual,
+            hasToken: hasToken, on: &shard)
         let run = { (shard: inout Shard, table: TableNumber) in
             let walk = PrefixWalk(table, prefix: prefix)
             guard deletes else {

@@ -29,8 +29,7 @@ final class RuleChange {
             let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format, pauses: true)
         else { return }
         self.ticket = ticket
-        let dependsOnRules =
-            settings.consistency != nil || settings.logs != nil || settings.spread != nil
+        let dependsOnRules = settings.consistency != nil || settings.spread != nil
         guard shard.store.isInCluster, dependsOnRules else { return checkAndStore(on: &shard) }
         let step = { (shard: inout Shard, isCurrent: Bool) in
             if isCurrent { return self.checkAndStore(on: &shard) }
@@ -47,16 +46,15 @@ final class RuleChange {
         {
             settings.spread = nil
         }
-        guard shard.store.isInCluster else { return store(on: &shard) }
-        let changesLogs = settings.logs.map { $0 != shard.store.logConsistency(of: table) } ?? false
-        if changesLogs, !shard.clusterNodes.allSatisfy(\.isAlive) {
-            return finish(with: Shard.needsAllNodes, on: &shard)
+        if let refusal = Self.refusal(of: settings, for: shard.store.tables[table]) {
+            return finish(with: refusal, on: &shard)
         }
+        guard shard.store.isInCluster else { return store(on: &shard) }
         let isStrong = shard.store.isStrong(table)
-        let changesConsistency = settings.consistency.map { ($0 == .strong) != isStrong } ?? false
+        let changesStrong = settings.consistency.map { ($0 == .strong) != isStrong } ?? false
         // An earlier try may have changed the rule, and got 503 because a member was away.
-        needsAllMembers = changesConsistency || changesLogs || settings.consistency == .strong
-        guard changesConsistency || settings.spread == false && shard.store.mapView != nil else {
+        needsAllMembers = changesStrong || settings.consistency == .strong
+        guard changesStrong || settings.spread == false && shard.store.mapView != nil else {
             return store(on: &shard)
         }
         shard.checkConsistencyChange(of: table) { shard, refusal in
@@ -67,29 +65,26 @@ final class RuleChange {
         }
     }
 
+    private static func refusal(of settings: TableSettings, for table: TableInfo) -> RequestRefusal?
+    {
+        let message: ErrorText
+        if settings.consistency == .ordered, table.isDatabase {
+            message = "Redis' databases are eventual or strong, and never ordered"
+        } else if settings.consistency == .eventual, table.isOrdered {
+            message = "A table that is ordered, or has held a log, never becomes eventual again"
+        } else {
+            return nil
+        }
+        return RequestRefusal(status: .conflict, message: message)
+    }
+
     private func store(on shard: inout Shard) {
-        let name = RecordName(table: ReservedTable.settings, key: shard.store.name(of: table))
-        shard.changeGuard(name, by: author, usesReserve: true) { [settings, table] shard, stored in
-            shard.store.updateTables()
-            var info = shard.store.tables[table]
-            let inherited = shard.store.tables.inherited
-            // The record may have changes that are not safe yet, and so not in effect.
-            stored.value.flatMap(TableSettingsBody.readStored)?.apply(
-                to: &info, inherited: inherited)
-            settings.apply(to: &info, inherited: inherited)
-            let value = [UInt8](capacity: TableSettingsBody.rulesBytesMax) {
-                TableSettingsBody.writeStored(info, into: &$0)
-            }
-            return (.put(value), ())
-        } then: { shard, result in
+        shard.changeRules(of: table, by: author) { [settings] present in
+            Self.refusal(of: settings, for: present).map { .failure($0) } ?? .success(settings)
+        } then: { shard, failure in
             if self.hasPinnedLease { shard.unpinLease() }
-            if case .failure(let failure) = result {
-                return self.finish(with: failure.refusal, on: &shard)
-            }
-            guard self.settings.logs != nil else { return self.awaitMembers(on: &shard) }
-            // The admin's next change must not overlap this one. If it restored the former rule, a
-            // shard that has seen neither change would seem to have seen both.
-            shard.afterLogRulesChange { self.awaitMembers(on: &$0) }
+            if let failure { return self.finish(with: failure.refusal, on: &shard) }
+            self.awaitMembers(on: &shard)
         }
     }
 

@@ -182,7 +182,6 @@ enum TableRoutes {
             name.bytes, rules: shard.store.tables[table].rules,
             consistency: shard.store.consistency(of: table),
             spread: shard.store.isSpreadByRule(of: table),
-            logs: shard.store.logConsistency(of: table),
             retention: shard.store.retention(of: table), into: &writer)
         connection.replyJSON(format, writer.bytes(), on: &shard)
     }

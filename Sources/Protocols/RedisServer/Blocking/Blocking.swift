@@ -150,7 +150,7 @@ enum Blocking {
     private static func mayServeWaiters(of key: WaitingClients.WaitingKey, on shard: inout Shard)
         -> Bool
     {
-        if !shard.store.isInCluster || shard.store.isStrong(key.table) { return true }
+        if !shard.store.isInCluster || shard.store.writesNeedMajority(in: key.table) { return true }
         if shard[.redis].waiting.hasOnlyReaders(key) { return true }
         if case .granted = shard.requestLease(
             shard.leaseGroup(of: RecordName(table: key.table, key: key.name)))
@@ -164,8 +164,8 @@ enum Blocking {
     private static func servePopWaiters(
         _ key: WaitingClients.WaitingKey, untilNs: UInt64, on shard: inout Shard
     ) -> Bool {
-        // A client that blocked before its table became strong would pop without consensus.
-        if shard.store.isStrong(key.table) { return true }
+        // A client that blocked before its table became strong or ordered would pop without consensus.
+        if shard.store.writesNeedMajority(in: key.table) { return true }
         // Elements stay reserved for clients that were already woken, until those decline them.
         var reservedCount = 0
         for id in shard[.redis].waiting.clientIDs(waitingFor: key) {
@@ -203,11 +203,11 @@ enum Blocking {
             unsafe shard.store.keyspace.get(key.name.bytes, in: key.table, at: shard.turn.wallMs)?
             .kind == .log
         if !isStream, !shard.store.hasBlockedConsumers { return true }
-        let isStrong = shard.store.isStrong(key.table)
+        let needsMajority = shard.store.writesNeedMajority(in: key.table)
         var doneGroups = Set<[UInt8]>()
         for id in shard[.redis].waiting.clientIDs(waitingFor: key) {
             guard let client = shard[.redis].waiting[id], client.kind == .log,
-                client.group.map({ !isStrong && !doneGroups.contains($0) }) ?? isStream
+                client.group.map({ !needsMajority && !doneGroups.contains($0) }) ?? isStream
             else { continue }
             if let command = client.command {
                 if runBlockedCommand(command, for: client, on: &shard) {

@@ -140,12 +140,6 @@ enum DirectScripts {
         {
             return false
         }
-        if shard.store.usesConsensusForLogs,
-            StrongStreams.consensusRequirement(metadata, arguments, context: context, on: &shard)
-                != .none
-        {
-            return false
-        }
         guard !KeyBatches.needsBatches(metadata, arguments),
             Dispatch.route(of: metadata, arguments: arguments, context: context, on: &shard)
                 == .here

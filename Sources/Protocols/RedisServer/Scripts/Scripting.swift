@@ -411,12 +411,11 @@ enum Scripting {
             StrongCommands.consensusRequirement(
                 metadata, arguments, context: run.context, on: &shard) != .none
         {
-            return .reply(RESPText.error(StrongScripts.undeclaredStrongKey))
-        }
-        if StrongStreams.consensusRequirement(metadata, arguments, context: run.context, on: &shard)
-            != .none
-        {
-            return .reply(RESPText.error(RedisError.strongLog))
+            let isEventual = shard.store.consistency(of: run.context.table) == .eventual
+            let isFirstLog = isEventual && StrongCommands.makesLog(metadata, arguments)
+            return .reply(
+                RESPText.error(
+                    isFirstLog ? RedisError.notOrdered : StrongScripts.undeclaredStrongKey))
         }
         if hasLockedKeys(
             metadata, arguments, table: run.context.table, transaction: transaction, on: &shard)

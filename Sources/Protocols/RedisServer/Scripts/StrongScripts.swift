@@ -5,7 +5,7 @@ import Safety
 import ShardRuntime
 import Wire
 
-/// Scripts on the strong tables of a cluster. A script runs to its end in the draft: a scratch
+/// Scripts on the strong and ordered tables of a cluster. A script runs to its end in the draft: a scratch
 /// keyspace with copies of its declared keys. It runs again if another node's proposal is stored
 /// first.
 enum StrongScripts {
@@ -85,13 +85,15 @@ enum StrongScripts {
         context.version = run.machine.version
         switch metadata.command {
         case .publish where TopicChannels.isTopicChannel(arguments[1]):
-            return RESPText.error("ERR a request on a strong table can't publish to __topic__:")
+            return RESPText.error(
+                "ERR a request on a strong or ordered table can't publish to __topic__:")
         case .publish, .spublish:
             let bytes = messages.reduce(arguments[2].count) {
                 $0 + $1.channel.count + $1.text.count + MemoryLayout<DraftedMessage>.stride
             }
             guard bytes <= strongMessageBytesMax else {
-                return RESPText.error("ERR a request on a strong table may publish at most 1 MiB")
+                return RESPText.error(
+                    "ERR a request on a strong or ordered table may publish at most 1 MiB")
             }
             messages.append(
                 DraftedMessage(
@@ -101,8 +103,8 @@ enum StrongScripts {
         case .time, .ping, .echo: break
         default:
             guard context.table == table,
-                StrongCommands.consensusRequirement(
-                    metadata, arguments, context: context, on: &shard) == .keys,
+                StrongCommands.requirementInDraft(metadata, arguments, context: context, on: shard)
+                    == .keys,
                 metadata.keyIndices(in: arguments).allSatisfy({
                     keys.contains(Array(arguments[$0]))
                 })
@@ -122,6 +124,6 @@ enum StrongScripts {
     }
 
     static var undeclaredStrongKey: StaticString {
-        "ERR scripts on strong tables may use only declared keys, in the connection's database"
+        "ERR scripts on strong and ordered tables may use only declared keys, in the connection's database"
     }
 }

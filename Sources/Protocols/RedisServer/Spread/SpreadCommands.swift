@@ -252,7 +252,7 @@ enum SpreadCommands {
 
     // MARK: Several slots
 
-    /// Forwards one command for each group, or for each slot of a strong table, and joins the
+    /// Forwards one command for each group, or for each slot if it needs consensus, and joins the
     /// replies.
     private static func splitAcrossGroups(
         _ connection: Connection, _ session: RESPSessionID, forwarding: ForwardedCommands,
@@ -268,7 +268,10 @@ enum SpreadCommands {
             return StrongCommands.refuseCommand(
                 "ERR a command on several slots takes at most 16384 keys", on: &shard)
         }
-        let isStrong = shard.store.isStrong(settings.table)
+        let isStrong =
+            StrongCommands.consensusRequirement(
+                metadata, arguments, context: shard[.sessions][session].context, on: &shard)
+            != .none
         var bySlot: [UInt16: [Int]] = [:]
         for index in metadata.keyIndices(in: arguments) {
             let slot = SpreadKeys.tableSlot(of: arguments[index], in: settings.table, on: &shard)

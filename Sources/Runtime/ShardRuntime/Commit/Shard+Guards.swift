@@ -35,11 +35,11 @@ public enum GuardFailure: Error {
         self = .refused(RequestRefusal(status: outcome.status, message: message))
     }
 
-    fileprivate init(_ failure: StrongRequest.Failure) {
+    fileprivate init(_ failure: StrongRequest.Failure, on shard: inout Shard) {
         switch failure {
         case .noMajority: self = .noMajority
         case .unconfirmed: self = .unconfirmed
-        default: self.init(Shard.outcome(of: failure))
+        default: self.init(shard.outcome(of: failure))
         }
     }
 }
@@ -167,7 +167,7 @@ extension Shard {
     /// Applies the record as it is now, because a later change may have replaced the written one.
     private mutating func applyStoredGuard(_ name: RecordName, writtenAt stamp: Stamp) {
         applyInternalRecord(
-            name, value: store.value(of: name), at: store.version(of: name)?.stamp ?? stamp)
+            name, value: store.value(of: name), at: store.stamp(of: name) ?? stamp)
         sendArrivedAccountsToService()
     }
 
@@ -187,8 +187,9 @@ extension Shard {
                 return failure.map { .failure($0) } ?? .success(value)
             }
             return { then(&$0, result) }
-        } fail: {
-            then(&$0, .failure(GuardFailure($1)))
+        } fail: { shard, failure in
+            let failure = GuardFailure(failure, on: &shard)
+            then(&shard, .failure(failure))
         }
         request.prepare = { shard, draft in
             let stored = shard.storedGuard(name, in: draft)

@@ -105,7 +105,7 @@ extension Shard {
     mutating func applyOption(_ option: SharedOption, value: String, at stamp: Stamp) {
         nodeState.options.set(option, to: value, at: stamp, registry: store.registry)
         store.registry.refreshCopy(&store.tables)
-        updateStrongLogRules()
+        updateTableConsistency()
         nodeState.wakeAllShards()
         log.info("option", ("name", option.rawValue), ("value", value))
     }

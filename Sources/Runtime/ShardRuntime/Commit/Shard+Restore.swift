@@ -91,9 +91,9 @@ struct RestoreJob: GatherJob {
                 ? .waits : .done(PrefixResult(shard.store.journalRefusal))
         }
         if let refusal = shard.writeRefusal { return unsafe .done(PrefixResult(refusal)) }
+        if hasLogs { shard.store.markOrdered(table) }
         let areGuards = shard.store.isInCluster && ReservedTable.hasGuards(table)
-        if areGuards || shard.store.isStrong(table) || (hasLogs && shard.store.hasStrongLogs(table))
-        {
+        if areGuards || shard.store.writesNeedMajority(in: table) {
             verdict = shard.proposeRestore(of: items.filter(isMine))
             return .waits
         }
@@ -200,8 +200,9 @@ extension Shard {
                     unsafe isWhole ? PrefixResult(count: items.count) : PrefixResult(.outOfMemory)
                 return { _ in verdict.withLock { $0 = tally } }
             },
-            fail: { _, failure in
-                verdict.withLock { $0 = unsafe PrefixResult(Self.outcome(of: failure)) }
+            fail: { shard, failure in
+                let result = unsafe PrefixResult(shard.outcome(of: failure))
+                verdict.withLock { $0 = result }
             }
         )
         proposeStrongRequest(request, bytes: bytes, for: .backend, on: shardIndex)

@@ -99,16 +99,11 @@ extension Shard {
         let tenant = Tenant(work.caller)
         clientMemory.forceAcquire(message.count, for: tenant)
         let group = unsafe leaseGroup(of: work.key.bytes, in: work.table)
-        let logTable = unsafe work.writesLog ? work.table : nil
-        let awaitsRules = logTable.map { mustWaitForLogRulesChange(in: $0) } ?? false
-        whenWriteLeader(of: group, pausing: connection, awaitsRules: awaitsRules) {
-            shard, refusal in
+        pauseForCluster(connection, until: .lease(group: group))
+        whenWriteLeader(of: group) { shard, refusal in
             shard.clientMemory.release(message.count, from: tenant)
-            let outcome =
-                refusal.map(Outcome.refused)
-                ?? logTable.flatMap { shard.refusalAfterLeaseWait(in: $0) }
-            guard let outcome else { return shard.dispatchMessage(message, to: target) }
-            unsafe shard.refuseWork(message.view, from: shard.shardIndex, with: outcome)
+            guard let refusal else { return shard.dispatchMessage(message, to: target) }
+            unsafe shard.refuseWork(message.view, from: shard.shardIndex, with: .refused(refusal))
         }
     }
 
@@ -148,12 +143,11 @@ extension Shard {
         return unsafe .passRetained(OwnedBytes(copying: value))
     }
 
-    /// Keeps work on a key of this shard until there is memory for its reply, or diverts it to
-    /// the strong log. `shard` is nil for a client of this shard.
+    /// Keeps work on a key of this shard until there is memory for its reply. `shard` is nil for
+    /// a client of this shard.
     package mutating func queueUntilMemoryIsFree(
         _ work: TableWork, ticket: UInt64, from shard: Int? = nil
     ) {
-        if unsafe divertToStrongLog(work, ticket: ticket, from: shard ?? shardIndex) { return }
         let message = unsafe makeWorkMessage(work, ticket: ticket)
         queueUntilMemoryIsFree(message.view, from: shard ?? shardIndex)
     }
@@ -487,12 +481,7 @@ extension Shard {
         let start = Clock.cycleCount()
         var outcome = unsafe runWork(work)
         if tookLong(sinceTicks: start) { unsafe chargeTime(for: work, since: start) }
-        if outcome.mustWait {
-            if unsafe divertToStrongLog(work, ticket: head.ticket, from: shard) {
-                return unsafe freeLongValue(of: head)
-            }
-            return queueUntilMemoryIsFree(message, from: shard)
-        }
+        if outcome.mustWait { return queueUntilMemoryIsFree(message, from: shard) }
         if outcome.status.isReportable {
             outcome = unsafe explainRefusal(outcome, of: work, to: shard, ticket: head.ticket)
         }

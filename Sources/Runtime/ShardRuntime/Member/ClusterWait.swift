@@ -8,8 +8,6 @@ package enum ClusterWait: Equatable {
     case write(wait: UInt64)
     /// Until other nodes have answered the commands that were forwarded to them.
     case forwardedCommands
-    /// Until all members have the same rules `logs`.
-    case logRules(wait: UInt64)
 }
 
 extension Shard {

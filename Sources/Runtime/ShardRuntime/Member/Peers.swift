@@ -70,10 +70,10 @@ import Storage
     /// The last draft could not hold all of them.
     var hasBacklog = false
     var logCleanup = LogCleanupTasks()
-    var logOrder = LogOrder()
-    var logRules = LogRules()
     var missingHeads = MissingHeads()
-    var logConflicts = LogConflicts<RecordName>()
+    var heldRequests = HeldRequests()
+    /// The shard is storing the mark of an ordered table.
+    var isStoringMark = false
     /// Created at the first strong request.
     var draft: Draft?
     /// The minimum number of other members that have a strong write when it is acknowledged.
@@ -101,9 +101,6 @@ import Storage
         isNew = exchange.startsNew
         if exchange.startsAs > 0 { leaseWaiters.block = .starting }
     }
-
-    /// A restart forgets what these hold, so it has to get their entries again.
-    var blocksSyncs: Bool { missingHeads.blocksSyncs || !logConflicts.isEmpty }
 
     @inline(always)
     var isSendingWhole: Bool { transfers.contains { $0.step == .sendWhole } }

@@ -131,15 +131,16 @@ extension Shard {
             return continueMovedGroupCleanup(request, of: groups, upTo: stamp)
         case .drop(let groups, let request):
             // The regrouping waits for a sync, and these would wait for the regrouping.
-            (peers.missingHeads, peers.logConflicts) = (MissingHeads(), LogConflicts())
+            peers.missingHeads = MissingHeads()
             return continueMovedGroupCleanup(request, of: groups, upTo: Stamp(rawValue: .max))
                 && peers.walks[request.number] == nil
         case .checkEmpty(let table): reportIfTableIsEmpty(table)
         case .endWalk(let number): peers.walks[number] = nil
-        case .dropTombstones(let stamp):
+        case .dropTombstones(let stamp, let agreed):
             store.pendingChanges.flushes = store.pendingChanges.flushes.filter { $0.value > stamp }
             return !store.keyspace.dropTombstones(
-                upTo: stamp, madeByMs: hooks.tombstoneCutoffMs(at: turn.wallMs), budget: 256)
+                upTo: stamp, agreedUpTo: agreed,
+                madeByMs: hooks.tombstoneCutoffMs(at: turn.wallMs), budget: 256)
         case .reply(let ticket, let body):
             sendReply(status: .ok, extras: .none, body: .json(body), ticket: ticket)
         case .refusal(let ticket, let status, let reason):
@@ -188,9 +189,7 @@ extension Shard {
             repairRecordUnlessCommitted(entry, seen: seen, drops: drops)
         case .slowTurn: metrics.counters.slowTurns &+= 1
         case .alone: stopReplicating()
-        case .topology:
-            updateStrongLogRules()
-            notifyObservers(of: .membersChanged)
+        case .topology: notifyObservers(of: .membersChanged)
         case .placement(let mapView): applyClusterMap(mapView)
         case .countSubscribers(let table, let key, let id, let caller):
             sendSubscriberCount(table: table, key: key, id: id, to: caller)
@@ -212,6 +211,7 @@ extension Shard {
         store.keyspace.setAgreedTime(ms: 0)
         store.pendingChanges.isReplicating = true
         store.pendingChanges.origin = origin
+        updateTableConsistency()
         commandServer?.membershipDidChange(on: &self)
         peers.isNew = isNew
         // Markers from the time as a single node name no member, so the others would end the
@@ -224,7 +224,7 @@ extension Shard {
         store.keyspace.advanceClock(to: stamp)
         peers.isNew = false
         store.updateTables()
-        updateStrongLogRules()
+        updateTableConsistency()
         updateKeyspaceMetrics()
         streamServer.didLoad(on: &self)
     }
@@ -278,7 +278,6 @@ extension Shard {
     @unsafe private mutating func mergeRemoteRecord(
         _ record: borrowing JournalRecord, of entry: Entry
     ) {
-        if store.usesConsensusForLogs, !admitsRemoteEntry(entry) { return }
         let position = store.keyspace.position
         unsafe mergeRemoteRecord(record)
         let isIgnoredSplice = entry.isSplice && store.keyspace.position == position
@@ -336,16 +335,16 @@ extension Shard {
             expiresAt: record.expiresAt, isTombstone: record.kind == .deleted)
         let absence = peers.absences[record.stamp.origin]
         if let absence { unsafe countLostWrite(of: key, replacedBy: record.stamp, during: absence) }
-        var flush = absence.flatMap { lastTableFlushStamp(of: table, before: $0.upperBound) }
-        let isLog = record.valueKind == .log
-        let expires = record.expiresAt != 0
-        if isLog || expires { store.updateAgreedRecords(of: table) }
-        if isLog, store.hasStrongLogs(table) { flush = nil }
+        let flush = absence.flatMap { lastTableFlushStamp(of: table, before: $0.upperBound) }
+        // The mark of a table that 1.3.0 or a single node has written may come after its records.
+        let isAgreed = record.stamp.isAgreed
+        if record.valueKind == .log || isAgreed { store.markOrdered(table) }
+        if record.expiresAt != 0 { store.updateAgreedRecords(of: table) }
         if let cleared = store.keyspace.pendingClearingStamp(of: table) ?? flush {
             unsafe store.keyspace.removeIfCleared(key, at: turn.wallMs)
             store.pendingChanges.isMerging = false
             if store.keyspace.changeCount > 0 { store.dispatchChanges() }
-            if record.stamp <= cleared {
+            if !record.stamp.replaces(cleared) {
                 // The table was cleared after this write, so the deletion must be replicated.
                 unsafe incoming.isTombstone = true
                 unsafe incoming.stamp = cleared

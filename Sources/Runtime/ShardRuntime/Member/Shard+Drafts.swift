@@ -23,7 +23,9 @@ extension Shard {
     private static var busyMs: UInt64 { 1000 }
     private static var patienceMs: UInt64 { 100 }
 
-    var mayProposeMore: Bool { mutating get { peers.requests.count < Self.strongRequestsMax } }
+    var mayProposeMore: Bool {
+        mutating get { peers.requests.count + peers.heldRequests.count < Self.strongRequestsMax }
+    }
 
     package var currentDraft: Draft? { mutating get { peers.draft } }
 
@@ -51,25 +53,10 @@ extension Shard {
         return true
     }
 
-    private mutating func enqueueStrongRequest(_ request: StrongRequest) {
-        guard request.role != .plain else { return addToConsensusRound(request) }
-        let hashes = request.names.map { store.hash(of: $0) }
-        peers.logOrder.add(request, keyHashes: hashes)
-        if contradictsLogRules(request) {
-            // The shard that has sent the request may be the one with the newer rules.
-            store.updateTables()
-            updateStrongLogRules()
-        }
-        afterLogRulesChange { shard in
-            guard shard.contradictsLogRules(request) else {
-                return shard.addToConsensusRound(request)
-            }
-            shard.removeFromLogOrder(request)
-            request.fail(&shard, .logRuleChanged)
-        }
-    }
-
-    private mutating func addToConsensusRound(_ request: StrongRequest) {
+    mutating func enqueueStrongRequest(_ request: StrongRequest) {
+        // The node has become a single one while the request was on its way to this shard.
+        guard store.isInCluster || !request.writes else { return request.fail(&self, .noMajority) }
+        guard !peers.heldRequests.holdIfTableWaits(request) else { return }
         request.deadlineMs = turn.nowMs + StrongRequest.timeoutMs
         peers.requests.append(request)
         let lastWriteMs = peers.exchange.lastStrongWriteMs.load(ordering: .relaxed)
@@ -97,16 +84,7 @@ extension Shard {
     {
         let taken = Array(peers.requests.prefix(while: holds))
         peers.requests.removeFirst(taken.count)
-        for request in taken { removeFromLogOrder(request) }
         return taken
-    }
-
-    private mutating func removeFromLogOrder(_ request: StrongRequest) {
-        guard request.role != .plain else { return }
-        for name in request.names {
-            let hash = store.hash(of: name)
-            peers.logOrder.remove(request, keyHash: hash)
-        }
     }
 
     private mutating func failStrongRequest(_ request: StrongRequest) {
@@ -142,6 +120,8 @@ extension Shard {
     mutating func draftStrongRequests(round: UInt64, after stamp: Stamp, atMs timeMs: Int64) {
         applyNewTableRules()
         peers.guardStamp = stamp
+        discardDraftedReplies()
+        holdRequestsOfWaitingTables()
         var entries: [Entry] = []
         if !peers.requests.isEmpty {
             // Expiry and retention go by the round's time, which a majority has confirmed.
@@ -155,9 +135,7 @@ extension Shard {
                 // The last request is at fault. Those before it run again in the next round.
                 entries = []
                 discardDraftedReplies()
-                let request = peers.requests.remove(at: count - 1)
-                removeFromLogOrder(request)
-                request.fail(&self, failure)
+                peers.requests.remove(at: count - 1).fail(&self, failure)
             }
         }
         peers.exchange.sendToThread(.drafted(number: round, shard: shardIndex, entries))
@@ -173,12 +151,10 @@ extension Shard {
 
     /// Returns how many requests the draft covers.
     private mutating func runStrongRequestsInDraft(after stamp: Stamp) -> Int {
-        discardDraftedReplies()
         if peers.hasBacklog { reorderStrongRequestsFairly() }
         if peers.draft == nil { peers.draft = try? Draft(store.keyspace.makeDraft()) }
         let draft = peers.draft
-        draft?.keyspace.enableClusterMode(
-            origin: store.pendingChanges.origin, after: max(stamp, store.keyspace.clock.last))
+        draft?.keyspace.advanceClock(to: max(stamp, store.keyspace.clock.last))
         let endNs = Clock.monotonicNs() + Self.draftNsMax
         var count = 0
         for request in peers.requests {
@@ -221,7 +197,7 @@ extension Shard {
         {
             return { fail(&$0, .notHere) }
         }
-        if !request.resolvesConflict, request.names.contains(where: { isLogHeadMissing($0) }) {
+        if request.names.contains(where: peers.missingHeads.contains) {
             return { fail(&$0, .missingHead) }
         }
         // A read can skip the draft, unless keys are locked: a read removes expired fields, and a
@@ -243,6 +219,9 @@ extension Shard {
         }
         request.prepare?(&self, draft)
         let stamp = draft.keyspace.clock.last
+        let isOrdered = request.names.contains { store.isOrdered($0.table) }
+        draft.keyspace.enableClusterMode(
+            origin: isOrdered ? Stamp.agreedOrigin : store.pendingChanges.origin, after: stamp)
         draft.hasScriptAdded = false
         swap(&store.keyspace, &draft.keyspace)
         store.isDrafting = true

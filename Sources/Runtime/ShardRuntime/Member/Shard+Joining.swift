@@ -48,7 +48,7 @@ extension Shard {
     /// Makes this shard one of a single node, and releases all that waits for other members.
     mutating func stopReplicating() {
         store.pendingChanges.isReplicating = false
-        store.keyspace.setAgreedTime(ms: .max)
+        store.keyspace.disableClusterMode()
         commandServer?.membershipDidChange(on: &self)
         store.pendingChanges.changes = []
         peers.uncommittedChanges = []
@@ -58,7 +58,7 @@ extension Shard {
         peers.transfers = []
         peers.syncs = []
         peers.walks = [:]
-        updateStrongLogRules()
+        updateTableConsistency()
         failAllStrongRequests()
         abortFlows(with: nil)
         let leaseWaiters = peers.leaseWaiters

@@ -26,20 +26,17 @@ extension Shard {
     @inline(never)
     mutating func sweepLogs() {
         store.keyspace.sweepDueMs = turn.wallMs + LogSweep.roundPauseMs
-        beginLogRulesChangeIfNeeded()
-        guard !peers.logCleanup.isWaiting, !acceptsNoMoreRequests, peers.logRules.waiting == nil
-        else {
-            return
-        }
+        guard !peers.logCleanup.isWaiting, !acceptsNoMoreRequests else { return }
+        let nodes = clusterNodes
         if peers.logCleanup.remaining.isEmpty {
-            peers.logCleanup.remaining = store.findLogCleanupTasks()
+            peers.logCleanup.remaining = store.findLogCleanupTasks(
+                living: nodes.filter(\.isAlive).map(\.origin))
             peers.logCleanup.foundMs = turn.nowMs
         }
         guard !peers.logCleanup.remaining.isEmpty else { return }
         guard store.isInCluster else { return runLogCleanupTasks { _ in true } }
         // One of two members may write alone. Its trim must not replace the other's appends, and it
         // must keep the pages of an expired log, which the other may have renewed.
-        let nodes = clusterNodes
         if 2 * nodes.count(where: \.isAlive) <= nodes.count {
             peers.logCleanup.remaining.removeAll(where: \.needsMajority)
         }
@@ -79,10 +76,8 @@ extension Shard {
     }
 
     private mutating func sweepAuthority(for task: LogCleanupTask) -> SweepAuthority {
-        let table = task.head.table
-        return SweepAuthority(
-            isStrong: store.isStrong(table) || store.hasStrongLogs(table),
-            group: leaseGroup(of: task.head))
+        SweepAuthority(
+            isStrong: store.logsNeedMajority(in: task.head.table), group: leaseGroup(of: task.head))
     }
 
     private mutating func runLogCleanupTasks(_ mayRun: (SweepAuthority) -> Bool) {
@@ -96,7 +91,7 @@ extension Shard {
             guard mayRun(authority), budget > 0, Clock.monotonicNs() < endNs else { return true }
             // The strong records of a group that has moved away are out of date.
             guard authority.group.map({ hasAllRecords(ofGroup: $0) }) ?? true else { return false }
-            if isLogHeadMissing(task.head) { return false }
+            if peers.missingHeads.contains(task.head) { return false }
             let key = task.head.key
             let hash = store.keyspace.hasher.hash(task.head.table, key.bytes)
             if hasLocks, mustWaitForLock(hash) {
@@ -111,7 +106,6 @@ extension Shard {
                         _ = shard.store.trimLog(for: task)
                         return { _ in }
                     }, fail: { _, _ in })
-                if store.hasStrongLogs(task.head.table) { request.role = .logWrite }
                 proposeStrongRequest(
                     request, bytes: task.head.key.count, for: .backend, on: shardIndex)
             } else if task.trims {

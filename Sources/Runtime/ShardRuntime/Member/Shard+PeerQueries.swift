@@ -1,5 +1,6 @@
 public import Cluster
 import Keyspace
+import Options
 public import Replication
 import Safety
 public import Storage
@@ -47,10 +48,9 @@ extension Shard {
     public mutating func afterCatchingUp(
         onLog name: RecordName, _ step: @escaping (inout Shard, _ hasAll: Bool) -> Void
     ) {
-        guard store.isInCluster, !store.isStrong(name.table), !store.hasStrongLogs(name.table)
-        else {
+        guard store.isInCluster, !store.logsNeedMajority(in: name.table) else {
             return afterCatchingUp { shard, hasAll in
-                let isHeadMissing = shard.isLogHeadMissing(name)
+                let isHeadMissing = shard.peers.missingHeads.contains(name)
                 step(&shard, hasAll && !isHeadMissing)
             }
         }
@@ -59,7 +59,7 @@ extension Shard {
             let nodes = shard.clusterNodes
             let isCutOff =
                 2 * nodes.count(where: \.isAlive) < nodes.count
-                && !shard.store.acceptsMinorityWrites
+                && !shard.nodeState.options.current.minorityWrites
             step(&shard, result != nil && !isCutOff)
         }
     }

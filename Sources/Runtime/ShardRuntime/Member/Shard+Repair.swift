@@ -16,15 +16,20 @@ extension Shard {
     /// Applies the verdict of an audit. A record that a committed write has made was acknowledged,
     /// so it yields only to a newer one. Otherwise the other replicas get it back.
     mutating func repairRecordUnlessCommitted(_ entry: Entry, seen: Stamp, drops: Bool) {
-        guard drops || entry.stamp < seen, let name = store.recordName(of: entry),
-            let own = store.version(of: name), own.stamp == seen,
-            Self.keptInternalTables.contains(name.table) || store.isStrong(name.table)
-                || (own.isLog && store.hasStrongLogs(name.table))
+        guard drops || seen.replaces(entry.stamp), let name = store.recordName(of: entry),
+            store.stamp(of: name) == seen, wasCommitted(name)
         else { return repairRecord(entry, seen: seen, drops: drops) }
         log.warn(
             "agreed record kept", ("table", displayName(of: name.table)),
             ("hint", "most replicas lacked it, and get it from this node: check their disks"))
-        reproposeRecord(name) { _ in true }
+        reproposeRecord(name)
+    }
+
+    private mutating func wasCommitted(_ name: RecordName) -> Bool {
+        if Self.keptInternalTables.contains(name.table) || store.isStrong(name.table) {
+            return true
+        }
+        return store.bypassesMajority(writing: name)
     }
 
     /// Replaces or drops a record that an audit found to differ, unless it was written since.
@@ -40,7 +45,9 @@ extension Shard {
                 store.hasJournalCapacity(changes: 2, valueBytes: bytes.count)
             else { return }
             guard drops else {
-                if seen >= record.stamp { unsafe store.keyspace.dropEvicted(key, upTo: seen) }
+                if seen >= record.stamp || seen.replaces(record.stamp) {
+                    unsafe store.keyspace.dropEvicted(key, upTo: seen)
+                }
                 return unsafe mergeRemoteRecord(record)
             }
             // An eviction leaves no tombstone. This one must not reach the other nodes.

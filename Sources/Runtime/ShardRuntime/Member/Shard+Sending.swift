@@ -66,10 +66,11 @@ extension Shard {
         }
     }
 
+    /// A restart forgets which heads are missing, so it has to read their edits again.
     private mutating func reportCompletedSyncs() {
         while let first = peers.syncs.first, let journal = store.journal,
             unsafe journal.unsafeValue.isSynced(upTo: first.position, from: 0),
-            peers.isFlushComplete(first.flush), !peers.blocksSyncs
+            peers.isFlushComplete(first.flush), peers.missingHeads.isEmpty
         {
             peers.exchange.sendToThread(
                 .synced(

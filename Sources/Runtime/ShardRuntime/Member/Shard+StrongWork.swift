@@ -24,9 +24,24 @@ extension Shard {
     /// Whether this work has to go through the strong log.
     @inline(never)
     public mutating func needsConsensus(_ work: TableWork) -> Bool {
-        unsafe writesStrongLog(work)
+        unsafe isOrderedWrite(work)
             || needsConsensus(
                 table: work.table, requested: work.consistency, isRead: work.kind == .get)
+    }
+
+    /// Whether it is a write that needs a majority, in a table whose reads don't. Its client's later
+    /// reads have to wait for it.
+    @inline(never)
+    public mutating func isOrderedWrite(_ work: TableWork) -> Bool {
+        guard work.changesRecord, !store.isStrong(work.table) else { return false }
+        return unsafe work.writesLog
+            ? store.logsNeedMajority(in: work.table) : store.writesNeedMajority(in: work.table)
+    }
+
+    /// Whether one of the connection's earlier requests may be an ordered write that is under way.
+    package func hasPendingOrderedWrite(_ connection: Connection) -> Bool {
+        if connection.pendingCount == 0 { connection.flags.remove(.hasOrderedWrite) }
+        return connection.flags.contains(.hasOrderedWrite)
     }
 
     /// Requests can wait for other nodes for seconds.
@@ -43,8 +58,8 @@ extension Shard {
     /// Proposes a connection's work. The outcome is delivered to the ticket.
     @inline(never)
     mutating func proposeWork(_ work: TableWork, from connection: Connection, ticket: UInt64) {
-        if unsafe writesStrongLog(work) {
-            connection.flags.insert(.writesStrongLog)
+        if unsafe isOrderedWrite(work) {
+            connection.flags.insert(.hasOrderedWrite)
         } else if let index = mail.pending.index(ofTicket: ticket),
             case .connection = mail.pending.recipient(at: index)
         {
@@ -73,7 +88,7 @@ extension Shard {
         let request = StrongRequest(then: { shard, isCommitted in
             let table = shard.store.table(name.bytes, adding: false)
             guard isCommitted, let table else {
-                let outcome = isCommitted ? .keyNotFound : Self.outcome(of: .noMajority)
+                let outcome = isCommitted ? .keyNotFound : shard.outcome(of: .noMajority)
                 return unsafe shard.sendOutcomeNow(outcome, to: shard.shardIndex, ticket: ticket)
             }
             var work = unsafe owned.work
@@ -87,13 +102,11 @@ extension Shard {
         return true
     }
 
-    /// `divertedFrom`: the shard that has the ticket, for work that was sent as eventual.
     package mutating func proposeWork(
-        _ work: TableWork, ticket: UInt64, divertedFrom: Int? = nil,
-        behindMailOf sender: Tenant? = nil
+        _ work: TableWork, ticket: UInt64, behindMailOf sender: Tenant? = nil
     ) {
         let owned = unsafe OwnedWork(work)
-        let caller = divertedFrom ?? shardIndex
+        let caller = shardIndex
         let request = StrongRequest(
             [.init(table: work.table, key: unsafe Array(work.key))],
             writes: work.kind != .get && work.kind != .check,
@@ -102,18 +115,16 @@ extension Shard {
             run: { $0.runWorkInDraft(owned, for: caller, ticket: ticket) },
             fail: { shard, failure in
                 // The repeat of a stored append needs no memory.
-                var repeated =
-                    unsafe failure == .outOfMemory ? shard.outcomeOfRepeatedAppend(owned.work) : nil
+                var repeated: Outcome?
+                if case .outOfMemory = failure {
+                    repeated = unsafe shard.outcomeOfRepeatedAppend(owned.work)
+                }
                 repeated?.extras.isStrong = true
                 unsafe shard.completeStrongWork(
-                    owned, with: repeated ?? Self.outcome(of: failure), to: caller, ticket: ticket)
+                    owned, with: repeated ?? shard.outcome(of: failure), to: caller, ticket: ticket)
             })
         request.author = author(of: work.caller)
-        if divertedFrom != nil {
-            request.role = .diverted
-        } else if unsafe writesStrongLog(work) {
-            request.role = .logWrite
-        }
+        if unsafe work.mayMakeLog { request.newLog = request.names.first }
         proposeStrongRequest(
             request, bytes: owned.byteCount, for: Tenant(work.caller),
             on: unsafe store.shard(of: work.key.bytes, in: work.table), behindMailOf: sender)
@@ -122,7 +133,7 @@ extension Shard {
     private mutating func runWorkInDraft(
         _ owned: OwnedWork, for caller: Int, ticket: UInt64
     ) -> StrongRequest.Reply {
-        var outcome = unsafe runWork(owned.work)
+        var outcome = unsafe refusalOfStrongStream(owned.work) ?? runWork(owned.work)
         let owners = store.owners
         let replicas = peers.replicas
         let isRead = unsafe owned.work.kind == .get || outcome.status == .preconditionFailed
@@ -145,6 +156,24 @@ extension Shard {
         }
     }
 
+    /// The write leader orders the streams of an eventual database. A majority would be a second
+    /// order, and each would replace the other's entries.
+    private mutating func refusalOfStrongStream(_ work: TableWork) -> Outcome? {
+        guard !store.logsNeedMajority(in: work.table) else { return nil }
+        let key = unsafe Key(work.table, work.key, hash: work.hash)
+        let isAboutLog = work.kind == .append || work.form == .log || work.form == .entries
+        if !isAboutLog {
+            guard let record = unsafe store.keyspace.get(key, at: turn.wallMs),
+                unsafe record.kind == .log && store.isVisible(record, to: work.caller)
+            else { return nil }
+        }
+        return .error(.badRequest, Self.strongStream)
+    }
+
+    package static var strongStream: StaticString {
+        "The streams of Redis' databases are eventual: leave X-Consistency: strong out, or use another table"
+    }
+
     @unsafe private mutating func completeStrongWork(
         _ owned: OwnedWork, with outcome: Outcome, to caller: Int, ticket: UInt64
     ) {
@@ -155,17 +184,15 @@ extension Shard {
         unsafe sendOutcomeNow(outcome, to: caller, ticket: ticket)
     }
 
-    static func outcome(of failure: StrongRequest.Failure) -> Outcome {
+    mutating func outcome(of failure: StrongRequest.Failure) -> Outcome {
         switch failure {
-        case .noMajority: .error(.serviceUnavailable, noMajority)
-        case .unconfirmed: .error(.serviceUnavailable, unconfirmed)
+        case .refused(let refusal):
+            Outcome(status: refusal.status, body: mail.makeErrorBody(refusal.message))
+        case .noMajority: .error(.serviceUnavailable, Self.noMajority)
+        case .unconfirmed: .error(.serviceUnavailable, Self.unconfirmed)
         case .notHere: .refused(.moved)
-        case .missingHead: incompleteLog
-        case .logRuleChanged:
-            .error(
-                .serviceUnavailable,
-                "The table rule \"logs\" is changing, so nothing was changed: try again")
-        case .revoked: .error(.serviceUnavailable, revokedMeanwhile)
+        case .missingHead: Self.incompleteLog
+        case .revoked: .error(.serviceUnavailable, Self.revokedMeanwhile)
         case .outOfMemory: .outOfMemory
         case .tooSlow: .error(.serviceUnavailable, "The request took too long: nothing was changed")
         case .tooLarge: .error(.contentTooLarge, "A value in a cluster must be at most 14 MiB")
@@ -196,24 +223,32 @@ extension Shard {
         _ table: TableNumber, _ step: @escaping (inout Shard, RequestRefusal?) -> Void
     ) {
         pinLease()
-        let finish = { (shard: inout Shard, result: Result<TableSizes, GatherFailure>) in
+        findAnyRecord(in: table, having: [.acknowledged, .committed]) { shard, result in
             switch result {
-            case .success(let found):
+            case .success(let hasRecord):
                 let full = RequestRefusal(
                     status: .conflict,
-                    message: "Only an empty table can change its consistency or stop being spread")
-                step(&shard, found.tables.isEmpty ? nil : full)
-            case .failure(let failure):
-                let message = ErrorText(failure.message)
-                step(&shard, RequestRefusal(status: .serviceUnavailable, message: message))
+                    message: "Only an empty table can become strong, or stop being strong or spread"
+                )
+                step(&shard, hasRecord ? full : nil)
+            case .failure(let refusal): step(&shard, refusal)
             }
             shard.unpinLease()
         }
-        let census = unsafe TableCensus(.anyRecord(Array(store.tableName(table))))
-        if store.isSpread(table) {
-            return gather(census, from: .all, having: [.acknowledged, .committed], then: finish)
+    }
+
+    /// Finds out whether a shared table has a record. `freshness` counts only if it is spread.
+    mutating func findAnyRecord(
+        in table: TableNumber, having freshness: Freshness = [],
+        then: @escaping (inout Shard, Result<Bool, RequestRefusal>) -> Void
+    ) {
+        let census = TableCensus(.anyRecord(store.name(of: table)))
+        gather(census, in: table, having: store.isSpread(table) ? freshness : []) { shard, result in
+            let hasRecord = result.map { !$0.tables.isEmpty }.mapError {
+                RequestRefusal(status: .serviceUnavailable, message: ErrorText($0.message))
+            }
+            then(&shard, hasRecord)
         }
-        runOnAllShards(census) { finish(&$0, .success(TableSizes(joining: $1))) }
     }
 }
 

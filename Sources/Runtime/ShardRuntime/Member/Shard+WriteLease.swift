@@ -100,8 +100,7 @@ extension Shard {
 
     @inline(never)
     mutating func requestLease(for work: TableWork) -> LeaseWaiters.Status {
-        unsafe mustWaitForLogRulesChange(work)
-            ? .waits : requestLease(unsafe leaseGroup(of: work.key.bytes, in: work.table))
+        requestLease(unsafe leaseGroup(of: work.key.bytes, in: work.table))
     }
 
     /// The reply to a client's write while this node takes none at all.
@@ -140,27 +139,6 @@ extension Shard {
         peers.leaseWaiters.steps.append { shard, _ in
             let refusal = shard.peers.leaseWaiters.refusal
             step(&shard, refusal)
-        }
-    }
-
-    /// The same for a connection, whose later requests wait. `awaitsRules`: see
-    /// `mustWaitForLogRulesChange`.
-    mutating func whenWriteLeader(
-        of group: Int?, pausing connection: Connection, awaitsRules: Bool,
-        _ then: @escaping (inout Shard, WriteBlock?) -> Void
-    ) {
-        guard awaitsRules else {
-            pauseForCluster(connection, until: .lease(group: group))
-            return whenWriteLeader(of: group, then)
-        }
-        pauseForLogRulesChange(connection) { shard, connection in
-            switch shard.requestLease(group) {
-            case .granted: then(&shard, nil)
-            case .refused(let block): then(&shard, block)
-            case .waits:
-                if let connection { shard.pauseForCluster(connection, until: .lease(group: group)) }
-                shard.whenWriteLeader(of: group, then)
-            }
         }
     }
 

@@ -1,5 +1,6 @@
 import Buffers
 import Cluster
+package import HTTPAPI
 import Keyspace
 import Pools
 import Replication
@@ -17,8 +18,8 @@ package final class StrongRequest {
         case notHere
         /// This node waits for the present head of a log. The request has no effect.
         case missingHead
-        /// The log has become eventual since the request was sent. The request has no effect.
-        case logRuleChanged
+        /// Its table has not become ready for it; see `HeldRequests`. The request has no effect.
+        case refused(RequestRefusal)
         /// Its user has lost a credential since it was authenticated. The request has no effect.
         case revoked
         case outOfMemory
@@ -26,16 +27,6 @@ package final class StrongRequest {
         case tooLarge
         /// The request's scripts would block the shard for too long.
         case tooSlow
-    }
-
-    /// Why the request is strong.
-    package enum Role {
-        /// Its table or its client says so.
-        case plain
-        /// It writes a strong log of an eventual table.
-        case logWrite
-        /// It was sent as eventual, and the key's shard found a strong log, or a request for one.
-        case diverted
     }
 
     package typealias Reply = (inout Shard) -> Void
@@ -55,11 +46,10 @@ package final class StrongRequest {
     var prepare: ((inout Shard, Draft) -> Void)?
     /// nil: the node has made the request by itself.
     package var author: Author?
-    package var role = Role.plain
+    /// The key at which it may make a log.
+    package var newLog: RecordName?
     /// It may wait for a round that other requests need, so that it delays none of them.
     var isPatient = false
-    /// It runs although the key's head is in doubt, because it ends that doubt.
-    var resolvesConflict = false
     var tenant = Tenant.backend
     /// Counts the request as client memory.
     var held: HeldBytes?

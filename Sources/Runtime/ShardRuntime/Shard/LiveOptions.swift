@@ -17,7 +17,6 @@ package final class LiveOptions: Sendable {
     private let values = Guarded(Values())
     private let areScriptsOpen = Atomic(false)
     private let isEvicting = Atomic(false)
-    private let acceptsMinorityWrites = Atomic(false)
     private let isRedirecting = Atomic(false)
 
     package var current: Configuration { values.withLock { $0.configuration } }
@@ -58,10 +57,8 @@ package final class LiveOptions: Sendable {
         isRedirecting.store(configuration.respCluster == .redirect, ordering: .relaxed)
         let evicts = configuration.eviction == .lru
         let evicted = isEvicting.exchange(evicts, ordering: .relaxed)
-        let accepted = acceptsMinorityWrites.exchange(
-            configuration.minorityWrites, ordering: .relaxed)
-        let isNew = evicted != evicts || accepted != configuration.minorityWrites
-        registry.setDefaultRules(Self.inheritedRules(configuration), notifiesAnyway: isNew)
+        registry.setDefaultRules(
+            Self.inheritedRules(configuration), notifiesAnyway: evicted != evicts)
     }
 
     /// The rules of tables that have none of their own.

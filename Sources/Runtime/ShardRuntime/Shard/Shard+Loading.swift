@@ -24,7 +24,7 @@ extension Shard {
         store.takeOverLoadedData(
             loaded.keyspace, loaded.writer, waker: nodeState.wakers[shardIndex],
             evicts: nodeState.options.evicts)
-        updateStrongLogRules()
+        updateTableConsistency()
         store.loadPresenceMarkers()
         updateKeyspaceMetrics()
         store.durability.markShardReady()

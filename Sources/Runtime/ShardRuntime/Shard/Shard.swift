@@ -333,7 +333,7 @@ public import Wire
         store.registry.refreshCopy(&store.tables)
         streamServer.rulesDidChange(after: formerGeneration, on: &self)
         commandServer?.rulesDidChange(on: &self)
-        updateStrongLogRules()
+        updateTableConsistency()
         store.scheduleRetentionScan()
     }
 

@@ -158,7 +158,7 @@ package struct PrefixDeletion: GatherJob {
     private var eventsAhead = 0
     /// Set while it waits for the delivery; true when that is over.
     private var isDelivered: Guarded<Bool>?
-    /// The deletions of strong logs that wait for consensus, and the results of the answered ones.
+    /// The deletions in an ordered table that wait for consensus, and the results of the answered ones.
     private var proposedCount = 0
     private var proposalResults: Guarded<[PrefixResult]>?
 
@@ -273,7 +273,7 @@ package struct PrefixDeletion: GatherJob {
         return .more
     }
 
-    /// nil: the key holds a strong log, and the result comes in `proposalResults`.
+    /// nil: the table is ordered, and the result comes in `proposalResults`.
     private mutating func deleteKey(_ key: [UInt8], on shard: inout Shard) -> Outcome? {
         let caller = credential.caller(atMs: shard.turn.wallMs)
         return unsafe shard.withWork(.delete, as: caller, in: walk.table, key: key) {
@@ -284,9 +284,7 @@ package struct PrefixDeletion: GatherJob {
             {
                 eventsAhead += 1
             }
-            guard unsafe shard.mustDivertToStrongLog(work) else {
-                return unsafe shard.runWork(work)
-            }
+            guard unsafe shard.isOrderedWrite(work) else { return unsafe shard.runWork(work) }
             guard let slot = shard.replySlots.reserve(for: .clusterRequest) else { return .later }
             unsafe proposeDeletion(work, in: slot, on: &shard)
             return nil
@@ -306,7 +304,7 @@ package struct PrefixDeletion: GatherJob {
             }
             results.withLock { [result] in $0.append(result) }
         }
-        unsafe shard.proposeWork(work, ticket: ticket, divertedFrom: shard.shardIndex)
+        unsafe shard.proposeWork(work, ticket: ticket)
     }
 
     private mutating func waitOrFail(at nowMs: UInt64, reason: StaticString) -> JobStep<

@@ -14,8 +14,8 @@ private final class ForwardedKey {
     var runningCount = 0
     /// The next request waits for the running ones, which it could overtake.
     var isHeld = false
-    /// The last request was a strong append, which only another append can't overtake.
-    var isAppending = false
+    /// The last request was an ordered write in this table. Only another one can't overtake it.
+    var orderedTable: TableNumber?
     /// No more requests start. The flow is refused when the running ones are answered.
     var isRefusing = false
 
@@ -93,7 +93,11 @@ extension Shard {
             else {
                 return
             }
-            if key.isAppending, key.runningCount > 0, work.kind != .append { return }
+            if let table = key.orderedTable, key.runningCount > 0, work.kind != .append,
+                work.kind != .put && work.kind != .delete || !store.isOrdered(table)
+            {
+                return
+            }
             if let token = work.token {
                 key.queue[key.queue.startIndex].token = nil
                 return afterReceivingWrite(token: token, suspendForwardedQueue(key))
@@ -151,6 +155,9 @@ extension Shard {
 
     private mutating func outcomeForMissingTable(_ work: ForwardedWork) -> Outcome {
         if work.addsTable { return .error(.insufficientStorage, "The node has too many tables") }
+        if work.kind == .delete || work.kind == .deleteEntry, let refusal = refusalOfBlindDeletion {
+            return refusal
+        }
         guard let count = work.subscribersCounted else { return .keyNotFound }
         return subscriberCountForMissingTable(count, for: work.caller)
     }
@@ -161,7 +168,8 @@ extension Shard {
         // These need no consensus, and they wait for no lease.
         let connection = work.kind == .publish || work.kind == .listeners ? nil : key.proxiedSession
         let isStrong = unsafe connection != nil && needsConsensus(work)
-        key.isAppending = unsafe writesStrongLog(work)
+        let isOrdered = unsafe isOrderedWrite(work)
+        key.orderedTable = isOrdered ? work.table : nil
         let isRead = work.kind == .get
         let submitted = unsafe submitWork(work, from: connection, mayForward: false) {
             shard, slot in
@@ -186,7 +194,7 @@ extension Shard {
         case .busy: key.isRefusing = true
         case .pending:
             // Reads that wait for memory would all be answered, however full the flow is.
-            let holds = isStrong ? !store.isStrong(work.table) && !key.isAppending : isRead
+            let holds = isStrong ? !store.isStrong(work.table) && !isOrdered : isRead
             if holds || key.proxiedSession.flags.contains(.awaitsCluster) { key.isHeld = true }
         }
     }

@@ -101,9 +101,9 @@ public struct ConnectionSlot {
         @inlinable package static var awaitsCluster: Self { Self(rawValue: 1 << 24) }
         /// The write that the next request's `X-Needletail-Token` names has arrived.
         @inlinable package static var hasWrite: Self { Self(rawValue: 1 << 26) }
-        /// A pending reply may be that of a write to a strong log. More such writes can follow at
-        /// once, but any other request would overtake it.
-        @inlinable package static var writesStrongLog: Self { Self(rawValue: 1 << 21) }
+        /// A pending reply may be that of a write to an ordered table. More such writes can follow
+        /// at once, but any other request would overtake it.
+        @inlinable package static var hasOrderedWrite: Self { Self(rawValue: 1 << 21) }
         /// Input waits, and the connection stays open, until a feature goes on.
         static var inputHeld: Self { Self(rawValue: 1 << 27) }
         /// The next request may say who pays for the connection.

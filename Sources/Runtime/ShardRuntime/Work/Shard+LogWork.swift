@@ -10,9 +10,12 @@ import Wire
 @safe public final class LogStep {
     /// False: the step must wait, and runs again.
     let run: (inout Shard, TableWork, Key) -> Bool
+    /// It makes a log if the key holds nothing, so its table has to be ordered first.
+    let makesLog: Bool
 
     /// The shard of the key calls `run` with the work and its key.
-    public init(_ run: @escaping (inout Shard, TableWork, Key) -> Bool) {
+    public init(makesLog: Bool, _ run: @escaping (inout Shard, TableWork, Key) -> Bool) {
+        self.makesLog = makesLog
         unsafe self.run = unsafe run
     }
 }

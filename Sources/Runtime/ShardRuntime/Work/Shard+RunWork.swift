@@ -12,7 +12,6 @@ extension Shard {
     /// says `mustWait`, the caller passes the work to `queueUntilMemoryIsFree`.
     package mutating func runWork(_ work: TableWork) -> Outcome {
         if unsafe followsWaitingWrite(work) { return .later }
-        if store.usesConsensusForLogs, unsafe mustDivertToStrongLog(work) { return .later }
         var outcome = unsafe executeWork(work)
         outcome.table = work.table
         if work.needsSync { outcome.needsSync = true }
@@ -42,6 +41,9 @@ extension Shard {
         if work.kind == .get {
             return unsafe work.form.rawValue <= TableWork.Form.value.rawValue
                 ? readRecord(work, key: key) : readSpecialForm(work, key: key)
+        }
+        if store.isInCluster, let refusal = unsafe clusterRefusal(of: work, key: key) {
+            return refusal
         }
         store.keyspace.writer = work.caller
         if work.kind.rawValue >= TableWork.Kind.logStep.rawValue {
@@ -117,6 +119,18 @@ extension Shard {
             return unsafe patchRecord(command, record: record, patch: work.value.bytes)
         }
         return unsafe executeCommand(command)
+    }
+
+    @inline(never)
+    private mutating func clusterRefusal(of work: TableWork, key: Key) -> Outcome? {
+        // It was sent as a plain write. Its client's later writes may have been agreed meanwhile.
+        if work.changesRecord, !work.isDraft, store.isOrdered(work.table) {
+            return refusalOutcome(for: .needsMajority)
+        }
+        guard work.kind == .delete || work.kind == .deleteEntry,
+            unsafe store.keyspace.get(key, at: turn.wallMs) == nil
+        else { return nil }
+        return refusalOfBlindDeletion
     }
 
     @inline(never)
@@ -371,10 +385,15 @@ extension Shard {
             return .error(
                 .contentTooLarge, "The key or the value is too long: see --max-value")
         case .unwritable: return store.journalRefusal
-        case .strongLog:
+        case .needsMajority:
             return .error(
-                .conflict,
-                "The key holds a log under the table rule \"logs\":\"strong\": delete it first")
+                .serviceUnavailable,
+                "The table has just become ordered, so nothing was changed: try again")
+        case .notOrdered:
+            return .error(
+                .serviceUnavailable,
+                "The table is not ordered yet, so nothing was changed: try again")
+        case .eventualTable: return .error(.conflict, Self.logInEventualTable)
         }
     }
 }

@@ -73,7 +73,11 @@ extension Shard {
             ticket = mail.pending.makeTicket(in: slot, then: then)
         }
         guard store.isInCluster, unsafe mustForward(work) else {
-            unsafe sendWorkToKeyShard(work, ticket: ticket)
+            if store.isInCluster, unsafe isOrderedWrite(work) {
+                unsafe proposeWork(work, ticket: ticket)
+            } else {
+                unsafe sendWorkToKeyShard(work, ticket: ticket)
+            }
             return true
         }
         switch unsafe forwardWork(work, from: nil, ticket: { [ticket] _, _ in ticket }) {

@@ -123,6 +123,17 @@ public import Storage
             || (kind == .logStep && valueCount > 0)
     }
 
+    /// Whether it may change its record. It is safe because it reads no bytes.
+    @safe var changesRecord: Bool {
+        switch kind {
+        case .put, .patch, .delete, .append, .logStep, .deleteEntry: true
+        case .get, .check, .publish, .addUse, .listeners: false
+        }
+    }
+
+    /// Whether it makes a log if the key holds nothing.
+    var mayMakeLog: Bool { unsafe kind == .append ? ifMatch == nil : logStep?.makesLog == true }
+
     /// Whether it writes a log, whatever the key holds now.
     var writesLog: Bool {
         kind == .append || kind == .deleteEntry || (kind == .logStep && form == .log)

@@ -82,8 +82,8 @@ public struct Loading: Sendable {
                 ("bytes", cut.bytes))
         }
         var loaders = try loadShards(recovery, verdicts: verdicts)
-        // Strong tables and the result of `CONFIG SET eviction` are known only after a full pass. A
-        // second pass does not evict what they protect.
+        // The tables' consistency and the result of `CONFIG SET eviction` are known only after a full
+        // pass. A second pass does not evict what they protect.
         var second = self
         for rule in loaders.flatMap({ $0.value.found.rules }) {
             if rule == SharedOption.eviction.rule(forValue: "lru") {

@@ -63,21 +63,26 @@ public struct ShardLoader: ~Copyable {
         self.owners = owners
         self.contentTypes = contentTypes
         self.parseSettings = parseSettings
-        for table in strongTables() { self.keyspace.setEvictionExempt(table, to: true) }
+        for table in protectedTables() { self.keyspace.setEvictionExempt(table, to: true) }
     }
 
-    private mutating func strongTables() -> [TableNumber] {
+    /// The tables from which nothing may be evicted.
+    private mutating func protectedTables() -> [TableNumber] {
         registry.refreshCopy(&tables)
-        return (0..<TableNumber(tables.count)).filter { tables[$0].consistency == .strong }
+        let isMember = keyspace.clock.origin != 0
+        return (0..<TableNumber(tables.count)).filter {
+            tables[$0].consistency == .strong || (isMember && tables[$0].isOrdered)
+        }
     }
 
     /// Whether loading may have evicted records that must stay.
     mutating func mayHaveLostRecords(ifEvicting evicts: Bool) -> Bool {
-        hasEvicted && !(evicts && strongTables().isEmpty)
+        hasEvicted && !(evicts && protectedTables().isEmpty)
     }
 
     @unsafe mutating func apply(_ record: borrowing JournalRecord, at nowMs: Int64) {
         guard failure == nil, let key = unsafe resolveKey(of: record) else { return }
+        if record.valueKind == .log { markOrdered(key.table) }
         let contentType = unsafe resolveContentType(record.contentType.bytes)
         let applied = unsafe replay.apply(
             record, key: key, owner: RecordOwner(rawValue: lastOwnerNumber),
@@ -102,6 +107,13 @@ public struct ShardLoader: ~Copyable {
         unsafe replay.stashUncommitted(
             record, key: key, owner: RecordOwner(rawValue: lastOwnerNumber),
             contentType: contentType, at: nowMs)
+    }
+
+    /// The table's settings lack the mark if version 1.3.0 wrote them, or if a crash came first.
+    private mutating func markOrdered(_ table: TableNumber) {
+        guard !tables[table].isOrdered, !tables[table].isDatabase else { return }
+        registry.markOrdered(table)
+        registry.refreshCopy(&tables)
     }
 
     /// The loaders of all shards share the lock of `findOrAddNumber`.

@@ -57,13 +57,14 @@ extension Store {
         }
     }
 
-    /// Why `restoreStream` might fail for lack of quota, memory or journal space. The estimate is
-    /// generous.
+    /// Why `restoreStream` might fail: by the table's rules, or for lack of quota, memory or
+    /// journal space. The estimate is generous.
     @unsafe public mutating func refusal(
         ofRestoring stream: RDBStream, write: LogWrite, by caller: Caller
     )
         -> Reply.Status?
     {
+        if let status = unsafe refusalOfNewLog(in: write.key.table) { return status }
         var bytes = stream.sides.reduce(2048) { $0 + 1024 + 4 * $1.edits.bytes.count }
         unsafe stream.forEachWrite(write) { _, entries in
             for entry in entries { bytes += unsafe entry.bytes.count + 48 }

@@ -1,0 +1,226 @@
+import Cluster
+package import HTTPAPI
+package import Keyspace
+import Replication
+import Safety
+import Storage
+import Synchronization
+import Wire
+
+/// The strong requests of the tables that can't be drafted yet, each table's in their order.
+struct HeldRequests {
+    private var byTable: [TableNumber: [StrongRequest]] = [:]
+    private(set) var count = 0
+
+    /// From now on, the table's requests are held.
+    mutating func beginHolding(_ table: TableNumber) { byTable[table] = [] }
+
+    mutating func holdIfTableWaits(_ request: StrongRequest) -> Bool {
+        guard let table = request.names.first?.table, byTable[table] != nil else { return false }
+        byTable[table]?.append(request)
+        count += 1
+        return true
+    }
+
+    mutating func release(_ table: TableNumber) -> [StrongRequest] {
+        let requests = byTable.removeValue(forKey: table) ?? []
+        count -= requests.count
+        return requests
+    }
+}
+
+/// Makes tables ordered. The mark is one of a table's rules, and so a guard: each node has it before
+/// any record that is agreed under it. See docs/internals/decisions/0065.
+extension Shard {
+    /// Changes a table's stored rules by what `decide` returns for the present ones. See
+    /// `changeGuard`.
+    package mutating func changeRules(
+        of table: TableNumber, by author: Author?,
+        decide: @escaping (TableInfo) -> Result<TableSettings, RequestRefusal>,
+        then: @escaping (inout Shard, GuardFailure?) -> Void
+    ) {
+        let name = RecordName(table: ReservedTable.settings, key: store.name(of: table))
+        changeGuard(name, by: author, usesReserve: author != nil) {
+            (shard, stored) -> (GuardUpdate, RequestRefusal?) in
+            shard.store.updateTables()
+            var info = shard.store.tables[table]
+            let inherited = shard.store.tables.inherited
+            // The record may have changes that are not safe yet, and so not in effect.
+            stored.value.flatMap(TableSettingsBody.readStored)?.apply(
+                to: &info, inherited: inherited)
+            switch decide(info) {
+            case .failure(let refusal): return (.keep, refusal)
+            case .success(let change): change.apply(to: &info, inherited: inherited)
+            }
+            let value = [UInt8](capacity: TableSettingsBody.rulesBytesMax) {
+                TableSettingsBody.writeStored(info, into: &$0)
+            }
+            return (author == nil && value == stored.value ? .keep : .put(value), nil)
+        } then: { shard, result in
+            switch result {
+            case .success(let refusal): then(&shard, refusal.map(GuardFailure.refused))
+            case .failure(let failure): then(&shard, failure)
+            }
+        }
+    }
+
+    /// Call when the tables' rules have changed, or whether the node is in a cluster.
+    @inline(never)
+    mutating func updateTableConsistency() {
+        guard store.journal != nil else { return }
+        store.updateStrongTables(evicts: nodeState.options.evicts)
+        storeOrderedMarks()
+    }
+
+    /// Stores the marks that `Store.markOrdered` has set, one after the other.
+    private mutating func storeOrderedMarks() {
+        guard !isLoading, !peers.isStoringMark, let table = store.registry.takeUnstoredMark() else {
+            return
+        }
+        peers.isStoringMark = true
+        storeOrderedMark(of: table)
+    }
+
+    private mutating func storeOrderedMark(of table: TableNumber) {
+        changeRules(of: table, by: nil) { _ in
+            .success(.firstLog)
+        } then: { shard, failure in
+            guard failure == nil else {
+                return shard.after(ms: 1000) { $0.storeOrderedMark(of: table) }
+            }
+            shard.peers.isStoringMark = false
+            shard.storeOrderedMarks()
+        }
+    }
+
+    // MARK: Requests that have to wait
+
+    /// Call before a draft, when the shard has the rules at the end of the strong log.
+    mutating func holdRequestsOfWaitingTables() {
+        let requests = peers.requests
+        peers.requests = []
+        var steps: [(inout Shard) -> Void] = []
+        for request in requests {
+            if peers.heldRequests.holdIfTableWaits(request) { continue }
+            guard let table = request.names.first?.table, let step = stepBefore(request, in: table)
+            else {
+                peers.requests.append(request)
+                continue
+            }
+            peers.heldRequests.beginHolding(table)
+            _ = peers.heldRequests.holdIfTableWaits(request)
+            steps.append(step)
+        }
+        for step in steps { runLater(onShard: shardIndex, step) }
+    }
+
+    /// What has to happen before a request can be drafted. It ends with `releaseRequests`.
+    private mutating func stepBefore(_ request: StrongRequest, in table: TableNumber) -> (
+        (inout Shard) -> Void
+    )? {
+        guard request.writes else { return nil }
+        if store.consistency(of: table) == .ordered {
+            guard !peers.exchange.hasCaughtUp.load(ordering: .relaxed) else { return nil }
+            return { $0.awaitCatchingUp(for: table, untilMs: request.deadlineMs) }
+        }
+        guard let name = request.newLog, let author = request.author,
+            store.refusalOfNewLog(in: table) == .notOrdered, mayMakeLog(at: name, as: author)
+        else { return nil }
+        return { $0.orderTable(table, for: author.caller) }
+    }
+
+    /// A request that the draft will refuse must not order a table.
+    private mutating func mayMakeLog(at name: RecordName, as author: Author) -> Bool {
+        let key = name.key
+        let access = store.writeAccess(to: name.table, for: author.caller)
+        // An earlier request of the draft may delete the value of a strong table.
+        return unsafe access.writableOwners(at: key.bytes) != .nothing && !mayBeRevoked(author)
+            && (store.isStrong(name.table) || store.record(named: name) == nil)
+    }
+
+    /// The table may have records from its eventual time that only other nodes have so far.
+    private mutating func awaitCatchingUp(for table: TableNumber, untilMs: UInt64) {
+        if peers.exchange.hasCaughtUp.load(ordering: .relaxed) || !store.isInCluster {
+            return releaseRequests(of: table)
+        }
+        guard turn.nowMs < untilMs else {
+            let refusal = RequestRefusal(
+                status: .serviceUnavailable,
+                message: "The node is catching up with its cluster, so nothing was changed")
+            return releaseRequests(of: table) { _ in .refused(refusal) }
+        }
+        after(ms: 10) { $0.awaitCatchingUp(for: table, untilMs: untilMs) }
+    }
+
+    /// Ordering makes all writes to a table wait for a majority, for good. A user may do that only to
+    /// a table that has no values.
+    private mutating func orderTable(_ table: TableNumber, for caller: Caller) {
+        let finish = { (shard: inout Shard, failure: GuardFailure?) in
+            shard.releaseRequests(of: table) { request in
+                guard let failure, request.newLog != nil,
+                    request.author?.caller.principal == caller.principal
+                else { return nil }
+                if case .refused(let refusal) = failure { return .refused(refusal) }
+                return .noMajority
+            }
+        }
+        let storeMark = { (shard: inout Shard, hasValues: Bool) in
+            shard.changeRules(
+                of: table, by: nil, decide: { Self.firstLog(in: $0, hasValues: hasValues) },
+                then: finish)
+        }
+        if caller.isPrivileged || caller.isTrusted || store.isStrong(table) {
+            return storeMark(&self, false)
+        }
+        findAnyRecord(in: table) { shard, result in
+            switch result {
+            case .success(let hasValues): storeMark(&shard, hasValues)
+            case .failure(let refusal): finish(&shard, .refused(refusal))
+            }
+        }
+    }
+
+    private static func firstLog(in table: TableInfo, hasValues: Bool) -> Result<
+        TableSettings, RequestRefusal
+    > {
+        guard !table.isOrdered, hasValues || table.consistency == .eventual else {
+            return .success(.firstLog)
+        }
+        let message = table.consistency == .eventual ? logInEventualTable : logAmongValues
+        return .failure(RequestRefusal(status: .conflict, message: ErrorText(message)))
+    }
+
+    /// Queues the table's requests again, except those for which `failure` gives one.
+    private mutating func releaseRequests(
+        of table: TableNumber, failure: (StrongRequest) -> StrongRequest.Failure? = { _ in nil }
+    ) {
+        for request in peers.heldRequests.release(table) {
+            if let failure = failure(request) {
+                request.fail(&self, failure)
+            } else {
+                enqueueStrongRequest(request)
+            }
+        }
+    }
+
+    // MARK: Errors
+
+    static var logInEventualTable: StaticString {
+        "The table has the rule \"consistency\":\"eventual\", so it takes no log: use another table, or make it ordered"
+    }
+
+    private static var logAmongValues: StaticString {
+        "The table holds values, so a user can't give it its first log: use another table, or let the admin set its rule \"consistency\":\"ordered\""
+    }
+
+    /// The reply to the deletion of something that this node lacks, while it may have missed it.
+    public var refusalOfBlindDeletion: Outcome? {
+        guard clusterRefusal != nil else { return nil }
+        var outcome = Outcome.error(
+            .serviceUnavailable,
+            "The node is not ready, and may not have heard of this key, so nothing was changed: try again"
+        )
+        outcome.extras.retryAfterS = 1
+        return outcome
+    }
+}

@@ -1,0 +1,72 @@
+public import Keyspace
+import Safety
+
+/// A table that has held a log is ordered: in a cluster, a majority agrees on each write to it.
+/// Redis' databases never are. See docs/internals/decisions/0065.
+extension Store {
+    public mutating func isOrdered(_ table: TableNumber) -> Bool {
+        ensureTableIsKnown(table)
+        return tables[table].isOrdered
+    }
+
+    /// Whether all writes to the table go through the strong log.
+    public mutating func writesNeedMajority(in table: TableNumber) -> Bool {
+        isInCluster && consistency(of: table) != .eventual
+    }
+
+    /// Whether writes to its logs do. That holds before this node has heard that the table is ordered.
+    public mutating func logsNeedMajority(in table: TableNumber) -> Bool {
+        isStrong(table) || (isInCluster && !tables[table].isDatabase)
+    }
+
+    /// Why the table can't get a log now; nil if it can.
+    public mutating func refusalOfNewLog(in table: TableNumber) -> Reply.Status? {
+        guard !isOrdered(table), !tables[table].isDatabase else { return nil }
+        if tables[table].consistency == .eventual { return .eventualTable }
+        return isInCluster ? .notOrdered : nil
+    }
+
+    /// Call for a table that has a log, or an agreed record. The mark holds on this node at once, and
+    /// the next turn of a shard stores it.
+    public mutating func markOrdered(_ table: TableNumber) {
+        guard table >= ReservedTable.count, !isOrdered(table), !tables[table].isDatabase else {
+            return
+        }
+        registry.markOrdered(table)
+        registry.refreshCopy(&tables)
+        updateAgreedRecords(of: table)
+        scheduleLogSweep()
+    }
+
+    /// Whether a write outside a draft would change what a majority has agreed. A transaction that
+    /// began before its table was ordered may still write other keys.
+    @inline(never)
+    public mutating func bypassesMajority(writing key: Key) -> Bool {
+        guard !isDrafting, isInCluster, isOrdered(key.table),
+            let record = unsafe keyspace.recordOrTombstone(for: key)
+        else { return false }
+        return unsafe record.stamp.isAgreed || (record.kind == .log && !record.isTombstone)
+    }
+
+    public mutating func bypassesMajority(writing name: RecordName) -> Bool {
+        let key = name.key
+        defer { extendLifetime(key) }
+        return unsafe bypassesMajority(
+            writing: Key(name.table, key.bytes.unsafeBuffer, hasher: keyspace.hasher))
+    }
+
+    /// Why a log can't be written here; nil if it can.
+    mutating func refusalOfLogWrite(in table: TableNumber) -> Reply.Status? {
+        guard isInCluster, !isDrafting, logsNeedMajority(in: table) else { return nil }
+        return refusalOfNewLog(in: table) ?? .needsMajority
+    }
+
+    /// Tells eviction and expiry whether they must leave the table's records to the cluster.
+    public mutating func updateAgreedRecords(of table: TableNumber) {
+        // The logs of a strong database have no agreed stamps, by which their parts could be told.
+        let isAgreed =
+            table == ReservedTable.logs
+            ? hasStrongTables : ReservedTable.hasGuards(table) || writesNeedMajority(in: table)
+        keyspace.setAgreed(table, to: isAgreed)
+    }
+}
