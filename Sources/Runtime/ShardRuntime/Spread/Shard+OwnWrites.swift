@@ -16,10 +16,9 @@ extension Shard {
                 : peers.exchange.newestStamp.value.load(ordering: .relaxed))
     }
 
-    /// A strong write need not be recorded: every strong read sees it.
+    /// The origin 0 stands for the strong log.
     public mutating func recordLastWrite(_ stamp: Stamp, inGroup group: Int) {
-        guard stamp.origin != 0, peers.forwarding.lastWrites[group]?[stamp.origin] ?? stamp <= stamp
-        else { return }
+        guard peers.forwarding.lastWrites[group]?[stamp.origin] ?? stamp <= stamp else { return }
         peers.forwarding.lastWrites[group, default: [:]][stamp.origin] = stamp
     }
 
@@ -29,7 +28,7 @@ extension Shard {
             return []
         }
         return writes.values.filter {
-            $0.origin == mapView.me || mapView.living.contains($0.origin)
+            $0.origin == 0 || $0.origin == mapView.me || mapView.living.contains($0.origin)
         }
     }
 
@@ -39,14 +38,15 @@ extension Shard {
             mapView.served != store.mapView?.served
                 || mapView.map.exceptions != store.mapView?.map.exceptions
         else { return }
-        let stamp = newestWriteStamp()
+        let stamps = [newestWriteStamp(), newestWriteStamp(isStrong: true)]
         for group in 0..<Slot.groups where !mapView.served.has(group) {
-            recordLastWrite(stamp, inGroup: group)
+            for stamp in stamps { recordLastWrite(stamp, inGroup: group) }
         }
     }
 
     func hasWrites(upTo stamp: Stamp) -> Bool {
         stamp.origin == store.pendingChanges.origin
+            || stamp.origin == 0 && stamp <= newestWriteStamp(isStrong: true)
             || peers.forwarding.confirmed[stamp.origin].map { $0 >= stamp } == true
     }
 
@@ -84,7 +84,9 @@ extension Shard {
     public mutating func afterReceivingWrite(
         token: Stamp?, _ step: @escaping (inout Shard, _ hasIt: Bool) -> Void
     ) {
-        guard let token, !hasWrites(upTo: token) else { return step(&self, true) }
+        guard let token, token.rawValue == 0 || !hasWrites(upTo: token) else {
+            return step(&self, true)
+        }
         queryPeers(peerQuerySubject(ofToken: token)) { step(&$0, $1 != nil) }
     }
 
