@@ -38,7 +38,7 @@ LONG_LOG = [f"{number:0200}" for number in range(300)]
 
 
 class Cluster(ExitStack):
-    """Members with the strong table `safe`. The table `inbox` has the default rules, and so strong logs."""
+    """Members with the strong table `safe`. The table `inbox` has logs, so it is ordered."""
 
     #: A number gives a member its address, and all tests share one network. 100 is the test's own.
     numbers = filter(lambda number: number != 100, itertools.count(1))
@@ -244,15 +244,18 @@ def test_two_members_that_were_three_refuse_appends_while_their_link_is_cut(home
 
 
 def check_is_an_ordinary_pair(cluster):
+    """Its logs need both members, and it does not ask for a third."""
     cluster.await_whole()
     with apart(*cluster.nodes):
         for node in cluster.nodes:
-            cluster.append(node, f"inbox/{node.name}", 1)
+            assert cluster.try_append(node, "inbox/all") == 503
+            cluster.put(node, f"notes/{node.name}", 1)
             assert "two_members" not in problems(node)
+    cluster.await_whole()
 
 
 @pytest.mark.all
-def test_a_cluster_that_shrinks_to_one_node_and_grows_to_two_has_eventual_logs(home):
+def test_a_cluster_that_shrinks_to_one_node_and_grows_to_two_is_an_ordinary_pair(home):
     with three_nodes(home) as cluster:
         one, two, three = cluster.nodes
         cluster.lose(three)
@@ -270,7 +273,7 @@ def test_a_cluster_that_shrinks_to_one_node_and_grows_to_two_has_eventual_logs(h
 
 
 @pytest.mark.all
-def test_two_members_that_forget_a_majority_with_force_have_eventual_logs(home):
+def test_two_members_that_forget_a_majority_with_force_are_an_ordinary_pair(home):
     with cluster_of(4, home) as cluster:
         lost = cluster.nodes[2:]
         cluster.lose(*lost)
@@ -279,12 +282,11 @@ def test_two_members_that_forget_a_majority_with_force_have_eventual_logs(home):
 
 
 @pytest.mark.all
-def test_force_beside_a_majority_also_makes_logs_eventual_and_says_so(home):
+def test_force_beside_a_majority_also_leaves_an_ordinary_pair(home):
     with three_nodes(home) as cluster:
-        one, _, three = cluster.nodes
+        three = cluster.nodes[2]
         cluster.lose(three)
         cluster.forget(three, "FORCE")
-        assert "logs are eventual now" in one.log()
         check_is_an_ordinary_pair(cluster)
 
 
@@ -452,30 +454,34 @@ def test_a_member_that_is_killed_during_the_recovery_is_not_removed(home):
 @pytest.mark.all
 def test_a_recovery_keeps_logs_that_a_lagging_member_overwrites_and_revives_no_deleted_one(home):
     with three_nodes(home) as cluster:
-        logs = {"inbox/put": LONG_LOG, "inbox/deleted": [1, 2, 3]}
-        cluster.put(cluster.nodes[0], "inbox/deleted", "plain")
+        # The table `fresh` becomes ordered in the tail that NATS loses.
+        logs = {"fresh/put": LONG_LOG, "fresh/deleted": [1, 2, 3]}
+        cluster.put(cluster.nodes[0], "fresh/deleted", "plain")
         cluster.append(cluster.nodes[0], "inbox/erased", 1)
         cluster.await_entries("inbox/erased", [1])
         eventually(
-            lambda: cluster.value(cluster.nodes[2], "inbox/deleted") == "plain", "the plain value does not arrive"
+            lambda: cluster.value(cluster.nodes[2], "fresh/deleted") == "plain", "the plain value does not arrive"
         )
 
         def missed(node):
             cluster.delete(node, "inbox/erased")
-            cluster.delete(node, "inbox/deleted")
+            cluster.delete(node, "fresh/deleted")
             for topic, entries in logs.items():
                 for entry in entries:
                     cluster.append(node, topic, entry)
 
         tail = LostTail(cluster, missed=missed)
+        cluster.put(tail.lagging, "fresh/put", "late")
+        cluster.delete(tail.lagging, "fresh/deleted")
         tail.meet(kills_intact=False)
         tail.await_refusals()
-        cluster.put(tail.lagging, "inbox/put", "late")
-        cluster.delete(tail.lagging, "inbox/deleted")
+        assert cluster.try_put(tail.lagging, "inbox/all", "late") == 503
         tail.bring_back_intact()
         tail.await_recovery()
         check_logs_go_on(cluster, logs)
-        assert [cluster.entries(node, "inbox/erased") for node in cluster.nodes] == [None] * 3
+        for node in cluster.nodes:
+            assert cluster.entries(node, "inbox/erased") is None
+            assert node.expect(200, "GET", "/fresh", None, cluster.admin).json["consistency"] == "ordered"
 
 
 @pytest.mark.all
@@ -740,10 +746,10 @@ def test_a_single_node_with_a_damaged_journal_is_told_to_restore_or_repair(home)
 
 
 def overwrite_logs_on_a_cut_off_node(cluster):
-    """Returns the entries of each log, after all members have them again."""
+    """The node misses that the table becomes ordered. Returns the entries of each log, once all members have them."""
     one, two, alone = cluster.nodes
-    replaced = {"inbox/short-put": [1, 2, 3], "inbox/long-put": LONG_LOG}
-    deleted = {"inbox/short-delete": [1, 2, 3], "inbox/long-delete": LONG_LOG}
+    replaced = {"fresh/short-put": [1, 2, 3], "fresh/long-put": LONG_LOG}
+    deleted = {"fresh/short-delete": [1, 2, 3], "fresh/long-delete": LONG_LOG}
     logs = replaced | deleted
     for topic in deleted:
         cluster.put(one, topic, "plain")
@@ -773,11 +779,6 @@ def check_logs_go_on(cluster, logs):
         for node in cluster.nodes:
             cluster.append(node, topic, node.name)
         cluster.await_entries(topic, entries + [node.name for node in cluster.nodes])
-
-
-def test_a_put_or_a_delete_on_a_cut_off_node_replaces_no_agreed_log(home):
-    with three_nodes(home) as cluster:
-        check_logs_go_on(cluster, overwrite_logs_on_a_cut_off_node(cluster))
 
 
 @pytest.mark.all
@@ -820,7 +821,7 @@ def check_audit_keeps_the_last_copy(cluster, has_it):
 
 
 class TestOneMemberDiffers:
-    def test_a_plain_value_follows_a_deleted_log_also_on_a_node_that_was_down(self, cluster):
+    def test_a_value_follows_a_deleted_log_also_on_a_node_that_was_down(self, cluster):
         one, _, late = cluster.nodes
         cluster.append(one, "inbox/reused", 1)
         cluster.await_entries("inbox/reused", [1])
@@ -830,9 +831,9 @@ class TestOneMemberDiffers:
         late.start()
         cluster.await_whole()
         for node in cluster.nodes:
-            eventually(lambda: cluster.value(node, "inbox/reused") == "plain", f"{node.name} lacks the plain value")
+            eventually(lambda: cluster.value(node, "inbox/reused") == "plain", f"{node.name} lacks the value")
 
-    def test_the_audit_keeps_a_strong_log_that_only_one_member_has(self, cluster):
+    def test_the_audit_keeps_an_agreed_log_that_only_one_member_has(self, cluster):
         for entry in 1, 2:
             cluster.append(cluster.nodes[0], "audited/1", entry)
         check_audit_keeps_the_last_copy(cluster, lambda node: cluster.entries(node, "audited/1") == [1, 2])

@@ -222,7 +222,7 @@ class TestRules:
             eventually(lambda: one.alive_count() == 2, "the node still counts as alive")
             cluster.append(one, "warm/up", 0)
             # After this write, a node holds its next plain writes back for a moment.
-            cluster.change(one, "PUT", "/warm/key/plain", {"value": 0})
+            cluster.change(one, "PUT", "/notes/key/plain", {"value": 0})
             close_table(cluster, one, table)
             one.process.kill()
             one.kill()
@@ -257,14 +257,15 @@ class TestRules:
             return all(late.request("GET", path, None, cluster.admin).status == 200 for path in [*paths, "/ready"])
 
         one, two, late = cluster.nodes
-        table, shown = cluster.new_table(read="public"), set()
-        paths = [f"/{table}/{route}{key}" for key in KEYS for route in ("entries/log-", "key/plain-")]
+        ordered, eventual, shown = cluster.new_table(read="public"), cluster.new_table(read="public"), set()
+        paths = [f"/{route}/{key}" for key in KEYS for route in (f"{ordered}/entries", f"{eventual}/key")]
         with cluster.stopped(late):
             cluster.write_backlog(one)
-            close_table(cluster, one, table)
+            close_table(cluster, one, ordered)
+            close_table(cluster, one, eventual)
             for key in KEYS:
-                cluster.append(one, f"{table}/log-{key}", "private")
-                cluster.change(two, "PUT", f"/{table}/key/plain-{key}", {"value": "private"})
+                cluster.append(one, f"{ordered}/{key}", "private")
+                cluster.change(two, "PUT", f"/{eventual}/key/{key}", {"value": "private"})
             if needs_copy:
                 before = trim_count()
                 for _ in range(TRIMMING_APPENDS):
@@ -279,6 +280,12 @@ class TestRules:
         table = cluster.new_table(read="granted")
         cluster.append(source, f"{table}/log", "private")
         revoke(cluster, source, table)
+        # These have no log that would make them ordered again.
+        emptied, chosen = cluster.new_table(), cluster.new_table(consistency="ordered")
+        cluster.append(source, f"{emptied}/log", 1)
+        cluster.change(source, "DELETE", f"/{emptied}/key/log")
+        cluster.change(source, "PUT", f"/{chosen}/key/k", {"value": 1})
+        without_logs = cluster.new_table(consistency="eventual")
         cluster.change(source, "DELETE", "/backlog/keys?prefix=")
         eventually(lambda: run_command(source, "backup", backup) == 0, "no backup")
         with Cluster(home) as restored:
@@ -291,10 +298,14 @@ class TestRules:
                 assert run_command(first, "restore", backup, f"http://{first.address}", "--dir", first.directory) == 0
                 restored.log_in()
                 restored.await_stable()
+            for name in table, emptied, chosen:
+                restored.await_rules(name, {"consistency": "ordered"})
             restored.check_entries(f"{table}/log", ["private"])
             for node in restored.nodes:
                 tokens = [None, token_for(table), make_token("reader", read=[f"{table}/*"])]
                 assert [read_status(node, f"{table}/log", token) for token in tokens] == [401, 401, 200]
+                assert node.expect(200, "GET", f"/{chosen}/key/k", None, restored.admin).json["value"] == 1
+                node.expect(409, "POST", f"/{without_logs}/append/log", {"value": 1}, restored.admin)
 
 
 class TestExcludedUsers:

@@ -404,7 +404,7 @@ def test_no_command_changes_a_strong_table_without_agreement(nodes):
         ("COPY", "n", "n", "DB", 9),
         ("EVAL", "redis.call('SELECT', 9) redis.call('DEL', 'n')", 0),
     ]:
-        assert "strong tables" in refused(nodes[1], *command)
+        assert "strong and ordered tables" in refused(nodes[1], *command)
     assert redis.error(("SELECT", 0), ["MULTI"], ("SELECT", 9), ("DEL", "n"), ["EXEC"]) == "EXECABORT"
     assert refused(nodes[1], "PUBLISH", "__cluster__:topology", "a false map").split()[0] == "NOPERM"
 

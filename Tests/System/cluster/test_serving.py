@@ -168,8 +168,8 @@ def test_a_node_that_is_cut_off_lets_its_clients_go_and_confirms_no_revocation(s
     subscribers.check_dismissed()
     check_turns_clients_away(alone, "fewer than half")
     assert alone.expect(503, "POST", "/chat/append/log", {"value": 1}, ADMIN).headers.get("connection") == "close"
-    alone.expect(201, "PUT", "/chat/key/plain", {"value": 1}, ADMIN)
-    alone.expect(200, "GET", "/chat/key/plain", None, ADMIN)
+    alone.expect(201, "PUT", "/notes/key/plain", {"value": 1}, ADMIN)
+    alone.expect(200, "GET", "/notes/key/plain", None, ADMIN)
     alone.cut(others, "del")
     await_all(nodes)
     eventually(lambda: others[0].request("GET", "/hooks", None, alice).status == 401, "the revocation does not spread")

@@ -32,17 +32,20 @@ class Site(ExitStack):
 
     table_numbers = itertools.count(1)
 
-    def __init__(self, node, cluster=None, **rules):
+    def __init__(self, node, cluster=None, table=None, **rules):
+        """Tests may take turns with a `table`. Each then has its own keys there."""
         super().__init__()
         self.node, self.cluster = node, cluster
-        self.table = f"inbox{next(self.table_numbers)}"
+        number = next(self.table_numbers)
+        self.table = table or f"inbox{number}"
+        self.key_prefix = f"site{number}-u" if table else "u"
         #: In a cluster, this header makes a read wait for the last write.
         self.last_write = []
         self.set_rules(**rules)
 
     def keys(self, count=KEY_COUNT):
         """If the table is spread, the node holds none of them."""
-        names = (f"u{number}" for number in itertools.count())
+        names = (f"{self.key_prefix}{number}" for number in itertools.count())
         if self.cluster:
             names = (name for name in names if self.node in self.cluster.non_holders(name, self.table))
         return list(itertools.islice(names, count))

@@ -1,6 +1,7 @@
 """Batches, entries and retention on one node, on three nodes, and at a node that does not hold their keys.
 
 The tests of all three topics run here, so that each cluster starts only once. Each test has a table of its own.
+Only Redis' databases have eventual logs, so those tests take turns with one, and each resets its rules.
 """
 
 import pytest
@@ -15,7 +16,11 @@ from .test_retention import Retention
 
 #: The nodes of a busy machine must not pass for dead.
 CLUSTER_OPTIONS = [*OPTIONS, "--ttl", "10s"]
-RULES = {"strong-logs": {}, "eventual-logs": {"logs": "eventual"}, "strong-table": {"consistency": "strong"}}
+SITES = {
+    "ordered": {},
+    "eventual": {"table": "db1", "spread": True, "read": "granted", "write": "granted", "keep": 0, "keep_for": 0},
+    "strong": {"consistency": "strong"},
+}
 
 
 @pytest.fixture(scope="class")
@@ -46,14 +51,14 @@ class TestOneNode(Batches, Entries, Retention):
 
 
 class TestThreeNodes(Batches, Entries, Retention):
-    @pytest.fixture(params=["strong-logs", "eventual-logs", "strong-table"])
+    @pytest.fixture(params=["ordered", "eventual", "strong"])
     def site(self, request, three_nodes):
-        with Site(three_nodes.nodes[1], **RULES[request.param]) as site:
+        with Site(three_nodes.nodes[1], **SITES[request.param]) as site:
             yield site
 
 
 class TestSpreadTable(Batches, Entries, Retention):
-    @pytest.fixture(params=["strong-logs", "eventual-logs"])
+    @pytest.fixture(params=["ordered", "eventual"])
     def site(self, request, four_nodes):
-        with Site(four_nodes.nodes[1], four_nodes, **RULES[request.param]) as site:
+        with Site(four_nodes.nodes[1], four_nodes, **SITES[request.param]) as site:
             yield site

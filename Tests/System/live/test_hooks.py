@@ -383,7 +383,7 @@ def write_until_killed(scene, node, states, entries, kill):
                 http.expect(200, "DELETE", f"/t/key/{key}", None, scene.admin)
             states[key] = None if is_gone else number
             if number % 3 == 0:
-                http.expect(201, "POST", "/t/append/log", {"value": number}, scene.admin)
+                http.expect(201, "POST", "/inbox/append/log", {"value": number}, scene.admin)
                 entries.append(number)
             if number == start + 300:
                 killer.start()
@@ -399,7 +399,7 @@ def write_until_killed(scene, node, states, entries, kill):
 )
 def test_every_last_state_and_entry_arrives_after_kills_and_a_receiver_that_fails(scene, failure_s, arrival_s):
     scene.start()
-    scene.webhook("w", "t/*")
+    scene.webhook("w", "t/*", "inbox/*")
     states, entries = {}, []
     write_until_killed(scene, scene.node, states, entries, scene.node.kill)
     scene.receiver.replies["/w"] = 503
@@ -788,7 +788,7 @@ def test_one_node_sends_and_any_node_takes_requests(scene):
 )
 def test_another_node_takes_over_and_every_last_state_and_entry_arrives(scene, failure_s, arrival_s):
     scene.start_three()
-    scene.webhook("w", "t/*")
+    scene.webhook("w", "t/*", "inbox/*")
     scene.put("/t/key/old", 1)
     scene.events("w", 1)
     time.sleep(2)

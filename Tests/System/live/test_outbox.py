@@ -245,6 +245,20 @@ def test_an_append_never_replaces_the_log_of_another_owner(scene):
         assert scene.entries(f"{table}/log") == [1, 2, 3]
 
 
+def test_an_append_orders_its_table_unless_the_admin_has_chosen_eventual(scene):
+    def consistency(table):
+        return scene.node.expect(200, "GET", "/" + table, None, scene.admin).json["consistency"]
+
+    scene.start()
+    scene.rules("cache", consistency="eventual")
+    scene.drain("SELECT needletail.put('shop/k', '1')")
+    assert consistency("shop") == "eventual"
+    scene.drain("SELECT needletail.append('cache/log', '1'), needletail.append('shop/log', '1')")
+    assert [consistency("shop"), scene.entries("shop/log")] == ["ordered", [1]]
+    assert [consistency("cache"), scene.entries("cache/log")] == ["eventual", 404]
+    assert '"consistency":"eventual"' in scene.sql.one("SELECT reason FROM needletail.failed")
+
+
 def test_no_role_gains_the_rights_of_another(scene):
     scene.sql(
         f"CREATE ROLE thief LOGIN; GRANT CREATE ON DATABASE {scene.database} TO thief; GRANT CREATE ON SCHEMA public TO thief"
@@ -1037,6 +1051,14 @@ def test_the_outbox_stays_with_a_node_that_grows_into_a_cluster_and_with_its_sur
     first.drain()
     first.start().wait_ready()
     scene.drain("SELECT needletail.append('t/log', '2')")
+    # The outbox orders a table that has values. Its calls keep their order meanwhile.
+    scene.drain(
+        "SELECT needletail.put('mixed/k', '1'), needletail.put('mixed/log', '1'), needletail.delete('mixed/log'),"
+        " needletail.append('mixed/log', '2'), needletail.put('mixed/k', '3'), needletail.append('mixed/log', '4')"
+    )
+    eventually(lambda: scene.entries("mixed/log", second) == [2, 4], "the other node lacks the entries")
+    eventually(lambda: scene.get("mixed/k") == 3, "the last put is lost")
+    assert second.expect(200, "GET", "/mixed", None, scene.admin).json["consistency"] == "ordered"
     first.kill()
 
     def is_alone():

@@ -456,7 +456,7 @@ def test_producers_readers_and_forks_change_nodes_in_a_cluster(home):
                 ),
                 "a node lacks the rule or the user",
             )
-        for table in "eventual", "strong":
+        for table in "ordered", "strong":
             path = f"/{table}/log/a"
             offset = clients[0](201, "PUT", path, JSON, "-1").headers["Stream-Next-Offset"]
             stream = events(clients[1].open("GET", f"{path}?offset={offset}&live=sse"))

@@ -73,7 +73,7 @@ def log_in(node, user):
     return node.request("POST", f"/auth/{user}", {"secret": ADMIN}).json["token"]
 
 
-@pytest.fixture(params=["single", "eventual", "strong", "spread"])
+@pytest.fixture(params=["single", "ordered", "strong", "spread"])
 def target(request, home):
     """The node that gets all requests: a single one, the last of three, or one of four that hold half each."""
     if request.param == "single":

@@ -596,7 +596,7 @@ def test_in_a_cluster_all_nodes_append_and_an_id_resumes_on_any(home):
             "the table does not become strong",
         )
         writers = [Writer(node, "admin") for node in nodes]
-        for table in ["eventual", "strong"]:
+        for table in ["ordered", "strong"]:
             path, entries = f"/{table}/subscribe/k?from=start", []
             steady, under = Events(nodes[2], path), Events(nodes[1], f"/{table}/subscribe?initial=false")
             steady.expect("following")

@@ -125,7 +125,7 @@ class Scene:
     def fill_lightly(self):
         self.write("shop", {f"k{key}": key + 1 for key in range(300)})
         for number in range(4):
-            self.append("shop", f"log{number}", 30)
+            self.append("chat", f"log{number}", 30)
         return self
 
     def wrong_record(self, node, names):
@@ -191,20 +191,27 @@ class Scene:
         self.cluster.await_stable()
 
     def fill(self):
+        """`shop` is eventual, `bank` is strong, and `chat` becomes ordered. `db1` has the spread eventual logs."""
         eventually(lambda: self.request("PUT", "/bank", {"consistency": "strong"}).status == 200, "no strong table")
+        eventually(lambda: self.request("PUT", "/db1", {"spread": True}).status == 200, "db1 is not spread")
+        for node in self.cluster.living:
+            eventually(
+                lambda: node.request("GET", "/db1", token=self.cluster.token).json.get("spread"), "no rule", node
+            )
         self.write("shop", {f"k{key}": f"{key:500}" for key in range(1500)})
-        self.write("bank", {f"k{key}": key + 1 for key in range(100)})
-        self.write("default", {f"k{key}": key + 1 for key in range(100)})
-        for table, count in [("shop", 8), ("bank", 3), ("default", 2)]:
+        for table in "bank", "chat", "default":
+            self.write(table, {f"k{key}": key + 1 for key in range(100)})
+        for table, count in [("chat", 8), ("bank", 3), ("db1", 3), ("default", 2)]:
             for number in range(count):
                 self.append(table, f"log{number}", 30)
         return self
 
     def change(self, number):
         """Deletes some records, and changes others."""
-        for table in ("shop", "bank"):
+        for table in ("shop", "bank", "chat"):
             self.write(table, {f"k{key}": None if key % 2 else -number for key in range(number * 20, number * 20 + 20)})
-        self.append("shop", f"log{number}", 10)
+        for table in ("chat", "db1"):
+            self.append(table, f"log{number}", 10)
 
 
 def held(map, node):
@@ -232,18 +239,16 @@ class TestOneCluster:
     def test_a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_hold(self, scene):
         node = scene.cluster.nodes[0]
         keys = [key for key in (f"b{number}" for number in range(2000)) if node not in scene.holders("shop", key)]
-        # Every node reads all strong writes.
-        assert scene.request("PUT", "/shop", {"logs": "eventual"}).status == 200
+        # Every node reads all writes to strong and ordered tables.
         before = node.received()
         scene.write("shop", dict.fromkeys(keys, "x" * 3000))
         for number in range(20):
-            if node not in scene.holders("shop", f"pages{number}"):
-                scene.append("shop", f"pages{number}", 60)
+            if node not in scene.holders("db1", f"pages{number}"):
+                scene.append("db1", f"pages{number}", 60)
         written = 3000 * (len(keys) + sum(count for (_, key), count in scene.logs.items() if key.startswith("pages")))
         grown = node.received() - before
         print(f"it received {grown} of {written} bytes")
         assert 0 < grown < written / 10
-        assert scene.request("PUT", "/shop", {"logs": "strong"}).status == 200
         scene.write("shop", dict.fromkeys(keys))
 
     def test_a_new_node_copies_only_its_share_and_the_others_free_it(self, scene):

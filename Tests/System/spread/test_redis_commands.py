@@ -28,11 +28,16 @@ from harness.spread import ADMIN, LONG_TIMEOUT_S, Spread, group_of
 pytestmark = pytest.mark.all
 
 NUMBERS = itertools.count()
+#: A stream would make `shop` ordered. One of Redis' databases stays eventual.
+STREAMS = "db1"
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     with Spread(binary(), str(tmp_path_factory.mktemp("redis")), 4, replicas=3) as started:
+        set_rules(started, STREAMS, spread=True)
+        for node in started.nodes:
+            until(lambda: node.request("GET", "/" + STREAMS, token=started.token).json.get("spread"), "no rule", node)
         yield started
 
 
@@ -58,9 +63,9 @@ def foreign(cluster, node, table="shop"):
     return key_where(lambda key: node not in cluster.holders(key, table))
 
 
-def led_by(cluster, primary, stranger):
+def led_by(cluster, primary, stranger, table="shop"):
     return key_where(
-        lambda key: cluster.holders(key, "shop")[0] is primary and stranger not in cluster.holders(key, "shop")
+        lambda key: cluster.holders(key, table)[0] is primary and stranger not in cluster.holders(key, table)
     )
 
 
@@ -153,7 +158,7 @@ def test_every_key_is_written_and_read_through_every_node(cluster):
 
 
 def test_replies_of_every_shape_and_size_come_back(cluster):
-    redis, key = connect(cluster.nodes[0], version=3), foreign(cluster, cluster.nodes[0])
+    redis, key = connect(cluster.nodes[0], STREAMS, version=3), foreign(cluster, cluster.nodes[0], STREAMS)
     value = "\r\n@elsewhere\r\n" * 60_000
     assert redis.pipeline(("SET", key, value), ("GET", key), ("GET", key + "none")) == ["OK", value, None]
     assert redis.pipeline(("HSET", key + "h", "a", 1), ("HGETALL", key + "h"), ("OBJECT", "ENCODING", key + "h")) == [
@@ -241,7 +246,7 @@ def test_a_script_that_one_node_knows_runs_on_the_holder(cluster):
 
 def test_a_blocked_client_is_served_unblocked_or_forgotten(cluster):
     node = cluster.nodes[0]
-    redis, other, key = connect(node), connect(cluster.nodes[1]), foreign(cluster, node)
+    redis, other, key = connect(node, STREAMS), connect(cluster.nodes[1], STREAMS), foreign(cluster, node, STREAMS)
     assert redis("BLPOP", key, 0.05) is None
     number = redis("CLIENT", "ID")
     redis.send_only(("BLPOP", key, key + "b", 0), ("PING",))
@@ -261,6 +266,17 @@ def test_a_blocked_client_is_served_unblocked_or_forgotten(cluster):
     redis.close()
     await_blocked(cluster, 0)
     assert other.pipeline(("RPUSH", key, "job"), ("LLEN", key)) == [1, 1]
+
+
+def test_a_reader_of_an_ordered_table_waits_on_a_node_that_does_not_hold_its_stream(cluster):
+    node = cluster.nodes[0]
+    redis, other, key = connect(node, "chat"), connect(cluster.nodes[1], "chat"), foreign(cluster, node, "chat")
+    assert redis.pipeline(("XADD", key, "1-1", "a", "b"), ("XLEN", key)) == ["1-1", 1]
+    redis.send_only(("XREAD", "BLOCK", 0, "STREAMS", key, "$"))
+    await_blocked(cluster, 1)
+    other("XADD", key, "2-1", "a", "b")
+    assert redis.reply() == [[key, [["2-1", ["a", "b"]]]]]
+    refused("ERR strong and ordered tables", redis, "BLPOP", key + "list", 0)
 
 
 def test_a_cache_learns_of_a_key_on_another_node(cluster):
@@ -538,15 +554,15 @@ def test_a_write_to_a_silent_holder_is_unconfirmed_and_a_read_goes_on(cluster):
 
 def test_a_reader_that_waits_at_a_streams_end_gets_the_entry_that_came_while_its_node_was_away(cluster):
     node, holder = cluster.nodes[0], cluster.nodes[1]
-    writer, tag = connect(holder), led_by(cluster, holder, node)
+    writer, tag = connect(holder, STREAMS), led_by(cluster, holder, node, STREAMS)
     writer("XADD", tag + "old", "1-1", "n", 0)
     reads = [(tag + "old", "$"), (tag + "new", "$"), (tag + "new", "+"), (tag + "none", tag + "old", "$", "$")]
-    readers = [connect(node) for _ in reads]
+    readers = [connect(node, STREAMS) for _ in reads]
     for reader, arguments in zip(readers, reads):
         reader.send_only(("XREAD", "BLOCK", 20_000, "STREAMS", *arguments))
     await_blocked(cluster, len(reads))
     # The reply to a later request shows that the node has all that the holder sent before the readers blocked.
-    connect(node)("EXISTS", tag)
+    connect(node, STREAMS)("EXISTS", tag)
     node.freeze()
     try:
         until(

@@ -447,17 +447,19 @@ def test_subscribers_and_held_keys_follow_their_groups_to_a_new_node(cluster):
 def test_subscribers_go_on_at_another_holder_when_theirs_dies_and_are_told_when_none_is_left(cluster):
     first, second = cluster.holders("k", "death")
     node = cluster.stranger("k", "death")
-    cluster.fill("death", {"k": 1, "{k}log": 0})
-    cluster.write("DELETE", "death", "{k}log")
-    cluster.write("POST", "death", "{k}log", 1, verb="append")
+    cluster.fill("death", {"k": 1})
+    # The log has its own table, so that `death` stays eventual.
+    log_key = next(key for key in map(str, itertools.count()) if cluster.holders(key, "diary") == [first, second])
+    log_path = f"/diary/subscribe/{log_key}?from=start"
+    cluster.write("POST", "diary", log_key, 1, verb="append")
     other = next(
         key for key in KEYS if first not in cluster.holders(key, "death") and node not in cluster.holders(key, "death")
     )
     cluster.fill("death", {other: 1})
-    stream, calm, log = (Stream(node, f"/death/subscribe/{rest}") for rest in ("k", other, "%7Bk%7Dlog?from=start"))
+    stream, calm, log = (Stream(node, path) for path in ("/death/subscribe/k", f"/death/subscribe/{other}", log_path))
     assert [change(stream), change(calm)] == [("Updated", "k", 1), ("Updated", other, 1)]
     assert [change(log)[2], log.next()[0]] == [1, "following"]
-    assert change(Stream(second, "/death/subscribe/%7Bk%7Dlog?from=start"))[2] == 1
+    assert change(Stream(second, log_path))[2] == 1
     first.kill()
     assert [change(stream), change(stream)] == [("reset", None, None), ("Updated", "k", 1)]
     cluster.put("death", "k", 2)
