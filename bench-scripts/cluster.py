@@ -9,9 +9,9 @@ NEEDLETAIL names the binary (default: .build/release/needletail). needletail-ben
 `strong` needs etcd and h2load, `failover` needs etcd, and `small` needs the right to make control groups.
 
 `failover` harms the leader of the strong log, ROUNDS times (default: 10) for each fault. A pause is the longest time for
-which one of the two other nodes acknowledged no write. The victim is also the write leader of the eventual log.
+which one of the two other nodes acknowledged no write. The appends go to a log of an ordered table.
 
-`appends` compares appends to a default table with strong PUTs, and on a single node appends with and without an
+`appends` compares appends to an ordered table with strong PUTs, and on a single node appends with and without an
 Idempotency-Key. This script sends all appends that have a key, because needletail-bench can't vary a header.
 
 `revocations` times appends for PHASE_SECONDS (default: 60) without revocations, and as long with 10,000 a minute.
@@ -899,7 +899,7 @@ def failover():
             for name, fault in FAULTS.items():
                 rounds = [rested_failover(three, fault) for _ in range(ROUNDS)]
                 report_pauses(f"{name}: pause of strong writes", [one.strong_s for one in rounds], bar)
-                report_pauses(f"{name}: pause of eventual appends", [one.append_s for one in rounds], "<= 2")
+                report_pauses(f"{name}: pause of appends", [one.append_s for one in rounds], "<= 2")
     # Ten heartbeats for a timeout, as in etcd's defaults.
     for options in [[], ["--election-timeout", "150", "--heartbeat-interval", "15"]]:
         print("etcd", " ".join(options) or "with its defaults")

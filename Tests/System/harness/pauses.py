@@ -173,7 +173,7 @@ class StrongCluster:
             node.start()
 
     def _begin_log(self, node, name):
-        """An eventual log whose write leader is this node. That is the worst case: appends must wait for its lease."""
+        """A log of an ordered table. This node has written its last entry."""
         log = Log(f"/appends/log/{name}", self.admin)
         producer = Producer(log, node.name)
         with closing(Connection(node, LONG_TIMEOUT_S)) as http:
