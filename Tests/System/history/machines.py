@@ -74,8 +74,9 @@ class Machine:
             code = self.node.process.wait(LONG_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             raise AssertionError(f"SIGTERM does not end {self.node.name}") from None
-        # A node that has just started does not handle the signal yet.
-        if code not in [0, -signal.SIGTERM]:
+        # A node that has just started does not handle the signal yet, and one that waits to join reports that it has not.
+        was_joining = code == 1 and "stopped while it waited" in self.node.log()[self.node.run_start :]
+        if code not in [0, -signal.SIGTERM] and not was_joining:
             self.handle_exit()
 
     def start(self):
