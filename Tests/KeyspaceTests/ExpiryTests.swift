@@ -95,6 +95,22 @@ struct ExpiryTests {
         shard.space.audit()
     }
 
+    @Test func `a member that starts with a wrong clock keeps what it has loaded`() throws {
+        let start: Int64 = 1_700_000_000_000
+        let shard = try Shard({ $0.enableClusterMode(origin: 1, agreedTimeMs: start) })
+        shard.put("loaded", "1", expiry: .at(start + 3_600_000))
+        shard.space.finishLoading()
+        shard.now = start + 7_200_000
+        shard.put("new", "1", expiry: .at(shard.now + 100))
+        shard.now += 1000
+        while shard.runUpkeep(50) {}
+        #expect(shard.count == 1)
+
+        shard.now = start + 2000
+        shard.space.setAgreedTime(ms: shard.now)
+        #expect(shard.names() == ["loaded"])
+    }
+
     @Test func `a plain value expires without the cluster`() throws {
         let shard = try Shard()
         shard.space.setAgreedTime(ms: 0)

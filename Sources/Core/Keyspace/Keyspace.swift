@@ -135,6 +135,9 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     /// The time of day that a majority has confirmed. An agreed record that expires later stays
     /// here, although this node's clock may already hide it. `.max` on a single node.
     public internal(set) var agreedTimeMs: Int64
+    /// A member's records up to this stamp are from an earlier run, and count as agreed until its
+    /// clock is known to be right. A wrong one would remove them here alone.
+    var loadedStamp = Stamp(rawValue: 0)
     /// While this is set, a write to one of the node's own tables leaves half of their reserve.
     public var sparesReserve = false
     /// The client whose request runs, for the quota and the memory limit.

@@ -41,6 +41,7 @@ extension Keyspace {
         // Evictions during loading advanced the position but were not journaled. The new journal
         // begins at 0.
         position = 0
+        if settings.origin != 0 { loadedStamp = clock.last }
         buildListings()
     }
 

@@ -39,10 +39,13 @@ extension Keyspace {
     }
 
     private mutating func nextRemovableExpiredRecord(at now: Int64, steps: inout Int) -> Ref {
-        let (records, tables, agreedTimeMs) = unsafe (records, tables, agreedTimeMs)
+        if now - HybridClock.driftMaxMs <= agreedTimeMs { loadedStamp = Stamp(rawValue: 0) }
+        let (records, tables) = unsafe (records, tables)
+        let (agreedTimeMs, loadedStamp) = (agreedTimeMs, loadedStamp)
         return unsafe wheel.nextExpired(at: now, in: records, budget: &steps) {
-            unsafe records[$0].expiresAt > agreedTimeMs
-                && (records[$0].stamp.isAgreed || tables[Int(records[$0].table)].isAgreed)
+            let (record, stamp) = unsafe (records[$0], records[$0].stamp)
+            return unsafe record.expiresAt > agreedTimeMs
+                && (stamp.isAgreed || stamp <= loadedStamp || tables[Int(record.table)].isAgreed)
         }
     }
 
