@@ -52,7 +52,7 @@ final class RunBatch {
         if let reason = unsafe shard.writeRefusal?.error {
             return postponeRemainingRuns(because: reason.string, on: &shard)
         }
-        guard route.isStored, !route.isStrong else { return startRuns(on: &shard) }
+        guard route.isStored, !route.usesStrongLog else { return startRuns(on: &shard) }
         shard.withLease(of: route.group) { shard, block in
             guard let block else { return self.startRuns(on: &shard) }
             self.postponeRemainingRuns(because: "\(block.message)", on: &shard)
@@ -110,7 +110,7 @@ final class RunBatch {
             in: table, key: run.key, value: run.values.bytes
         ) { shard, work in
             unsafe work.with(step) { work in
-                if route.isStrong {
+                if route.usesStrongLog {
                     unsafe shard.proposeWork(work, then: then)
                 } else {
                     _ = unsafe shard.submitWork(work, then: then)
@@ -156,7 +156,7 @@ final class RunBatch {
         results[index] = result
         finishedCount += 1
         guard finishedCount == runs.count else { return }
-        guard shard.store.isInCluster, route.isStored, !route.isStrong,
+        guard shard.store.isInCluster, route.isStored, !route.usesStrongLog,
             results.contains(where: { !$0.failures.isEmpty })
         else { return reply(&shard, results) }
         let copies = route.group.flatMap { shard.store.mapView?.map.groups[$0].roles.count }

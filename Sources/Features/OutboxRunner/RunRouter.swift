@@ -8,7 +8,7 @@ import Storage
 struct RunRoute: Hashable {
     /// nil: the table is not spread.
     let group: Int?
-    let isStrong: Bool
+    let usesStrongLog: Bool
     let isStored: Bool
 }
 
@@ -47,10 +47,12 @@ enum RunRouter {
             return nil
         }
         // `submitWork` routes a message itself.
-        if run.kind == .messages { return RunRoute(group: nil, isStrong: false, isStored: false) }
+        if run.kind == .messages {
+            return RunRoute(group: nil, usesStrongLog: false, isStored: false)
+        }
         return RunRoute(
             group: shard.leaseGroup(of: RecordName(table: table, key: run.key)),
-            isStrong: run.kind == .entries
+            usesStrongLog: run.kind == .entries
                 ? shard.store.logsNeedMajority(in: table)
                 : shard.store.writesNeedMajority(in: table),
             isStored: true)

@@ -144,8 +144,13 @@ enum RESPConversation: CommandServer {
         }
     }
 
-    static func rulesDidChange(on shard: inout Shard) {
-        Tracking.invalidateAllKeys(on: &shard)
+    static func rulesDidChange(after generation: Int, on shard: inout Shard) {
+        // Any user can make a table ordered, which must not empty the caches of all clients.
+        let tables = 0..<TableNumber(shard.store.tables.count)
+        if tables.contains(where: { shard.store.tables[$0].readRuleGeneration > generation }) {
+            Tracking.invalidateAllKeys(on: &shard)
+        }
+        Blocking.endWaitsThatNeedMajority(on: &shard)
     }
 
     static func serveBlockedClients(on shard: inout Shard) {
@@ -203,6 +208,7 @@ enum RESPConversation: CommandServer {
 
     static func membershipDidChange(on shard: inout Shard) {
         shard[.redis].shared.setHooks(.cluster, enabled: shard.store.isInCluster)
+        Blocking.endWaitsThatNeedMajority(on: &shard)
     }
 
     static func mapDidChange(from former: MapView?, on shard: inout Shard) {

@@ -58,11 +58,14 @@ enum StrongCommands {
         _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         on shard: borrowing Shard
     ) -> StrongUse {
-        switch metadata.command {
+        if metadata.command == .move || metadata.command == .copy,
+            let target = Execution.targetTable(metadata, arguments, context: context, on: shard),
+            target != context.table
+        {
+            return .unsupported
+        }
+        return switch metadata.command {
         case .flushdb, .flushall: .unsupported
-        case .move, .copy:
-            Execution.targetTable(metadata, arguments, context: context, on: shard)
-                ?? context.table == context.table ? .keys : .unsupported
         case .debug: arguments[1].equalsOption("populate") ? .unsupported : .none
         case .sort, .sortRO: CrossShardSort.sortsByOtherKeys(arguments) ? .unsupported : .keys
         case .keys, .scan, .dbsize, .randomkey, .object, .watch: .readBarrier
@@ -266,6 +269,7 @@ enum StrongCommands {
         let request = makeStrongRequest(
             queue, watched: watched, names: names, context: context, ticket: ticket, on: &shard)
         request.newLog = newLog
+        request.mayDeleteFirst = watched != nil || queue.entries.first?.metadata.command == .restore
         let isStrong = shard.store.isStrong(context.table)
         if !isStrong { connection.flags.insert(.hasOrderedWrite) }
         let target = Slot.shard(ofGroup: Slot.group(of: slots.first ?? 0), shards: shard.shardCount)

@@ -6,7 +6,8 @@ struct VersionIndex {
     struct Version {
         var size = 0
         var sha256 = ""
-        /// The node that wrote the record, which is asked for the bytes first.
+        /// The node that wrote the record, which is asked for the bytes first. An agreed record
+        /// names none.
         var origin: UInt8 = 0
         var records = 0
         /// Transfers that need the bytes, whether a record names them or not.

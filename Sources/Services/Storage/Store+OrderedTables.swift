@@ -45,14 +45,13 @@ extension Store {
         guard !isDrafting, isInCluster, isOrdered(key.table),
             let record = unsafe keyspace.recordOrTombstone(for: key)
         else { return false }
-        return unsafe record.stamp.isAgreed || (record.kind == .log && !record.isTombstone)
+        return unsafe isAgreed(record)
     }
 
-    public mutating func bypassesMajority(writing name: RecordName) -> Bool {
-        let key = name.key
-        defer { extendLifetime(key) }
-        return unsafe bypassesMajority(
-            writing: Key(name.table, key.bytes.unsafeBuffer, hasher: keyspace.hasher))
+    /// A log that a single node or version 1.3.0 has written counts too, whatever its stamp.
+    public mutating func isAgreed(_ record: Record) -> Bool {
+        unsafe record.stamp.isAgreed
+            || (record.kind == .log && !record.isTombstone && isOrdered(record.table))
     }
 
     /// Why a log can't be written here; nil if it can.

@@ -137,18 +137,19 @@ extension FileCall {
         if let reason = unsafe shard.writeRefusal?.error {
             return reply(.failure(.unavailable(reason.string)))
         }
-        let isStrong = shard.store.writesNeedMajority(in: table)
-        guard !isStrong, change.ifMatch != nil || change.ifNoneMatch != nil else {
-            return submit(change, isStrong: isStrong, reply: reply, on: &shard)
+        let needsMajority = shard.store.writesNeedMajority(in: table)
+        guard !needsMajority, change.ifMatch != nil || change.ifNoneMatch != nil else {
+            return submit(change, needsMajority: needsMajority, reply: reply, on: &shard)
         }
         shard.withLease { shard, block in
             if let block { return reply(.failure(.unavailable("\(block.message)"))) }
-            submit(change, isStrong: false, reply: reply, on: &shard)
+            submit(change, needsMajority: false, reply: reply, on: &shard)
         }
     }
 
     private func submit(
-        _ change: FileChange, isStrong: Bool, reply: @escaping FileStore.Reply<(UInt64, Stamp)?>,
+        _ change: FileChange, needsMajority: Bool,
+        reply: @escaping FileStore.Reply<(UInt64, Stamp)?>,
         on shard: inout Shard
     ) {
         let busy = FileFailure.unavailable("The node is too busy: try again")
@@ -176,7 +177,7 @@ extension FileCall {
                 work.ttlMs = max(1, change.expiresAtMs - shard.turn.wallMs)
             }
             work.needsSync = change.needsSync
-            if isStrong { return unsafe shard.proposeWork(work, then: then) }
+            if needsMajority { return unsafe shard.proposeWork(work, then: then) }
             unsafe shard.submitWork(work, then: then)
         }
     }

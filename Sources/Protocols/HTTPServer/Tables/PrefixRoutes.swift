@@ -66,9 +66,7 @@ enum PrefixRoutes {
         }
         let isOrdered =
             shard.store.isInCluster && table.map { shard.store.consistency(of: $0) } == .ordered
-        let isStrong =
-            !isOrdered && shard.needsConsensus(table: table, requested: consistency, isRead: false)
-        if deletes, let refusal = isStrong ? PrefixDeletion.notInStrongTable : shard.writeRefusal {
+        if deletes, let refusal = deletionRefusal(in: table, requested: consistency, on: &shard) {
             return unsafe connection.replyOutcome(format, refusal, on: &shard)
         }
         let address = shard.clientAddress(of: request, on: connection)
@@ -81,19 +79,13 @@ enum PrefixRoutes {
             return connection.replyError(format, .serviceUnavailable, message: .tooBusy, on: &shard)
         }
         // Later requests of the connection must see the result.
-        var format = format
-        if deletes, shard.store.isInCluster { format.insert(.withToken) }
-        if deletes, isOrdered { format.insert(.committed) }
-        let ticket = shard.enqueuePendingReply(connection, format: format, in: slot, pauses: true)
+        let token: ReplyFormat = isOrdered ? [.withToken, .committed] : .withToken
+        let ticket = shard.enqueuePendingReply(
+            connection, format: shard.store.isInCluster && deletes ? format.union(token) : format,
+            in: slot, pauses: true)
         let finish = { (shard: inout Shard, result: Result<PrefixResult, GatherFailure>) in
             shard.mail.prefixRequests.release(1, from: tenant)
-            var result = PrefixResult(result)
-            if deletes, result.count == 0, result.failure == nil,
-                let refusal = shard.refusalOfBlindDeletion
-            {
-                result = unsafe PrefixResult(refusal)
-            }
-            replyPrefixResult(result, as: deletes ? "deleted" : "count", ticket: ticket, on: &shard)
+            replyPrefixResult(PrefixResult(result), deletes: deletes, ticket: ticket, on: &shard)
         }
         let author = shard.author(of: caller)
         let prefix = Array(query.prefix)
@@ -116,6 +108,27 @@ enum PrefixRoutes {
         }
         if let table { return run(&shard, table) }
         guard let name else { return finish(&shard, .success(PrefixResult(count: 0))) }
+        findTable(
+            named: name, prefix: prefix, for: caller, deletes: deletes, having: freshness,
+            on: &shard, run: run, finish: finish)
+    }
+
+    private static func deletionRefusal(
+        in table: TableNumber?, requested: TableConsistency, on shard: inout Shard
+    ) -> Outcome? {
+        let isStrong =
+            table.map { shard.store.consistency(of: $0) } != .ordered
+            && shard.needsConsensus(table: table, requested: requested, isRead: false)
+        return isStrong ? PrefixDeletion.notInStrongTable : shard.writeRefusal
+    }
+
+    /// Asks the replicas for a table that this node does not know, and runs the request if they have it.
+    private static func findTable(
+        named name: [UInt8], prefix: [UInt8], for caller: Caller, deletes: Bool,
+        having freshness: Freshness, on shard: inout Shard,
+        run: @escaping (inout Shard, TableNumber) -> Void,
+        finish: @escaping (inout Shard, Result<PrefixResult, GatherFailure>) -> Void
+    ) {
         shard.findTableOnReplicas(name, having: freshness) { shard, result in
             guard case .success(let table?) = result else {
                 return finish(&shard, result.map { _ in PrefixResult(count: 0) })
@@ -128,17 +141,18 @@ enum PrefixRoutes {
     }
 
     private static func replyPrefixResult(
-        _ result: PrefixResult, as name: String, ticket: UInt64, on shard: inout Shard
+        _ result: PrefixResult, deletes: Bool, ticket: UInt64, on shard: inout Shard
     ) {
-        let count = result.count
-        let failure = result.failure
+        let (name, count) = (deletes ? "deleted" : "count", result.count)
+        let refusal = deletes && count == 0 ? shard.refusalOfBlindDeletion : nil
+        let failure = result.failure ?? refusal.flatMap { unsafe PrefixResult($0).failure }
         shard.deliverReplyInOrder(ticket) { shard, connection, format in
             guard let (status, message) = failure else {
                 return connection.replyText(
                     format, status: .ok, text: LongText(Array("{\"\(name)\":\(count)}".utf8)),
                     on: &shard)
             }
-            let warning = name == "deleted" ? " (some of the records may have been deleted)" : ""
+            let warning = deletes ? " (some of the records may have been deleted)" : ""
             connection.replyError(format, status, message: ErrorText(message + warning), on: &shard)
         }
     }

@@ -343,6 +343,25 @@ enum Blocking {
         CommandMail.postReply(error.bytes, revealing: 0, to: caller, ticket: ticket, on: &shard)
     }
 
+    /// Nobody would serve the clients that began to wait for a pop before their table needed a majority.
+    static func endWaitsThatNeedMajority(on shard: inout Shard) {
+        guard shard.store.isInCluster else { return }
+        let error = "-\(StrongCommands.notOnStrongTables)\r\n"
+        for client in Array(shard[.redis].waiting.all) where client.command != nil {
+            guard !client.onlyReads, let table = client.keys.first?.table,
+                shard.store.writesNeedMajority(in: table)
+            else { continue }
+            unblockWaitingClient(
+                client.ticket, of: client.caller, error: Array(error.utf8), on: &shard)
+        }
+        for (ticket, parked) in shard[.redis].parked where parked.queue.writes {
+            guard shard.store.writesNeedMajority(in: parked.queue.entries[0].context.table) else {
+                continue
+            }
+            endParkedCommand(ticket, error: error, on: &shard)
+        }
+    }
+
     private static func sendTimeoutReply(to client: WaitingClients.Client, on shard: inout Shard) {
         adjustBlockedCount(by: -1, on: shard)
         let version = client.command?.entries.first?.context.version ?? 2

@@ -338,6 +338,9 @@ extension Shard {
         let flush = absence.flatMap { lastTableFlushStamp(of: table, before: $0.upperBound) }
         // The mark of a table that 1.3.0 or a single node has written may come after its records.
         let isAgreed = record.stamp.isAgreed
+        if isAgreed, record.kind != .spliced {
+            unsafe countOutrankedWrite(of: key, by: record.stamp)
+        }
         if record.valueKind == .log || isAgreed { store.markOrdered(table) }
         if record.expiresAt != 0 { store.updateAgreedRecords(of: table) }
         if let cleared = store.keyspace.pendingClearingStamp(of: table) ?? flush {
@@ -406,6 +409,15 @@ extension Shard {
         guard time.contains(stamp.milliseconds), key.table >= ReservedTable.count,
             let own = unsafe store.keyspace.recordOrTombstone(for: key)?.stamp, own < stamp,
             own.origin == store.pendingChanges.origin, time.contains(own.milliseconds)
+        else { return }
+        peers.exchange.lostWrites.add(1, ordering: .relaxed)
+    }
+
+    /// Counts a plain write of this node that loses against an earlier agreed one.
+    private mutating func countOutrankedWrite(of key: Key, by agreed: Stamp) {
+        guard key.table >= ReservedTable.count,
+            let own = unsafe store.keyspace.recordOrTombstone(for: key)?.stamp, own > agreed,
+            own.origin == store.pendingChanges.origin
         else { return }
         peers.exchange.lostWrites.add(1, ordering: .relaxed)
     }

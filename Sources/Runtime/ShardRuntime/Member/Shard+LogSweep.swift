@@ -57,7 +57,7 @@ extension Shard {
             }
         }
         peers.logCleanup.isWaiting = true
-        if authority.isStrong {
+        if authority.usesStrongLog {
             if !afterReadBarrier(step) { step(&self, false) }
             return
         }
@@ -71,13 +71,14 @@ extension Shard {
     /// Who must approve a cleanup task: the strong log, or the leader of a group, or the common
     /// one.
     private struct SweepAuthority: Equatable {
-        var isStrong: Bool
+        var usesStrongLog: Bool
         var group: Int?
     }
 
     private mutating func sweepAuthority(for task: LogCleanupTask) -> SweepAuthority {
         SweepAuthority(
-            isStrong: store.logsNeedMajority(in: task.head.table), group: leaseGroup(of: task.head))
+            usesStrongLog: store.logsNeedMajority(in: task.head.table),
+            group: leaseGroup(of: task.head))
     }
 
     private mutating func runLogCleanupTasks(_ mayRun: (SweepAuthority) -> Bool) {
@@ -99,7 +100,7 @@ extension Shard {
                 return waitsForLocks
             }
             var isDone = true
-            if task.trims, authority.isStrong {
+            if task.trims, authority.usesStrongLog {
                 let request = StrongRequest(
                     [task.head], writes: true,
                     run: { shard in

@@ -13,7 +13,10 @@ struct HeldRequests {
     private(set) var count = 0
 
     /// From now on, the table's requests are held.
-    mutating func beginHolding(_ table: TableNumber) { byTable[table] = [] }
+    mutating func beginHolding(_ table: TableNumber) {
+        invariant(byTable[table] == nil, "a request of a waiting table was not held")
+        byTable[table] = []
+    }
 
     mutating func holdIfTableWaits(_ request: StrongRequest) -> Bool {
         guard let table = request.names.first?.table, byTable[table] != nil else { return false }
@@ -97,21 +100,19 @@ extension Shard {
 
     /// Call before a draft, when the shard has the rules at the end of the strong log.
     mutating func holdRequestsOfWaitingTables() {
-        let requests = peers.requests
-        peers.requests = []
-        var steps: [(inout Shard) -> Void] = []
-        for request in requests {
-            if peers.heldRequests.holdIfTableWaits(request) { continue }
-            guard let table = request.names.first?.table, let step = stepBefore(request, in: table)
-            else {
-                peers.requests.append(request)
-                continue
-            }
-            peers.heldRequests.beginHolding(table)
-            _ = peers.heldRequests.holdIfTableWaits(request)
-            steps.append(step)
+        var steps: [TableNumber: (inout Shard) -> Void] = [:]
+        for request in peers.requests {
+            guard let table = request.names.first?.table, steps[table] == nil else { continue }
+            steps[table] = stepBefore(request, in: table)
         }
-        for step in steps { runLater(onShard: shardIndex, step) }
+        guard !steps.isEmpty else { return }
+        for (table, step) in steps {
+            peers.heldRequests.beginHolding(table)
+            runLater(onShard: shardIndex, step)
+        }
+        // The earlier requests of those tables wait too, so that a table never has two queues.
+        let requests = peers.requests
+        peers.requests = requests.filter { !peers.heldRequests.holdIfTableWaits($0) }
     }
 
     /// What has to happen before a request can be drafted. It ends with `releaseRequests`.
@@ -124,18 +125,20 @@ extension Shard {
             return { $0.awaitCatchingUp(for: table, untilMs: request.deadlineMs) }
         }
         guard let name = request.newLog, let author = request.author,
-            store.refusalOfNewLog(in: table) == .notOrdered, mayMakeLog(at: name, as: author)
+            store.refusalOfNewLog(in: table) == .notOrdered, mayWrite(name, as: author)
+        else { return nil }
+        // The draft refuses a log at a key that holds a value, unless it deletes that first.
+        guard
+            unsafe request.mayDeleteFirst || store.isStrong(table)
+                || store.record(named: name) == nil
         else { return nil }
         return { $0.orderTable(table, for: author.caller) }
     }
 
-    /// A request that the draft will refuse must not order a table.
-    private mutating func mayMakeLog(at name: RecordName, as author: Author) -> Bool {
+    private mutating func mayWrite(_ name: RecordName, as author: Author) -> Bool {
         let key = name.key
         let access = store.writeAccess(to: name.table, for: author.caller)
-        // An earlier request of the draft may delete the value of a strong table.
         return unsafe access.writableOwners(at: key.bytes) != .nothing && !mayBeRevoked(author)
-            && (store.isStrong(name.table) || store.record(named: name) == nil)
     }
 
     /// The table may have records from its eventual time that only other nodes have so far.
@@ -210,7 +213,7 @@ extension Shard {
     }
 
     private static var logAmongValues: StaticString {
-        "The table holds values, so a user can't give it its first log: use another table, or let the admin set its rule \"consistency\":\"ordered\""
+        "The table holds values, so a user can't give it its first log: use another table, or let the admin set its rule \"consistency\":\"ordered\". All its writes then need a majority, for good"
     }
 
     /// The reply to the deletion of something that this node lacks, while it may have missed it.

@@ -29,7 +29,7 @@ extension Shard {
         if Self.keptInternalTables.contains(name.table) || store.isStrong(name.table) {
             return true
         }
-        return store.bypassesMajority(writing: name)
+        return unsafe store.lastVersion(of: name).map { unsafe store.isAgreed($0) } == true
     }
 
     /// Replaces or drops a record that an audit found to differ, unless it was written since.

@@ -48,6 +48,8 @@ package final class StrongRequest {
     package var author: Author?
     /// The key at which it may make a log.
     package var newLog: RecordName?
+    /// It may delete what that key holds before it makes the log.
+    package var mayDeleteFirst = false
     /// It may wait for a round that other requests need, so that it delays none of them.
     var isPatient = false
     var tenant = Tenant.backend

@@ -42,7 +42,7 @@ package protocol CommandServer: ConnectionServer, KeyFinder {
     // MARK: Keys and locks
 
     static func keyDidChange(_ changed: ChangedKey, on shard: inout Shard)
-    static func rulesDidChange(on shard: inout Shard)
+    static func rulesDidChange(after generation: Int, on shard: inout Shard)
     /// Serves the blocked clients whose keys may have elements now.
     static func serveBlockedClients(on shard: inout Shard)
     /// Completes `Shard.requestLocks`.

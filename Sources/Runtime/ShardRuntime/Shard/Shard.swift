@@ -332,7 +332,7 @@ public import Wire
         store.registryGeneration = store.registry.generation
         store.registry.refreshCopy(&store.tables)
         streamServer.rulesDidChange(after: formerGeneration, on: &self)
-        commandServer?.rulesDidChange(on: &self)
+        commandServer?.rulesDidChange(after: formerGeneration, on: &self)
         updateTableConsistency()
         store.scheduleRetentionScan()
     }

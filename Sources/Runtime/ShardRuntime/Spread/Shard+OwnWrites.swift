@@ -16,7 +16,7 @@ extension Shard {
                 : peers.exchange.newestStamp.value.load(ordering: .relaxed))
     }
 
-    /// The origin 0 stands for the strong log.
+    /// Remembers the token of a write that a replica has acknowledged.
     public mutating func recordLastWrite(_ stamp: Stamp, inGroup group: Int) {
         guard peers.forwarding.lastWrites[group]?[stamp.origin] ?? stamp <= stamp else { return }
         peers.forwarding.lastWrites[group, default: [:]][stamp.origin] = stamp
@@ -28,7 +28,7 @@ extension Shard {
             return []
         }
         return writes.values.filter {
-            $0.origin == 0 || $0.origin == mapView.me || mapView.living.contains($0.origin)
+            $0.isTokenOfStrongLog || $0.origin == mapView.me || mapView.living.contains($0.origin)
         }
     }
 
@@ -46,7 +46,7 @@ extension Shard {
 
     func hasWrites(upTo stamp: Stamp) -> Bool {
         stamp.origin == store.pendingChanges.origin
-            || stamp.origin == 0 && stamp <= newestWriteStamp(isStrong: true)
+            || stamp.isTokenOfStrongLog && stamp <= newestWriteStamp(isStrong: true)
             || peers.forwarding.confirmed[stamp.origin].map { $0 >= stamp } == true
     }
 
@@ -84,6 +84,7 @@ extension Shard {
     public mutating func afterReceivingWrite(
         token: Stamp?, _ step: @escaping (inout Shard, _ hasIt: Bool) -> Void
     ) {
+        // The token of a batch names no write, so only the other nodes can answer it.
         guard let token, token.rawValue == 0 || !hasWrites(upTo: token) else {
             return step(&self, true)
         }
@@ -94,4 +95,9 @@ extension Shard {
     package func peerQuerySubject(ofToken token: Stamp) -> PeerQuery.Subject {
         token.rawValue == 0 && store.mapView != nil ? .allWrites : .writes(upTo: token)
     }
+}
+
+extension Stamp {
+    /// A token names the member that has made a write, or no member if it names the strong log.
+    fileprivate var isTokenOfStrongLog: Bool { origin == 0 }
 }

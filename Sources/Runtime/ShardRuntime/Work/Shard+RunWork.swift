@@ -128,7 +128,9 @@ extension Shard {
             return refusalOutcome(for: .needsMajority)
         }
         guard work.kind == .delete || work.kind == .deleteEntry,
-            unsafe store.keyspace.get(key, at: turn.wallMs) == nil
+            unsafe store.keyspace.get(key, at: turn.wallMs) == nil,
+            // Others must not learn which keys exist.
+            unsafe writeAccessRefusal(work, record: nil) == nil
         else { return nil }
         return refusalOfBlindDeletion
     }
