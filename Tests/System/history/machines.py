@@ -31,9 +31,9 @@ class Machine:
     def __init__(self, node, run):
         self.node, self.run, self.lock = node, run, threading.RLock()
         self.hold_count, self.awaits_start = 1, True
-        #: Only damage to its own files, or a wrong clock, is a reason to ask for that.
+        #: Damage to its own files, or a wrong clock, is a reason to ask for that.
         self.may_need_empty_dir = False
-        self.doubts_clock_since = None
+        self.doubts_clock_since, self.undone_join_count = None, 0
         #: A node may end because of a full disk until then.
         self.full_until = 0
 
@@ -164,10 +164,16 @@ class Machine:
             self.node.wipe()
         self.may_need_empty_dir, self.doubts_clock_since = False, None
 
+    def takes_undone_join(self):
+        """The others remove a new node if a fault silences its NATS server for 30 s. Each removal excuses one exit."""
+        count = sum(other.log().count(f"join undone addr={self.node.address} ") for other in self.node.seeds)
+        is_new, self.undone_join_count = count > self.undone_join_count, count
+        return is_new
+
     def handle_exit(self):
         name, code = self.node.name, self.node.process.returncode
         last_lines = "\n".join(self.node.log()[self.node.run_start :].splitlines()[-5:])
-        if code == 1 and self.may_need_empty_dir and "empty --dir" in last_lines:
+        if code == 1 and "empty --dir" in last_lines and (self.may_need_empty_dir or self.takes_undone_join()):
             self.empty_dir()
         elif code == 1 and self.run.now() < self.full_until:
             self.run.say(f"operator: {name} ended on a full disk, and starts again when there is room")
