@@ -175,8 +175,6 @@ public final class ClusterExchange: @unchecked Sendable {
     public let newestStamp = Immortal(Atomic<UInt64>(0))
     /// The stamp of the strong log after this node's last proposal.
     public let committedStamp = Atomic<UInt64>(0)
-    /// Since its start, the node has once had all changes of a majority of the members.
-    public let hasCaughtUp = Atomic(false)
     /// The cluster state that this node reports; nil if the node is alone.
     public let view: Guarded<ClusterView?>
     /// What this node lacks of the bytes of files; nil: it knows of no file.

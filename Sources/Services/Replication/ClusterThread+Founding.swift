@@ -123,7 +123,6 @@ extension ClusterThread {
         settings.alone = nil
         journal = ReplicaJournal(file, shards: exchange.shardCount)
         catchUp = .done
-        exchange.hasCaughtUp.store(true, ordering: .relaxed)
         beginParticipating()
         admit(new, for: request)
     }

@@ -360,9 +360,6 @@ extension ClusterThread {
         if ballot != health.ballot { health.sendDueMs = 0 }
         sendHealth()
         if replica != nil, !readiness.wasAway, hasSeenAll { catchUp = .done }
-        if catchUp == .done, !readiness.needsRound, 2 * (alive.count + 1) > view.nodes.count {
-            exchange.hasCaughtUp.store(true, ordering: .relaxed)
-        }
         view.isCaughtUp = catchUp == .done && nowMs >= awaitsReplicasUntilMs
         view.isReturning = readiness.isReturning
         view.reachableByOthers = serving.rule.reachableByOthers

@@ -8,6 +8,9 @@ public struct PeerQuery: Sendable {
         case writes(upTo: Stamp)
         /// Waits until this node has all writes that the living members have made so far.
         case allWrites
+        /// Waits until this node has caught up, and has what the healthy members wrote before they
+        /// were as far in the strong log as it is now.
+        case writesBeforeLog
         /// Succeeds once every member has applied the strong log as far as this node has now.
         case strongLogOnAll
         /// Adds up the subscribers of a key in the shared space.
@@ -87,7 +90,20 @@ extension ClusterThread {
             case .allWrites:
                 request = .requestEnd(id: id)
                 silent = living.filter { query.marks[$0] == nil }
-                result = hasAllWrites(for: query) ? 0 : nil
+                result = hasAllWrites(of: living, for: query) ? 0 : nil
+            case .writesBeforeLog:
+                request = .requestEnd(id: id)
+                repeatMs = Self.soonMs
+                // A member that has just joined has written nothing, and may not listen yet.
+                let writers = living.filter {
+                    replica?.marks[$0]?.epoch ?? 0 > 0 && health.others[$0]?.isUnhealthy != true
+                }
+                silent = writers.filter {
+                    query.marks[$0] == nil || query.sequences[$0] ?? 0 < query.ownSequence
+                }
+                let isCaughtUp = catchUp == .done && !readiness.needsRound
+                result =
+                    isCaughtUp && silent.isEmpty && hasAllWrites(of: writers, for: query) ? 0 : nil
             case .strongLogOnAll:
                 request = .requestEnd(id: id)
                 repeatMs = Self.soonMs
@@ -141,9 +157,9 @@ extension ClusterThread {
         }
     }
 
-    private func hasAllWrites(for query: PeerQuery) -> Bool {
+    private func hasAllWrites(of origins: Set<Origin>, for query: PeerQuery) -> Bool {
         hasAppliedStrongLog(upTo: query.sequences)
-            && living.allSatisfy { origin in
+            && origins.allSatisfy { origin in
                 let latest = Stamp(rawValue: ~0xFF | UInt64(origin))
                 return replica?.hasWrites(upTo: latest, before: query.marks[origin]) == true
             }

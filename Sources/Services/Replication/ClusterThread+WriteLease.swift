@@ -158,7 +158,10 @@ extension ClusterThread {
         case .end(let id, let mark): queries[id]?.marks[sender] = mark
         case .applied(let id, let sequence) where id == readiness.round?.id:
             readiness.round?.sequences[sender] = sequence
-        case .applied(let id, let sequence): queries[id]?.sequences[sender] = sequence
+        case .applied(let id, let sequence):
+            // The end that belongs to this sequence follows.
+            queries[id]?.marks[sender] = nil
+            queries[id]?.sequences[sender] = sequence
         case .requestSubscribers(let id, let table, let key):
             exchange.sendToAllShards(
                 .countSubscribers(table: table, key: key, id: id, caller: sender))

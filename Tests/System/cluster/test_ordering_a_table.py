@@ -1,5 +1,8 @@
 """What other requests and clients meet at the moment when a table becomes ordered."""
 
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
 import pytest
 
 from cluster.ordered import Cluster
@@ -17,6 +20,16 @@ def cluster(network, tmp_path_factory):
             cluster.add()
         cluster.await_stable()
         yield cluster
+
+
+def try_command(redis, *arguments):
+    with suppress(Refusal):
+        return redis(*arguments)
+
+
+def final_status(node, path, token):
+    status = node.request("POST", path, {"value": 1}, token).status
+    return status != 503 and status
 
 
 def test_a_write_that_is_drafted_again_stays_before_the_first_append(cluster):
@@ -56,3 +69,23 @@ def test_a_node_that_is_not_ready_does_not_tell_a_stranger_which_keys_exist(clus
         eventually(lambda: cluster.try_delete(node, "private/absent") == 503, "the node stays ready")
         statuses = [node.request("DELETE", f"/private/key/{key}", None, stranger).status for key in ("there", "absent")]
         assert statuses == [403, 403]
+
+
+def test_a_node_that_returns_builds_on_the_plain_writes_that_it_has_missed(cluster):
+    """It gets the mark and a majority long before it has read the backlog."""
+    first, _, away = cluster.nodes
+    writer, returning, user = cluster.redis(first, "missed"), cluster.redis(away, "missed"), log_in(away, "user")
+    with cluster.cut_off(away):
+        for number in range(150):
+            cluster.put(first, f"backlog/{number}", "x" * 100_000)
+        eventually(lambda: try_command(writer, "SET", "count", 100) == "OK", "the majority takes no write")
+        cluster.put(first, "values/key", 1)
+        cluster.append(first, "missed/log", 1)
+        with ThreadPoolExecutor() as pool:
+            count = pool.submit(eventually, lambda: try_command(returning, "INCR", "count"), "INCR is refused")
+            status = pool.submit(eventually, lambda: final_status(away, "/values/append/log", user), "only 503")
+            away.cut(cluster.nodes[:2], "del")
+            try:
+                assert (count.result() > 100, status.result()) == (True, 409)
+            finally:
+                away.cut(cluster.nodes[:2])

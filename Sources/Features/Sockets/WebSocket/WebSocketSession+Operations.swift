@@ -79,8 +79,8 @@ extension WebSocketSession {
         submit(request, as: kind, by: caller, on: &shard)
     }
 
-    /// Reads don't take the way of ordered writes. Nor do a put and a delete, until the first append
-    /// has ordered the table.
+    /// Reads don't take the way of ordered writes. Nor do other writes, until the first append has
+    /// ordered the table.
     func wouldOvertakeOrderedWrite(_ message: RawSpan, on shard: inout Shard) -> Bool {
         guard !orderedTables.isEmpty,
             case .request(let request) = SocketRequest.parse(message, scratch: shard.requestScratch),
@@ -89,7 +89,7 @@ extension WebSocketSession {
         else { return false }
         switch request.operation {
         case .get, .keys: return true
-        case .put, .delete: return !shard.store.isOrdered(table)
+        case .put, .delete, .hold: return !shard.store.isOrdered(table)
         default: return false
         }
     }

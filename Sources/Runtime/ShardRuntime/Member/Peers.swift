@@ -72,6 +72,8 @@ import Storage
     var logCleanup = LogCleanupTasks()
     var missingHeads = MissingHeads()
     var heldRequests = HeldRequests()
+    /// The ordered tables of which this node has got the plain writes from their eventual time.
+    var settledTables: Set<TableNumber> = []
     /// The shard is storing the mark of an ordered table.
     var isStoringMark = false
     /// Created at the first strong request.

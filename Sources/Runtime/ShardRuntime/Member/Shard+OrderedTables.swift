@@ -4,7 +4,6 @@ package import Keyspace
 import Replication
 import Safety
 import Storage
-import Synchronization
 import Wire
 
 /// The strong requests of the tables that can't be drafted yet, each table's in their order.
@@ -121,8 +120,8 @@ extension Shard {
     )? {
         guard request.writes else { return nil }
         if store.consistency(of: table) == .ordered {
-            guard !peers.exchange.hasCaughtUp.load(ordering: .relaxed) else { return nil }
-            return { $0.awaitCatchingUp(for: table, untilMs: request.deadlineMs) }
+            guard !peers.settledTables.contains(table) else { return nil }
+            return { $0.settleTable(table, untilMs: request.deadlineMs) }
         }
         guard let name = request.newLog, let author = request.author,
             store.refusalOfNewLog(in: table) == .notOrdered, mayWrite(name, as: author)
@@ -132,7 +131,7 @@ extension Shard {
             unsafe request.mayDeleteFirst || store.isStrong(table)
                 || store.record(named: name) == nil
         else { return nil }
-        return { $0.orderTable(table, for: author.caller) }
+        return { $0.orderTable(table, for: author.caller, untilMs: request.deadlineMs) }
     }
 
     private mutating func mayWrite(_ name: RecordName, as author: Author) -> Bool {
@@ -141,23 +140,32 @@ extension Shard {
         return unsafe access.writableOwners(at: key.bytes) != .nothing && !mayBeRevoked(author)
     }
 
-    /// The table may have records from its eventual time that only other nodes have so far.
-    private mutating func awaitCatchingUp(for table: TableNumber, untilMs: UInt64) {
-        if peers.exchange.hasCaughtUp.load(ordering: .relaxed) || !store.isInCluster {
-            return releaseRequests(of: table)
+    /// A draft that lacks a plain write from the table's eventual time would replace it on all nodes.
+    private mutating func settleTable(_ table: TableNumber, untilMs: UInt64) {
+        afterPlainWrites(untilMs: untilMs) { shard, refusal in
+            if refusal == nil { shard.peers.settledTables.insert(table) }
+            shard.releaseRequests(of: table) { _ in refusal.map { .refused($0) } }
         }
-        guard turn.nowMs < untilMs else {
-            let refusal = RequestRefusal(
-                status: .serviceUnavailable,
-                message: "The node is catching up with its cluster, so nothing was changed")
-            return releaseRequests(of: table) { _ in .refused(refusal) }
+    }
+
+    /// Calls `then` once this node has what the others wrote before they had its present rules.
+    private mutating func afterPlainWrites(
+        untilMs: UInt64, then: @escaping (inout Shard, RequestRefusal?) -> Void
+    ) {
+        guard store.isInCluster, turn.nowMs < untilMs else {
+            let message: ErrorText =
+                "The node is catching up with its cluster, so nothing was changed: try again"
+            return then(&self, RequestRefusal(status: .serviceUnavailable, message: message))
         }
-        after(ms: 10) { $0.awaitCatchingUp(for: table, untilMs: untilMs) }
+        queryPeers(.writesBeforeLog) { shard, result in
+            guard result == nil else { return then(&shard, nil) }
+            shard.after(ms: 10) { $0.afterPlainWrites(untilMs: untilMs, then: then) }
+        }
     }
 
     /// Ordering makes all writes to a table wait for a majority, for good. A user may do that only to
     /// a table that has no values.
-    private mutating func orderTable(_ table: TableNumber, for caller: Caller) {
+    private mutating func orderTable(_ table: TableNumber, for caller: Caller, untilMs: UInt64) {
         let finish = { (shard: inout Shard, failure: GuardFailure?) in
             shard.releaseRequests(of: table) { request in
                 guard let failure, request.newLog != nil,
@@ -175,10 +183,13 @@ extension Shard {
         if caller.isPrivileged || caller.isTrusted || store.isStrong(table) {
             return storeMark(&self, false)
         }
-        findAnyRecord(in: table) { shard, result in
-            switch result {
-            case .success(let hasValues): storeMark(&shard, hasValues)
-            case .failure(let refusal): finish(&shard, .refused(refusal))
+        afterPlainWrites(untilMs: untilMs) { shard, refusal in
+            if let refusal { return finish(&shard, .refused(refusal)) }
+            shard.findAnyRecord(in: table) { shard, result in
+                switch result {
+                case .success(let hasValues): storeMark(&shard, hasValues)
+                case .failure(let refusal): finish(&shard, .refused(refusal))
+                }
             }
         }
     }

@@ -136,6 +136,7 @@ extension Shard {
         ticket: (inout Shard, consuming SlotReservation) -> UInt64
     ) -> Submitted {
         if store.isInCluster, mayForward, unsafe mustForward(work) {
+            if unsafe isOrderedWrite(work) { connection?.flags.insert(.hasOrderedWrite) }
             return unsafe forwardWork(work, from: connection, ticket: ticket)
         }
         // Once the work has run, it is too late to refuse it.
