@@ -1,12 +1,13 @@
 """What other requests and clients meet at the moment when a table becomes ordered."""
 
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import pytest
 
 from cluster.ordered import Cluster
-from harness.members import eventually, log_in
+from harness.http1 import Connection, encode_request
+from harness.members import LONG_TIMEOUT_S, eventually, log_in
 from harness.pauses import Writers
 from harness.resp import Refusal
 
@@ -89,3 +90,26 @@ def test_a_node_that_returns_builds_on_the_plain_writes_that_it_has_missed(clust
                 assert (count.result() > 100, status.result()) == (True, 409)
             finally:
                 away.cut(cluster.nodes[:2])
+
+
+def test_a_deletion_by_prefix_does_not_overtake_a_forwarded_write(home):
+    with Cluster(home) as cluster:
+        for _ in range(4):
+            cluster.add()
+        cluster.set_rules("spread", consistency="ordered")
+        eventually(
+            lambda: all(
+                "All is well" in node.status() and not node.metric("cluster_groups_moving") for node in cluster.nodes
+            ),
+            "the groups do not come to rest",
+        )
+        http = cluster.enter_context(closing(Connection(cluster.nodes[3], LONG_TIMEOUT_S)))
+        deleted = []
+        for number in range(100):
+            put = encode_request("PUT", f"/spread/key/{number}-", {"value": 1}, cluster.admin)
+            http.send(put + encode_request("DELETE", f"/spread/keys?prefix={number}-", None, cluster.admin))
+            replies = [http.read(), http.read()]
+            # An election on a busy machine may refuse one.
+            if 503 not in [reply.status for reply in replies]:
+                deleted.append(replies[1].json.get("deleted"))
+        assert set(deleted) == {1}
