@@ -146,7 +146,8 @@ struct JournalRun {
                 JournalModel.Change(key: key, kind: .evict(upTo: existing.stamp)), nil
             )
         }
-        stamp += 1 + UInt64(random.below(3))
+        // The lowest byte is the origin, which stays.
+        stamp += (1 + UInt64(random.below(3))) << 8
         if let existing, !existing.isTombstone, let list = existing.list, random.below(6) > 0 {
             return splice(key, existing, list, transaction, &random)
         }
