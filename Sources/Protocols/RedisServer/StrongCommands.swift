@@ -269,7 +269,8 @@ enum StrongCommands {
         let request = makeStrongRequest(
             queue, watched: watched, names: names, context: context, ticket: ticket, on: &shard)
         request.newLog = newLog
-        request.mayDeleteFirst = watched != nil || queue.entries.first?.metadata.command == .restore
+        request.mayDeleteFirst =
+            names.count { $0 == newLog } > 1 || queue.entries.first?.metadata.command == .restore
         let isStrong = shard.store.isStrong(context.table)
         if !isStrong { connection.flags.insert(.hasOrderedWrite) }
         let target = Slot.shard(ofGroup: Slot.group(of: slots.first ?? 0), shards: shard.shardCount)
