@@ -201,6 +201,21 @@ def test_a_transaction_with_a_command_refused_during_loading_is_not_committed(sc
     assert redis("GET", "credit") is None
 
 
+def test_a_logout_that_is_refused_during_loading_changes_nothing(scene):
+    """It used to hold in the node's memory alone, so other nodes and the next start did not know it."""
+    node = scene.enter_context(Node(binary(), scene.work + "/node", env=scene.faults.environment, port=free_port()))
+    with closing(Connection(node.wait_ready())) as connection:
+        token = connection.token("alice", "the secret of alice")
+    node.drain()
+    scene.faults.arm("sync", HANG)
+    node.start()
+    until(lambda: scene.faults.hits("sync"), "the node does not load", node)
+    reply = node.request("POST", "/logout", {"all": True}, token)
+    assert (reply.status, reply.json) == (503, {"error": "The node is still loading"})
+    scene.faults.disarm("sync")
+    assert put(node.wait_ready(), token, "k").status == 201
+
+
 def test_a_flood_of_connections_drops_no_waiting_client(scene):
     node = scene.service("--max-connections", "100").wait_started()
     with scene.loading(node):

@@ -121,6 +121,11 @@ enum AccountRoutes {
         _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) -> Identity.Principal? {
+        // A logout could not be stored yet, and would hold on this node alone.
+        guard !shard.isLoading else {
+            connection.replyLoading(format, on: &shard)
+            return nil
+        }
         guard case .user(let principal) = Authorization.authenticate(of: request, on: &shard) else {
             connection.replyError(
                 format, .unauthorized, message: Authorization.tokenRefusal(request, on: &shard),
