@@ -8,8 +8,8 @@ public struct PeerQuery: Sendable {
         case writes(upTo: Stamp)
         /// Waits until this node has all writes that the living members have made so far.
         case allWrites
-        /// Waits until this node has caught up, and has what the healthy members wrote before they
-        /// were as far in the strong log as it is now.
+        /// Waits until this node has caught up with a majority, and has what the healthy members
+        /// wrote before they were as far in the strong log as it is now.
         case writesBeforeLog
         /// Succeeds once every member has applied the strong log as far as this node has now.
         case strongLogOnAll
@@ -101,7 +101,9 @@ extension ClusterThread {
                 silent = writers.filter {
                     query.marks[$0] == nil || query.sequences[$0] ?? 0 < query.ownSequence
                 }
-                let isCaughtUp = catchUp == .done && !readiness.needsRound
+                let isCaughtUp =
+                    catchUp == .done && !readiness.needsRound
+                    && 2 * (living.count + 1) > others.count + 1
                 result =
                     isCaughtUp && silent.isEmpty && hasAllWrites(of: writers, for: query) ? 0 : nil
             case .strongLogOnAll:

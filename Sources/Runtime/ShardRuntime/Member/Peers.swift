@@ -74,6 +74,7 @@ import Storage
     var heldRequests = HeldRequests()
     /// The ordered tables of which this node has got the plain writes from their eventual time.
     var settledTables: Set<TableNumber> = []
+    var isSettling = false
     /// The shard is storing the mark of an ordered table.
     var isStoringMark = false
     /// Created at the first strong request.

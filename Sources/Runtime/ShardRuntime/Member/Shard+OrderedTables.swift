@@ -72,6 +72,25 @@ extension Shard {
         guard store.journal != nil else { return }
         store.updateStrongTables(evicts: nodeState.options.evicts)
         storeOrderedMarks()
+        settleTablesInAdvance()
+    }
+
+    /// A table's first write on this node may come when another has just died. `settleTable` would
+    /// then wait until that one counts as dead.
+    private mutating func settleTablesInAdvance() {
+        guard store.isInCluster, !isLoading, !peers.isSettling else { return }
+        let tables = (0..<TableNumber(store.tables.count)).filter {
+            store.tables[$0].isOrdered && !peers.settledTables.contains($0)
+        }
+        guard !tables.isEmpty else { return }
+        peers.isSettling = true
+        queryPeers(.writesBeforeLog) { shard, result in
+            if result != nil { shard.peers.settledTables.formUnion(tables) }
+            shard.after(ms: 100) { shard in
+                shard.peers.isSettling = false
+                shard.settleTablesInAdvance()
+            }
+        }
     }
 
     /// Stores the marks that `Store.markOrdered` has set, one after the other.
