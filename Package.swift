@@ -111,11 +111,12 @@ let features = [
     module("Sources/Protocols/Live", ["ShardRuntime"], sealed),
     module("Sources/Protocols/HTTPServer", ["Live"]),
     module("Sources/Protocols/RedisServer", ["ShardRuntime", "RedisCommands"], sealed),
-    module("Sources/Features/AdminAPI", ["HTTPServer", "CConsole"], cold),
-    module("Sources/Features/DurableStreams", ["HTTPServer"]),
-    module("Sources/Features/FileServer", ["HTTPServer", "Files"]),
-    module("Sources/Features/OutboxRunner", ["ShardRuntime", "Outbox"], small),
-    module("Sources/Features/Sockets", ["HTTPServer", "Pusher"]),
+    module("Sources/Protocols/FeatureKit", ["HTTPServer"], small),
+    module("Sources/Features/AdminAPI", ["FeatureKit", "CConsole"], cold),
+    module("Sources/Features/DurableStreams", ["FeatureKit"]),
+    module("Sources/Features/FileServer", ["FeatureKit", "Files"]),
+    module("Sources/Features/OutboxRunner", ["FeatureKit", "Outbox"], small),
+    module("Sources/Features/Sockets", ["FeatureKit", "Pusher"]),
 ]
 
 let package = Package(

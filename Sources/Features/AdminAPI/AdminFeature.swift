@@ -6,7 +6,7 @@ public import ShardRuntime
 import Wire
 
 /// The routes of accounts, hooks, operators and backups, and the pages of the console.
-public struct AdminFeature: Feature {
+public struct AdminFeature: ShardModule {
     public init(_ configuration: Configuration, shardCount: Int, log: Logger) {}
 
     public func attach(to shard: inout Shard) {

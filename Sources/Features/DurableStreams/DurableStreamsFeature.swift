@@ -6,7 +6,7 @@ public import Options
 public import ShardRuntime
 
 /// Serves logs by the Durable Streams protocol, at `/{t}/log/{k}`.
-public struct DurableStreamsFeature: Feature {
+public struct DurableStreamsFeature: ShardModule {
     public init(_ configuration: Configuration, shardCount: Int, log: Logger) {}
 
     public func attach(to shard: inout Shard) {

@@ -6,7 +6,7 @@ import Pools
 public import ShardRuntime
 
 /// Serves files over HTTP and FTP.
-public struct FileFeature: Feature {
+public struct FileFeature: ShardModule {
     private let ftp: FTPSettings
 
     public init(_ configuration: Configuration, shardCount: Int, log: Logger) throws {

@@ -5,7 +5,7 @@ import Outbox
 public import ShardRuntime
 
 /// Executes the calls that an application has committed in PostgreSQL.
-public struct OutboxFeature: Feature {
+public struct OutboxFeature: ShardModule {
     /// Set with `OUTBOX_URL`. A node without it still runs the calls that other nodes send.
     private let reader: OutboxReader?
 

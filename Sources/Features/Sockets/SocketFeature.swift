@@ -7,7 +7,7 @@ import Safety
 public import ShardRuntime
 
 /// WebSockets: `/ws`, subscribe URLs that ask for one, and Pusher's protocol with its HTTP API.
-public struct SocketFeature: Feature {
+public struct SocketFeature: ShardModule {
     /// Nil without the variables.
     private let pusherApp: PusherApp?
     private let hasTestRoutes: Bool

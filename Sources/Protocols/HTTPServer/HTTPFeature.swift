@@ -4,7 +4,7 @@ public import Options
 public import ShardRuntime
 
 /// HTTP/1.1 with the routes of tables. It must come before the features that add routes.
-public struct HTTPFeature: Feature {
+public struct HTTPFeature: ShardModule {
     /// It has no options of its own.
     public init(_ configuration: Configuration, shardCount: Int, log: Logger) {}
 

@@ -3,7 +3,7 @@ public import Options
 public import ShardRuntime
 
 /// Live updates: streams of events, presence, and messages that are not stored.
-public struct LiveFeature: Feature {
+public struct LiveFeature: ShardModule {
     private let shared: SharedLiveState
     /// Identifies the node and this run of it in event ids.
     private let origin = UInt64.random(in: .min ... .max)

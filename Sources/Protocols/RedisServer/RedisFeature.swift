@@ -7,7 +7,7 @@ public import ShardRuntime
 public import Storage
 
 /// Redis' protocol: its sessions, transactions, scripts and channels.
-public struct RedisFeature: Feature, @unchecked Sendable {
+public struct RedisFeature: ShardModule, @unchecked Sendable {
     private let shared = Immortal(SharedRedisState())
     private let log: Logger
 

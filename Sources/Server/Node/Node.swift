@@ -29,7 +29,7 @@ public struct Node {
 
     /// Serves until a signal ends it. The result is the process's exit status.
     public static func run(
-        _ configuration: Configuration, features: [any Feature.Type], log: Logger
+        _ configuration: Configuration, features: [any ShardModule.Type], log: Logger
     ) throws -> Int32 {
         CrashReport.install(program: "needletail", version: OptionsText.versionNumber)
         Clock.advanceForTest(ms: UInt64(configuration.testClockMs))
@@ -46,7 +46,7 @@ public struct Node {
     }
 
     private static func startAndServe(
-        _ configuration: Configuration, features: [any Feature.Type], signals: Signals,
+        _ configuration: Configuration, features: [any ShardModule.Type], signals: Signals,
         log: Logger
     ) throws -> Int32 {
         let shardCount = try ShardMemory.shardCount(configuration)
@@ -67,7 +67,7 @@ public struct Node {
     }
 
     /// Makes what the shards share.
-    private init(_ setup: Setup, features: [any Feature.Type], postgres: Postgres?) throws {
+    private init(_ setup: Setup, features: [any ShardModule.Type], postgres: Postgres?) throws {
         let configuration = setup.configuration
         let keyspace = setup.keyspace
         let log = setup.log

@@ -11,7 +11,7 @@ import Sockets
 
 /// The features of this server. To build it without one, delete its lines here and in Package.swift.
 /// Live and HTTPServer must stay, because other features use them.
-let features: [any Feature.Type] = [
+let features: [any ShardModule.Type] = [
     // The three servers come first, because the other features register with them.
     LiveFeature.self,
     HTTPFeature.self,

@@ -69,7 +69,7 @@ package import Synchronization
     package var hooks: HookExchange! = nil
     package var bandwidth: Bandwidth? = nil
     package var problemCheck: ProblemCheck! = nil
-    package var features: [any Feature] = []
+    package var features: [any ShardModule] = []
     /// Connections of each shard. The next one goes to the shard that has the fewest.
     package let shardConnections: ImmortalArray<Atomic<Int>>
     package let shardCount: Int

@@ -8,7 +8,7 @@ public import Storage
 ///
 /// State that one shard keeps for the feature belongs to the handlers that `attach` registers. Where a
 /// request can't pay for a reference count, it has a `StateKey` instead.
-public protocol Feature: Sendable {
+public protocol ShardModule: Sendable {
     /// Reads the feature's options, before any shard runs. An error fails the start.
     init(_ configuration: Configuration, shardCount: Int, log: Logger) throws
 
@@ -28,7 +28,7 @@ public protocol Feature: Sendable {
     func addMetrics(to snapshot: inout NodeSnapshot)
 }
 
-extension Feature {
+extension ShardModule {
     /// Does nothing.
     public func didLoad(_ stored: StoredValues, memory: ClientMemory) {}
     /// Does nothing.
