@@ -87,8 +87,10 @@ func program(
 func shipped(_ name: String, _ uses: [Target.Dependency], path: String) -> Target {
     let isSanitized = Context.environment["NEEDLETAIL_SANITIZED"] != nil
     let flags = isSanitized ? [] : ["-static-stdlib", "-Xlinker", "--no-export-dynamic"]
+    // Otherwise the compiler takes a module of one file for a script, and adds a second entry point.
+    let settings = strict + [.unsafeFlags(["-parse-as-library"])]
     return .executableTarget(
-        name: name, dependencies: uses, path: path, swiftSettings: strict,
+        name: name, dependencies: uses, path: path, swiftSettings: settings,
         linkerSettings: [.unsafeFlags(flags, .when(configuration: .release))])
 }
 
@@ -106,7 +108,7 @@ func serverTests(_ name: String, also: [Target.Dependency] = []) -> Target {
 
 let openSSL = ["ssl", "crypto"]
 
-/// The modules that plug into the runtime. Sources/Server/needletail/Features.swift lists them too.
+/// The modules that plug into the runtime. Sources/Server/ShippedFeatures/Features.swift lists them too.
 let features = [
     module("Sources/Protocols/Live", ["ShardRuntime"], sealed),
     module("Sources/Protocols/HTTPServer", ["Live"]),
@@ -206,11 +208,13 @@ let package = Package(
         module(
             "Sources/Server/Subcommands",
             ["Accounts", "Replication", "HTTPAPI", "Hooks", "Files", "TLS"], small),
-        shipped(
-            "needletail",
-            ["Node", "Subcommands", "Machine", "Options", "CGlibc", "CConsoleFiles", "CScripts"]
-                + features.map { .byName(name: $0.name) },
-            path: "Sources/Server/needletail"),
+        module(
+            "Sources/Server/Program", ["FeatureKit", "Node", "Subcommands", "CGlibc", "CScripts"],
+            cold),
+        module(
+            "Sources/Server/ShippedFeatures",
+            ["CConsoleFiles"] + features.map { .byName(name: $0.name) }, cold),
+        shipped("needletail", ["Program", "ShippedFeatures"], path: "Sources/Server/needletail"),
 
         // The other two programs.
         module(
@@ -239,7 +243,7 @@ let package = Package(
             "cluster-soak", ["Cluster", "Simulation"], testing, path: "Tests/Support/ClusterSoak"),
         program("crash-probe", ["CMachine", "Machine"], path: "Tests/Support/CrashProbe"),
         program(
-            "write-pages", ["Options", "Wire", "Reference"], testing + [unoptimised],
+            "write-pages", ["ShippedFeatures", "Reference"], testing + [unoptimised],
             path: "Tests/Support/write-pages"),
         .executableTarget(name: "leash", path: "Tests/Support/leash"),
         module(
@@ -272,7 +276,7 @@ let package = Package(
         tests("AccountsTests", ["Accounts"]),
         tests("OutboxTests", ["Outbox"]),
         tests("MonitoringTests", ["Monitoring", "Wire"]),
-        tests("NodeTests", ["HTTPServer", "Subcommands"]),
+        tests("NodeTests", ["FeatureKit", "Subcommands"]),
         tests("PoolsTests", ["Pools"]),
         tests("SafetyTests", ["Safety"]),
         tests("OptionsTests", ["Options"]),

@@ -9,7 +9,7 @@ import Testing
         return text
     }
 
-    private let pages = [OptionsText.help, OptionsText.helpAll] + Subcommand.allCases.map(\.help)
+    private let pages = [OptionsText.help, OptionsText.helpAll()] + Subcommand.allCases.map(\.help)
 
     @Test func `help fits two screens and begins with examples`() throws {
         let help = try printed("--help")

@@ -1,8 +1,10 @@
 import Testing
 
+private let features = Tree.names(in: "Sources/Features").filter { $0 != "README.md" }
+
 /// Who may import whom. Arrows point one way: protocols know nothing of the store, the store
 /// nothing of protocols, and both nothing of the kernel; the runtime knows no server above it. Any module may
-/// import `Safety`.
+/// import `Safety`. A feature may import `FeatureKit`, and needs a row only for more.
 private let arrows: [String: Set<String>] = [
     "Machine": ["CLiburing", "CMachine", "Glibc", "Synchronization"],
     "Safety": ["Glibc", "Synchronization"],
@@ -108,13 +110,14 @@ private let arrows: [String: Set<String>] = [
         "Replication", "Accounts", "Storage", "Files", "Hooks", "HTTPAPI", "Machine", "Keyspace",
         "Journal", "Identity", "TLS", "Cluster", "Options", "Glibc",
     ],
-    "needletail": [
-        "Node", "Subcommands", "Machine", "Options", "Glibc", "CLiburing", "CNghttp2", "COpenSSL",
-        "CScripts", "CZlib",
-        "CZstd", "NodeAccess", "ShardRuntime", "Live", "HTTPServer", "RedisServer", "AdminAPI",
-        "Sockets", "DurableStreams", "FileServer",
-        "OutboxRunner",
+    "FeatureKit": ["Machine", "Monitoring", "Options", "ShardRuntime", "Synchronization"],
+    "Program": [
+        "FeatureKit", "Node", "Subcommands", "Machine", "Options", "Glibc", "CLiburing", "CNghttp2",
+        "COpenSSL", "CScripts", "CZlib", "CZstd", "NodeAccess", "ShardRuntime", "Live",
+        "HTTPServer",
     ],
+    "ShippedFeatures": Set(features + ["FeatureKit", "RedisServer"]),
+    "needletail": ["Program", "ShippedFeatures"],
     "CLI": ["Wire", "NodeAccess", "Options", "COpenSSL", "Glibc"],
     "needletail-cli": ["CLI", "Glibc"],
     "Bench": [
@@ -154,7 +157,8 @@ func imported(_ line: Substring) -> String? {
         #expect(arrows.keys.filter { Tree.modules[$0] == nil } == [])
         for (module, folder) in Tree.modules {
             for path in Tree.files(below: folder, endingIn: [".swift"]) {
-                let allowed = arrows[module]
+                var allowed = arrows[module]
+                if features.contains(module) { allowed = (allowed ?? []).union(["FeatureKit"]) }
                 #expect(allowed != nil, "\(module) has no row in ArrowTests.swift")
                 // What is indented is a sample of other code.
                 for line in Tree.lines(path) where !line.hasPrefix(" ") {

@@ -1,3 +1,5 @@
+import FeatureKit
+import Options
 import Testing
 
 @testable import write_pages
@@ -7,6 +9,12 @@ import Testing
         for (path, page) in WritePages.pages {
             let isCurrent = Tree.text(path) == page
             #expect(isCurrent, "\(path) is missing or stale: run ./dev docs")
+        }
+    }
+
+    @Test func `each option of a feature says what it is for in a sentence`() {
+        for option in WritePages.declarations.options {
+            #expect(option.doc.hasSuffix(".") && !option.doc.contains("\n"), "\(option.spelling)")
         }
     }
 

@@ -15,12 +15,6 @@ public struct Configuration: Sendable {
     public var respListen: Address?
     /// A further listener, which alone serves the metrics and the admin's API.
     public var operationsListen: Address?
-    /// A further listener, for FTP.
-    public var ftpListen: Address?
-    /// nil: the kernel chooses.
-    public var ftpPassivePorts: ClosedRange<UInt16>?
-    /// nil: PASV names the address that the client connected to.
-    public var ftpHost: String?
     /// nil: a random id, kept in `dir`.
     public var nodeID: String?
     /// nil: a share of the machine's memory or of the cgroup's limit.

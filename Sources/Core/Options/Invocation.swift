@@ -29,10 +29,14 @@ public enum Invocation: Sendable {
 
     /// `arguments` is argv without the program's name. An environment variable that is set to
     /// nothing counts as not set: that is how compose files and unit files switch one off.
+    /// `declared` are the options of features.
     public static func parse(
-        _ arguments: [String], environment: (String) -> String?
+        _ arguments: [String], declared: [Option] = [], environment: (String) -> String?
     ) throws(OptionsError) -> Invocation {
         let beforeDashes = arguments.prefix { $0 != "--" }
+        if beforeDashes.contains("--help-all") {
+            return .print(OptionsText.helpAll(with: declared))
+        }
         if let text = try requestedHelpText(in: Array(beforeDashes)) { return .print(text) }
         if arguments.first == "check" {
             return try CheckCommand.parse(Array(arguments.dropFirst()))
@@ -56,9 +60,10 @@ public enum Invocation: Sendable {
         if beforeDashes.contains("--version") { return .print(OptionsText.version) }
 
         var configuration = Configuration()
-        let matched = try MatchedArguments(arguments)
+        let options = Option.table + declared
+        let matched = try MatchedArguments(arguments, options: options)
         let given = matched.given
-        for option in Option.table {
+        for option in options {
             if let last = given.last(where: { $0.option.name == option.name }) {
                 try apply(option, value: last.value, source: option.spelling, to: &configuration)
                 continue
@@ -96,7 +101,6 @@ public enum Invocation: Sendable {
 
     /// The help that the arguments ask for, if any. It wins over mistakes elsewhere on the line.
     private static func requestedHelpText(in arguments: [String]) throws(OptionsError) -> String? {
-        if arguments.contains("--help-all") { return OptionsText.helpAll }
         guard arguments.first == "help" || arguments.contains("--help") || arguments.contains("-h")
         else {
             return nil
@@ -146,6 +150,7 @@ public struct OptionsError: Error, Sendable, Equatable, CustomStringConvertible 
 /// Flags and positional arguments, each matched to its option but not yet parsed.
 private struct MatchedArguments {
     var given: [(option: Option, value: String)] = []
+    private let flags: [Option]
     private var remainingPositionals = Option.table.filter { $0.kind == .positional }[...]
 
     /// The commands that take the node's options. The others read their own.
@@ -154,7 +159,8 @@ private struct MatchedArguments {
     private(set) var subcommand: Subcommand?
     private(set) var file: String?
 
-    init(_ arguments: [String]) throws(OptionsError) {
+    init(_ arguments: [String], options: [Option]) throws(OptionsError) {
+        flags = options.filter { $0.kind == .flag }
         var scanner = ArgumentScanner(arguments, dashesEndFlags: true)
         while let argument = scanner.next() {
             if argument.isFlag {
@@ -169,8 +175,8 @@ private struct MatchedArguments {
         _ argument: ArgumentScanner.Argument, scanner: inout ArgumentScanner
     ) throws(OptionsError) {
         let flag = argument.name
-        guard let option = Option.table.first(where: { $0.kind == .flag && $0.spelling == flag })
-        else { throw MatchedArguments.unknownFlagError(flag) }
+        guard let option = flags.first(where: { $0.spelling == flag })
+        else { throw unknownFlagError(flag) }
         guard option.parser.takesValue else {
             if argument.attachedValue != nil { throw OptionsError("\(flag): takes no value") }
             given.append((option, "1"))
@@ -213,7 +219,7 @@ private struct MatchedArguments {
         given.append((option, text))
     }
 
-    private static func unknownFlagError(_ flag: String) -> OptionsError {
+    private func unknownFlagError(_ flag: String) -> OptionsError {
         let quoted = ValueText.quoted(flag)
         if let position = Option.table.first(where: {
             $0.kind == .positional && "--\($0.name.lowercased())" == flag
@@ -230,7 +236,7 @@ private struct MatchedArguments {
             return OptionsError(
                 "\(quoted): a secret is set in the environment only, as \(secret.name)")
         }
-        let known = Option.table.filter { $0.kind == .flag }.map(\.spelling)
+        let known = flags.map(\.spelling)
         let others = ["--help", "--help-all", "--version"]
         guard let near = Spelling.nearest(to: flag, in: known + others) else {
             return OptionsError("\(quoted): no such flag; see needletail --help-all")

@@ -42,7 +42,7 @@ public struct Option: Sendable {
     public var spelling: String { kind == .flag ? "--\(name)" : name }
 
     /// `alias` is a second environment variable: the name that older products used.
-    init(
+    package init(
         _ name: String, _ section: Section, _ parser: OptionParser, default: Default,
         kind: Kind = .flag, alias: String? = nil, brief: String? = nil, doc: String
     ) {
@@ -62,6 +62,30 @@ public struct Option: Sendable {
         }
         if let alias { environment.append(alias) }
         self.environment = environment
+    }
+
+    /// Says why these options of features can't be added to the table, if they can't.
+    package static func findMistake(in declared: [Option]) -> String? {
+        let reserved = ["help", "help-all", "version", "settings"]
+        var variables = Set(table.flatMap(\.environment))
+        var scratch = Configuration()
+        for option in declared {
+            let isWord = option.name.allSatisfy {
+                "abcdefghijklmnopqrstuvwxyz0123456789-".contains($0)
+            }
+            guard isWord, option.name.first?.isLetter == true else {
+                return
+                    "option \(ValueText.quoted(option.name)): use a-z, 0-9 and -, and begin with a letter"
+            }
+            guard variables.insert(option.environment[0]).inserted, !reserved.contains(option.name)
+            else {
+                return "\(option.spelling): is declared twice; choose another name"
+            }
+            if case .value(let text) = option.default, !option.parser.parse(text, &scratch) {
+                return "\(option.spelling): its default, \(text), is not \(option.parser.expects)"
+            }
+        }
+        return nil
     }
 }
 
@@ -101,7 +125,7 @@ public struct OptionParser: Sendable {
         }
     }
 
-    static func integer(
+    package static func integer(
         _ range: ClosedRange<Int>, _ set: @escaping @Sendable (inout Configuration, Int) -> Void
     ) -> OptionParser {
         OptionParser(
@@ -134,7 +158,7 @@ public struct OptionParser: Sendable {
     }
 
     /// The range and the stored value are milliseconds.
-    static func duration(
+    public static func duration(
         _ range: ClosedRange<Int>, _ set: @escaping @Sendable (inout Configuration, Int) -> Void
     ) -> OptionParser {
         let low = ValueText.formatDuration(range.lowerBound)
@@ -184,7 +208,7 @@ public struct OptionParser: Sendable {
             }, set: set)
     }
 
-    static func address(
+    package static func address(
         ports: ClosedRange<UInt16>,
         _ set: @escaping @Sendable (inout Configuration, Address) -> Void
     ) -> OptionParser {
@@ -217,7 +241,7 @@ public struct OptionParser: Sendable {
             }, set: set)
     }
 
-    static func ports(
+    public static func ports(
         _ set: @escaping @Sendable (inout Configuration, ClosedRange<UInt16>) -> Void
     ) -> OptionParser {
         OptionParser(
@@ -259,7 +283,7 @@ public struct OptionParser: Sendable {
             value: Rate.init, set: set)
     }
 
-    static func text(
+    public static func text(
         _ placeholder: String, expects: String, where isValid: @escaping @Sendable (String) -> Bool,
         _ set: @escaping @Sendable (inout Configuration, String) -> Void
     ) -> OptionParser {

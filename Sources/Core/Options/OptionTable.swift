@@ -1,5 +1,6 @@
 extension Option {
-    /// All options. To add one, add a row and the field it fills.
+    /// The options of the node. To add one, add a row and the field it fills. A feature declares
+    /// its own.
     public static let table: [Option] =
         node + cluster + access + tls + http + log + secrets + experts
 
@@ -51,24 +52,6 @@ extension Option {
             default: .automatic("none: the main port serves them"),
             doc: "A separate address for /ready, /metrics, /stats, /membership and /admin/. The "
                 + "main port then answers them with 404. Open the admin's console here."),
-        Option(
-            "ftp", .node, .address(ports: 0...65535) { $0.ftpListen = $1 },
-            default: .automatic("none: FTP is off"),
-            doc: "The address for FTP. With a TLS certificate it also supports explicit FTPS."),
-        Option(
-            "ftp-passive", .node, .ports { $0.ftpPassivePorts = $1 },
-            default: .automatic("any free port"),
-            doc: "The port range for passive FTP data connections. Open it in the firewall."),
-        Option(
-            "ftp-address", .node,
-            .text(
-                "HOST", expects: "a host name or IPv4 address", where: { Address($0 + ":1") != nil }
-            ) {
-                $0.ftpHost = $1
-            },
-            default: .automatic("the address that the client connected to"),
-            doc: "The address in PASV replies; needed behind NAT. A host name is resolved once, "
-                + "at startup."),
         Option(
             "advertise", .node, .address(ports: 1...65535) { $0.advertise = $1 },
             default: .automatic("the listen address"),

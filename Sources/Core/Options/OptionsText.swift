@@ -55,7 +55,7 @@ public enum OptionsText {
             """
     }()
 
-    public static let helpAll: String = {
+    public static func helpAll(with declared: [Option] = []) -> String {
         var text = """
             \(introduction)
             needletail help COMMAND lists the options of a command. The rest of this page is about the node.
@@ -67,17 +67,17 @@ public enum OptionsText {
             """
         for section in helpSections {
             text += "\n\(section.rawValue)\n"
-            for option in options(in: section) { text += helpLines(for: option) }
+            for option in options(in: section, with: declared) { text += helpLines(for: option) }
         }
         return text
-    }()
+    }
 
     /// The whole of docs/reference/options.md.
-    public static let markdown: String = {
+    public static func markdown(with declared: [Option]) -> String {
         var text = """
             # Options
 
-            `./dev docs` generates this page from the option table in Sources/Core/Options.
+            `./dev docs` generates this page from the option table in Sources/Core/Options, and from the options that features declare.
 
             ```
             needletail [LISTEN] [JOIN] [options]
@@ -99,7 +99,7 @@ public enum OptionsText {
             text += "\n## \(section.rawValue)\n\n"
             text +=
                 "| option | environment | default | allowed | meaning |\n|---|---|---|---|---|\n"
-            for option in options(in: section) {
+            for option in options(in: section, with: declared) {
                 text +=
                     "| \(usageCell(option)) | \(environmentCell(option)) | \(defaultCell(option)) "
                 text +=
@@ -107,10 +107,12 @@ public enum OptionsText {
             }
         }
         return text
-    }()
+    }
 
-    private static func options(in section: Option.Section) -> [Option] {
-        Option.table.filter { $0.section == section }
+    private static func options(in section: Option.Section, with declared: [Option] = [])
+        -> [Option]
+    {
+        (Option.table + declared).filter { $0.section == section }
     }
 
     static func helpLines(for option: Option) -> String {

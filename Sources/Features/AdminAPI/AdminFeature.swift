@@ -1,15 +1,16 @@
+@_spi(Runtime) public import FeatureKit
 import HTTPAPI
 import HTTPServer
-public import Machine
-public import Options
-public import ShardRuntime
+import ShardRuntime
 import Wire
 
 /// The routes of accounts, hooks, operators and backups, and the pages of the console.
-public struct AdminFeature: ShardModule {
-    public init(_ configuration: Configuration, shardCount: Int, log: Logger) {}
+public enum AdminFeature: Feature {
+    public static func declare(in server: inout Declarations) {
+        server.onEachShard { attach(to: &$0) }
+    }
 
-    public func attach(to shard: inout Shard) {
+    private static func attach(to shard: inout Shard) {
         registerAccountRoutes(in: &shard[.routes])
         registerOperatorRoutes(in: &shard[.routes])
 
@@ -29,7 +30,7 @@ public struct AdminFeature: ShardModule {
         shard[.routes].registerPages(matching: ConsoleFiles.hasPage)
     }
 
-    private func registerAccountRoutes(in routes: inout Routes) {
+    private static func registerAccountRoutes(in routes: inout Routes) {
         routes.register(.login, handler: AccountRoutes.logIn)
         routes.register(.logout, handler: AccountRoutes.logOut)
         routes.register(.password, handler: AccountRoutes.changePassword)
@@ -58,7 +59,7 @@ public struct AdminFeature: ShardModule {
         }
     }
 
-    private func registerOperatorRoutes(in routes: inout Routes) {
+    private static func registerOperatorRoutes(in routes: inout Routes) {
         routes.register(.metrics, handler: OperatorRoutes.replyMetrics)
         routes.register(.stats) { connection, _, format, shard in
             OperatorRoutes.replyStats(connection, format, on: &shard)

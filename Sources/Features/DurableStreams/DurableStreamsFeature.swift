@@ -1,17 +1,16 @@
+@_spi(Runtime) public import FeatureKit
 import HTTPAPI
 import HTTPServer
 import Live
-public import Machine
-public import Options
-public import ShardRuntime
+import ShardRuntime
 
 /// Serves logs by the Durable Streams protocol, at `/{t}/log/{k}`.
-public struct DurableStreamsFeature: ShardModule {
-    public init(_ configuration: Configuration, shardCount: Int, log: Logger) {}
-
-    public func attach(to shard: inout Shard) {
-        shard[.routes].register(.log, handler: LogRoute.serve)
-        shard.extensions.acceptFlows(of: .http, with: LogRoute.acceptForwardedRequest)
-        EntryPages.installRenderer(EntryReader(), on: &shard)
+public enum DurableStreamsFeature: Feature {
+    public static func declare(in server: inout Declarations) {
+        server.onEachShard { shard in
+            shard[.routes].register(.log, handler: LogRoute.serve)
+            shard.extensions.acceptFlows(of: .http, with: LogRoute.acceptForwardedRequest)
+            EntryPages.installRenderer(EntryReader(), on: &shard)
+        }
     }
 }

@@ -1,29 +1,27 @@
+@_spi(Runtime) public import FeatureKit
 import HTTPAPI
 import HTTPServer
-public import Machine
-public import Options
+import Monitoring
+import Options
 import Pusher
 import Safety
-public import ShardRuntime
+import ShardRuntime
 
 /// WebSockets: `/ws`, subscribe URLs that ask for one, and Pusher's protocol with its HTTP API.
-public struct SocketFeature: ShardModule {
-    /// Nil without the variables.
-    private let pusherApp: PusherApp?
-    private let hasTestRoutes: Bool
-
-    public init(_ configuration: Configuration, shardCount: Int, log: Logger) {
-        pusherApp = PusherApp(configuration)
-        hasTestRoutes = configuration.testRoutes
+public enum SocketFeature: Feature {
+    public static func declare(in server: inout Declarations) {
+        server.onEachShard { attach(to: &$0) }
+        server.publish(SocketMetrics.open, SocketMetrics.opened)
     }
 
-    public func attach(to shard: inout Shard) {
+    private static func attach(to shard: inout Shard) {
+        let pusherApp = PusherApp(shard.configuration)
         shard[.routes].register(.socket) { connection, request, format, shard in
             WebSocketUpgrade.open(
                 connection, request: request, format: format, for: .operations, on: &shard)
         }
         shard[.routes].registerUpgradeHandler(WebSocketUpgrade.openEventStream)
-        if hasTestRoutes { shard[.routes].registerPathHandler(EchoPath()) }
+        if shard.configuration.testRoutes { shard[.routes].registerPathHandler(EchoPath()) }
 
         if let pusherApp { shard[.routes].registerPathHandler(PusherPaths(pusherApp)) }
         shard[.routes].register(.channels) { connection, request, format, shard in
@@ -32,6 +30,14 @@ public struct SocketFeature: ShardModule {
         }
         shard.extensions.acceptFlows(of: .channels, with: ChannelCensus.servePeerQuery)
     }
+}
+
+enum SocketMetrics {
+    static let open = DeclaredMetric(
+        "needletail_websockets_open", .gauge, of: .shards, help: "WebSocket connections open now.")
+    static let opened = DeclaredMetric(
+        "needletail_websockets_opened", .counter, of: .shards, help: "WebSocket connections served."
+    )
 }
 
 /// For tests only: a WebSocket that sends every message back.

@@ -1,5 +1,6 @@
-package import Machine
-package import Options
+public import Machine
+package import Monitoring
+public import Options
 public import ShardRuntime
 
 /// A part of the server that lives in a module of its own.
@@ -10,7 +11,22 @@ public protocol Feature: SendableMetatype {
 
 /// What the features of a server have declared.
 public struct Declarations: Sendable {
+    package internal(set) var options: [Option] = []
+    package internal(set) var metrics: [DeclaredMetric] = []
+    /// Makes the servers that plug into the runtime directly.
+    package var servers: [@Sendable (Logger) -> any ShardModule] = []
+    var ports: [DeclaredPort] = []
+    private var setUps: [@Sendable (Configuration, Logger) throws -> Void] = []
     private var attachments: [@Sendable (inout Shard) -> Void] = []
+    fileprivate var starts: [@Sendable (RunningNode) throws -> Void] = []
+    fileprivate var stops: [@Sendable () -> Void] = []
+
+    package init(of features: [any Feature.Type]) throws(DeclarationError) {
+        for feature in features { feature.declare(in: &self) }
+        if let mistake = Option.findMistake(in: options) ?? findMistakeInMetrics() {
+            throw DeclarationError(description: mistake)
+        }
+    }
 
     /// Each shard calls `attach` once, on its own thread.
     @_spi(Runtime)
@@ -18,17 +34,62 @@ public struct Declarations: Sendable {
         attachments.append(attach)
     }
 
+    /// Makes a value that all shards share, after the options are read and before any shard runs.
+    /// It must not be read earlier. An error fails the start.
+    @_spi(Runtime)
+    public mutating func setUp<Value>(
+        _ make: @escaping @Sendable (Configuration, Logger) throws -> Value
+    ) -> Setting<Value> {
+        let setting = Setting<Value>()
+        setUps.append { setting.store(try make($0, $1)) }
+        return setting
+    }
+
+    /// Calls `start` once the node has loaded its records, and `stop` before the shards drain.
+    @_spi(Runtime)
+    public mutating func runThreads(
+        start: @escaping @Sendable (RunningNode) throws -> Void,
+        stop: @escaping @Sendable () -> Void
+    ) {
+        starts.append(start)
+        stops.append(stop)
+    }
+
+    package func makeModules(_ configuration: Configuration, log: Logger) throws
+        -> [any ShardModule]
+    {
+        for setUp in setUps { try setUp(configuration, log) }
+        var modules = servers.map { $0(log) }
+        modules.append(DeclaredModule(declarations: self))
+        return modules
+    }
+
     func attach(to shard: inout Shard) {
+        for port in ports where port.address.value != nil {
+            shard.extensions.listeners.append(port.accept)
+        }
         for attach in attachments { attach(&shard) }
     }
 }
 
-package struct FeatureModule<Declared: Feature>: ShardModule {
-    private var declarations = Declarations()
+/// A mistake in what a feature declares. It fails the start.
+package struct DeclarationError: Error, CustomStringConvertible {
+    package let description: String
+}
 
-    package init(_ configuration: Configuration, shardCount: Int, log: Logger) {
-        Declared.declare(in: &declarations)
+/// All features, as the runtime sees them.
+private struct DeclaredModule: ShardModule {
+    let declarations: Declarations
+
+    func attach(to shard: inout Shard) { declarations.attach(to: &shard) }
+
+    func start(in node: RunningNode) throws {
+        for start in declarations.starts { try start(node) }
     }
 
-    package func attach(to shard: inout Shard) { declarations.attach(to: &shard) }
+    func stop() {
+        for stop in declarations.stops { stop() }
+    }
+
+    func addMetrics(to snapshot: inout NodeSnapshot) { snapshot.declared = declarations.metrics }
 }

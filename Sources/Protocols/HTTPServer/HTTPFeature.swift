@@ -1,12 +1,10 @@
-public import Machine
+import Machine
 import Monitoring
-public import Options
 public import ShardRuntime
 
 /// HTTP/1.1 with the routes of tables. It must come before the features that add routes.
 public struct HTTPFeature: ShardModule {
-    /// It has no options of its own.
-    public init(_ configuration: Configuration, shardCount: Int, log: Logger) {}
+    package init() {}
 
     /// Makes this the shard's `RequestServer`.
     public func attach(to shard: inout Shard) {

@@ -1,5 +1,4 @@
-public import Machine
-public import Options
+import Machine
 public import ShardRuntime
 
 /// Live updates: streams of events, presence, and messages that are not stored.
@@ -9,7 +8,7 @@ public struct LiveFeature: ShardModule {
     private let origin = UInt64.random(in: .min ... .max)
 
     /// Makes what the shards share.
-    public init(_ configuration: Configuration, shardCount: Int, log: Logger) {
+    package init(shardCount: Int) {
         shared = SharedLiveState(shardCount: shardCount)
     }
 

@@ -1,6 +1,5 @@
 public import Buffers
 public import Machine
-public import Options
 import RedisCommands
 import Safety
 public import ShardRuntime
@@ -11,7 +10,7 @@ public struct RedisFeature: ShardModule, @unchecked Sendable {
     private let shared = Immortal(SharedRedisState())
     private let log: Logger
 
-    public init(_ configuration: Configuration, shardCount: Int, log: Logger) {
+    public init(log: Logger) {
         self.log = log
         if let refusal = ScriptMachine.timerRefusal {
             log.warn("only the admin may run scripts", ("why", "\(refusal)"))

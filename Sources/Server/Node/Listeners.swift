@@ -1,6 +1,7 @@
 import Glibc
 import Machine
 import Options
+import ShardRuntime
 
 /// The sockets on which a node listens. They stay open until the accepting shard closes them.
 struct Listeners {
@@ -9,15 +10,21 @@ struct Listeners {
     let main: Socket
     let resp: Socket?
     let operations: Socket?
-    let ftp: Socket?
+    let ofFeatures: [(name: String, socket: Socket)]
     /// systemd has kept a socket of the last run, so clients may be waiting for this one.
     let areInherited: Bool
 
-    init(_ configuration: Configuration) throws {
-        let wanted = try [
-            configuration.listen, configuration.respListen, configuration.operationsListen,
-            configuration.ftpListen,
-        ].map { try $0.map { try SocketAddress.resolve(host: $0.host, port: $0.port) } }
+    init(_ configuration: Configuration, ports: [Node.Port]) throws {
+        guard ports.count <= ListenerKind.featuresMax else {
+            let names = ports.map(\.name).joined(separator: ", ")
+            throw SystemError(
+                "listen for \(names)", EMFILE,
+                hint: "features can have \(ListenerKind.featuresMax) ports: leave one out")
+        }
+        let own = [configuration.listen, configuration.respListen, configuration.operationsListen]
+        let wanted = try (own + ports.map { $0.address }).map {
+            try $0.map { try SocketAddress.resolve(host: $0.host, port: $0.port) }
+        }
         var stored = Self.inheritedSockets(at: wanted.compactMap { $0?.text })
         areInherited = !stored.isEmpty
         func listen(on address: SocketAddress) throws -> Socket {
@@ -31,10 +38,12 @@ struct Listeners {
         main = try listen(on: wanted[0]!)
         resp = try wanted[1].map(listen)
         operations = try wanted[2].map(listen)
-        ftp = try wanted[3].map(listen)
+        ofFeatures = try zip(ports, wanted[own.count...]).map { port, address in
+            (port.name, try listen(on: address!))
+        }
     }
 
-    private var all: [Socket?] { [main, resp, operations, ftp] }
+    private var all: [Socket?] { [main, resp, operations] + ofFeatures.map { $0.socket } }
     var fds: [Int32?] { all.map { $0?.fd } }
     var areLoopback: Bool { all.allSatisfy { $0?.address.isLoopback != false } }
 

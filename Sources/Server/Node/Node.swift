@@ -17,6 +17,11 @@ import Synchronization
 /// A whole node: finds out what the machine supports, starts a shard for each core, and shuts them
 /// down in order.
 public struct Node {
+    /// An address on which a feature listens, and the name of its protocol for the log.
+    public typealias Port = (name: String, address: Address)
+    /// Makes what plugs into the shards, before any of them runs. An error fails the start.
+    public typealias Modules = (Configuration, _ shardCount: Int) throws -> [any ShardModule]
+
     private let setup: Setup
     /// What the shards are given.
     private let shardStart: ShardStart
@@ -29,7 +34,7 @@ public struct Node {
 
     /// Serves until a signal ends it. The result is the process's exit status.
     public static func run(
-        _ configuration: Configuration, features: [any ShardModule.Type], log: Logger
+        _ configuration: Configuration, ports: [Port], modules: Modules, log: Logger
     ) throws -> Int32 {
         CrashReport.install(program: "needletail", version: OptionsText.versionNumber)
         Clock.advanceForTest(ms: UInt64(configuration.testClockMs))
@@ -37,7 +42,8 @@ public struct Node {
         Memory.releaseLargeBlocksOnFree()
         let signals = Signals.block()
         do {
-            return try startAndServe(configuration, features: features, signals: signals, log: log)
+            return try startAndServe(
+                configuration, ports: ports, modules: modules, signals: signals, log: log)
         } catch {
             // systemd may retry for hours. Meanwhile clients must be refused, and not hang.
             for fd in Systemd.storedListeners { Systemd.shutDown(listener: fd) }
@@ -46,7 +52,7 @@ public struct Node {
     }
 
     private static func startAndServe(
-        _ configuration: Configuration, features: [any ShardModule.Type], signals: Signals,
+        _ configuration: Configuration, ports: [Port], modules: Modules, signals: Signals,
         log: Logger
     ) throws -> Int32 {
         let shardCount = try ShardMemory.shardCount(configuration)
@@ -54,9 +60,10 @@ public struct Node {
         let postgres = try configuration.databaseURL.map { try DatabaseThread.connect($0) }
         let directory = try DataDirectory.open(configuration.dir, nodeID: configuration.nodeID)
         let setup = try Setup(
-            configuration, directory: directory, shardCount: shardCount, descriptors: descriptors,
+            configuration, ports: ports, directory: directory, shardCount: shardCount,
+            descriptors: descriptors,
             log: log)
-        let node = try Node(setup, features: features, postgres: postgres)
+        let node = try Node(setup, modules: modules, postgres: postgres)
         try node.startShards()
         try node.loadStoredData(signals)
         try node.openToCluster()
@@ -67,16 +74,14 @@ public struct Node {
     }
 
     /// Makes what the shards share.
-    private init(_ setup: Setup, features: [any ShardModule.Type], postgres: Postgres?) throws {
+    private init(_ setup: Setup, modules: Modules, postgres: Postgres?) throws {
         let configuration = setup.configuration
         let keyspace = setup.keyspace
         let log = setup.log
         let shardCount = setup.shardCount
         let limits = setup.limits
         let settings = try setup.makeShardSettings()
-        let features = try features.map {
-            try $0.init(configuration, shardCount: shardCount, log: log)
-        }
+        let features = try modules(configuration, shardCount)
         let files = FileStore(
             directory: setup.info.directory, fileBytesMax: configuration.fileBytesMax,
             quotaBytes: configuration.fileQuotaBytes, syncs: configuration.fsync != .no, log: log)

@@ -25,15 +25,15 @@ extension Setup {
                 "no address for other nodes", ("addr", bound),
                 ("hint", "give --advertise HOST:PORT"))
         }
-        for case let other? in [listeners.operations, listeners.ftp] { warnOfNoTLS(other.address) }
+        if let operations = listeners.operations { warnOfNoTLS(operations.address) }
+        for listener in listeners.ofFeatures { warnOfNoTLS(listener.socket.address) }
     }
 
     func logListeners() {
         let home = Self.homePageURL(at: bound, scheme: configuration.requiresTLS ? "https" : "http")
         log.info("listening", ("addr", bound), ("open", home))
-        let others = [
-            ("RESP", listeners.resp), ("operations", listeners.operations), ("FTP", listeners.ftp),
-        ]
+        var others = [("RESP", listeners.resp), ("operations", listeners.operations)]
+        for listener in listeners.ofFeatures { others.append((listener.name, listener.socket)) }
         for case (let name, let socket?) in others {
             log.info("listening for \(name)", ("addr", socket.address.text))
         }

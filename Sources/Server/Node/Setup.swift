@@ -35,7 +35,8 @@ struct Setup {
     let info: NodeInfo
 
     init(
-        _ initial: Configuration, directory: borrowing DataDirectory, shardCount: Int,
+        _ initial: Configuration, ports: [Node.Port], directory: borrowing DataDirectory,
+        shardCount: Int,
         descriptors: Descriptors, log: Logger
     ) throws {
         self.shardCount = shardCount
@@ -49,7 +50,7 @@ struct Setup {
         }
         var configuration = initial
         try RestoredOptions.apply(disk, in: path, to: &configuration)
-        listeners = try Listeners(configuration)
+        listeners = try Listeners(configuration, ports: ports)
         // Before the wait for other nodes, so that a mistake fails the start at once.
         choice = try Self.chooseIOBackend(configuration)
         certificates = try Certificates.open(configuration, log: log)

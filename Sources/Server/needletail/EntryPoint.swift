@@ -1,4 +1,5 @@
-import Glibc
+import Program
+import ShippedFeatures
 
 /// Where the process begins, under the name that the package manager links as C's `main`.
 ///
@@ -12,9 +13,7 @@ import Glibc
 public func processMain(
     _ count: Int32, _ argv: UnsafeMutablePointer<UnsafeMutablePointer<CChar>?>?
 ) -> Int32 {
-    // Exit instead of returning, so that unfinished work (a shard that a drain cut short) ends with
-    // the process.
-    exit(Command.run(unsafe arguments(count, argv)))
+    Program.main(features: shippedFeatures, arguments: unsafe arguments(count, argv))
 }
 
 /// The arguments after the program's name.

@@ -1,9 +1,7 @@
 /// One metric that every shard has, with its name and help text. The Prometheus text and the
 /// documentation follow this list.
 struct MetricRow: Sendable {
-    enum Kind: String {
-        case counter, gauge
-    }
+    typealias Kind = DeclaredMetric.Kind
 
     /// Without `_total`, which is added to a counter's samples.
     let name: StaticString
@@ -60,27 +58,6 @@ struct MetricRow: Sendable {
                 "needletail_tls_failures", .counter,
                 "Connections closed by a TLS error, such as a bad version or certificate."
             ) { $0.tlsFailures },
-            MetricRow("needletail_websockets_open", .gauge, "WebSocket connections open now.") {
-                $0.webSocketsOpen
-            },
-            MetricRow(
-                "needletail_websockets_opened", .counter, "WebSocket connections served."
-            ) { $0.webSocketsOpened },
-            MetricRow("needletail_ftp_sessions_open", .gauge, "FTP sessions open now.") {
-                $0.ftpSessionsOpen
-            },
-            MetricRow(
-                "needletail_ftp_transfers_completed", .counter,
-                "FTP uploads, downloads and listings that ended with 226."
-            ) { $0.ftpTransfersCompleted },
-            MetricRow(
-                "needletail_ftp_transfers_failed", .counter,
-                "FTP transfers that started but did not end with 226."
-            ) { $0.ftpTransfersFailed },
-            MetricRow(
-                "needletail_ftp_strangers", .counter,
-                "Data connections refused because their address was not the FTP client's."
-            ) { $0.ftpAddressMismatches },
         ]
         + loginRows("accepted") { $0.loginsAccepted } + loginRows("refused") { $0.loginsRefused }
         + loginRows("throttled") { $0.loginsThrottled }

@@ -83,12 +83,7 @@ public struct MetricsText {
         addDurations(snapshot)
         addHooksAndFiles(snapshot)
         addLimits(snapshot)
-        if let lagMs = snapshot.outboxLagMs {
-            beginFamily(
-                "needletail_outbox_lag_seconds", type: "gauge",
-                help: "Age of the oldest pending call in the PostgreSQL outbox.", unit: "seconds")
-            text += "needletail_outbox_lag_seconds \(Decimals.text(lagMs, places: 3))\n"
-        }
+        for metric in snapshot.declared { add(metric, shardCount: snapshot.shards.count) }
         if let cluster = snapshot.cluster { add(cluster) }
         if isOpenMetrics { text += "# EOF\n" }
     }
@@ -345,6 +340,16 @@ public struct MetricsText {
                 text += " \(snapshot.sum(row.value))\n"
             }
         }
+    }
+
+    private mutating func add(_ metric: DeclaredMetric, shardCount: Int) {
+        let samples = metric.samples(shardCount: shardCount)
+        guard !samples.isEmpty else { return }
+        beginFamily(
+            isOpenMetrics ? metric.name : metric.sampleName, type: metric.kind.rawValue,
+            help: isOpenMetrics ? escaped(metric.help) : metric.help,
+            unit: ["bytes", "seconds"].first { metric.name.hasSuffix("_" + $0) })
+        for sample in samples { text += sample + "\n" }
     }
 
     // MARK: The format

@@ -45,8 +45,7 @@ public struct NodeSnapshot {
     public var certificateEndsS: Int64?
     public var hooks = HookMetrics()
     public var files = FileStore.Metrics()
-    /// nil: the node has no `OUTBOX_URL`.
-    public var outboxLagMs: UInt64?
+    public var declared: [DeclaredMetric] = []
     /// nil: the node is not in a cluster.
     public var cluster: ClusterView?
     public var problems: [Problems.Entry] = []

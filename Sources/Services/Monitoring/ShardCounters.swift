@@ -32,15 +32,6 @@ public struct ShardCounters: BitwiseCopyable, Sendable {
     /// Refused at `--max-connections` or while draining, with or without a reply.
     public var connectionsRefused: UInt64 = 0
 
-    public var webSocketsOpen: UInt64 = 0
-    public var webSocketsOpened: UInt64 = 0
-
-    public var ftpSessionsOpen: UInt64 = 0
-    public var ftpTransfersCompleted: UInt64 = 0
-    public var ftpTransfersFailed: UInt64 = 0
-    /// Data connections from or to another address than the client's.
-    public var ftpAddressMismatches: UInt64 = 0
-
     public var loginsAccepted: UInt64 = 0
     public var loginsRefused: UInt64 = 0
     public var loginsThrottled: UInt64 = 0

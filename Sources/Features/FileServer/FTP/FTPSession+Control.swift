@@ -28,7 +28,7 @@ extension FTPSession {
             loginDueMs: shard.turn.nowMs + loginTimeouts * shard.settings.headerTimeoutMs,
             settings: settings)
         shard.installHandler(session, on: connection)
-        shard.counters.ftpSessionsOpen &+= 1
+        FTPMetrics.sessionsOpen.add(1, onShard: shard.shardIndex)
         guard !connection.isOverLimit else {
             return session.end(
                 because: FTPReply(421, "Too many connections: try again later"), on: &shard)
@@ -152,7 +152,7 @@ extension FTPSession {
 
     func didClose(_ connection: Connection, on shard: inout Shard) {
         if connection.number == control {
-            shard.counters.ftpSessionsOpen &-= 1
+            FTPMetrics.sessionsOpen.add(-1, onShard: shard.shardIndex)
             abortSession(on: &shard)
         } else if connection.number == passive {
             releasePassivePort(on: &shard)

@@ -31,7 +31,7 @@ extension FTPSession {
             return reply(501, "Not an address and a port", on: &shard)
         }
         guard address == peer, port >= Self.activePortMin else {
-            shard.counters.ftpAddressMismatches &+= 1
+            FTPMetrics.addressMismatches.add(1, onShard: shard.shardIndex)
             return reply(
                 504, "Active mode connects only to your own address, on port 1024 or higher",
                 on: &shard)
@@ -95,7 +95,7 @@ extension FTPSession {
                 break
             }
             guard PeerAddress.read(ofSocket: fd) == peer else {
-                shard.counters.ftpAddressMismatches &+= 1
+                FTPMetrics.addressMismatches.add(1, onShard: shard.shardIndex)
                 Glibc.close(fd)
                 continue
             }

@@ -266,9 +266,9 @@ extension FTPSession {
 
     private func reportTransferEnd(_ outcome: FTPReply, on shard: inout Shard) {
         if outcome == .complete {
-            shard.counters.ftpTransfersCompleted &+= 1
+            FTPMetrics.transfersCompleted.add(1, onShard: shard.shardIndex)
         } else {
-            shard.counters.ftpTransfersFailed &+= 1
+            FTPMetrics.transfersFailed.add(1, onShard: shard.shardIndex)
         }
         reply(outcome, on: &shard)
     }

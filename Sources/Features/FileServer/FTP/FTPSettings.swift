@@ -1,8 +1,11 @@
+@_spi(Runtime) import FeatureKit
 import Glibc
 import Identity
 import Machine
+import Monitoring
 import Options
 import Pools
+import ShardRuntime
 
 /// What `--ftp-passive` and `--ftp-address` say.
 struct FTPSettings {
@@ -15,10 +18,41 @@ struct FTPSettings {
     /// The open passive ports of each user, on all shards. Without a range, a part of the kernel's.
     private(set) var ports = Guarded(Pool(.ftpPorts, capacity: 16384))
 
-    init(_ configuration: Configuration) throws(SystemError) {
-        passivePorts = configuration.ftpPassivePorts
+    /// Declares FTP's options, its port and its metrics.
+    static func declare(in server: inout Declarations) {
+        let passivePorts = server.option(
+            "ftp-passive", otherwise: "any free port",
+            help: "The port range for passive FTP data connections. Open it in the firewall.",
+            parser: OptionParser.ports)
+        let host: Setting<String?> = server.option(
+            "ftp-address", otherwise: "the address that the client connected to",
+            help: "The address in PASV replies; needed behind NAT. A host name is resolved once, "
+                + "at startup."
+        ) { store in
+            OptionParser.text(
+                "HOST", expects: "a host name or IPv4 address",
+                where: { Address($0 + ":1") != nil },
+                store)
+        }
+        let settings = server.setUp { _, _ in
+            try FTPSettings(passivePorts: passivePorts.value, host: host.value)
+        }
+        server.acceptConnections(
+            for: "FTP", option: "ftp",
+            help: "The address for FTP. With a TLS certificate it also supports explicit FTPS."
+        ) { FTPSession.start($0, settings: settings.value, on: &$1) }
+        server.onEachShard { shard in
+            shard.extensions.registerEvictablePool(settings.value.ports, named: .ftpPorts)
+        }
+        server.publish(
+            FTPMetrics.sessionsOpen, FTPMetrics.transfersCompleted, FTPMetrics.transfersFailed,
+            FTPMetrics.addressMismatches)
+    }
+
+    private init(passivePorts: ClosedRange<UInt16>?, host: String?) throws(SystemError) {
+        self.passivePorts = passivePorts
         if let count = passivePorts?.count { ports = Guarded(Pool(.ftpPorts, capacity: count)) }
-        guard let host = configuration.ftpHost else { return }
+        guard let host else { return }
         address = IPAddress(try SocketAddress.resolve(host: host, port: 0))
         guard address?.isV4 == true else {
             throw SystemError(
@@ -34,6 +68,20 @@ struct FTPSettings {
             ports.lowerBound + UInt16((random % ports.count + $0) % ports.count)
         }
     }
+}
+
+enum FTPMetrics {
+    static let sessionsOpen = DeclaredMetric(
+        "needletail_ftp_sessions_open", .gauge, of: .shards, help: "FTP sessions open now.")
+    static let transfersCompleted = DeclaredMetric(
+        "needletail_ftp_transfers_completed", .counter, of: .shards,
+        help: "FTP uploads, downloads and listings that ended with 226.")
+    static let transfersFailed = DeclaredMetric(
+        "needletail_ftp_transfers_failed", .counter, of: .shards,
+        help: "FTP transfers that started but did not end with 226.")
+    static let addressMismatches = DeclaredMetric(
+        "needletail_ftp_strangers", .counter, of: .shards,
+        help: "Data connections refused because their address was not the FTP client's.")
 }
 
 extension IPAddress {

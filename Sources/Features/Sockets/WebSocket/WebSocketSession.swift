@@ -344,7 +344,7 @@ final class WebSocketSession: StreamHandler {
     func didClose(_ connection: Connection, on shard: inout Shard) {
         isClosed = true
         pusher = nil
-        shard.counters.webSocketsOpen &-= 1
+        SocketMetrics.open.add(-1, onShard: shard.shardIndex)
         releaseMessageBuffer(on: &shard)
     }
 }

@@ -95,8 +95,8 @@ enum WebSocketUpgrade {
         let session = WebSocketSession(
             connection, for: purpose, as: credential, at: address, on: shard)
         shard.installHandler(session, on: connection)
-        shard.counters.webSocketsOpened &+= 1
-        shard.counters.webSocketsOpen &+= 1
+        SocketMetrics.opened.add(1, onShard: shard.shardIndex)
+        SocketMetrics.open.add(1, onShard: shard.shardIndex)
         if shard.seemsNotReady {
             Interruptions.disconnectParentConnection(of: connection, on: &shard)
         }

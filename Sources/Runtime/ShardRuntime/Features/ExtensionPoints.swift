@@ -18,19 +18,11 @@ public struct ExtensionPoints {
         case mapChanged
     }
 
-    private(set) var listeners: [ListenerKind: (Connection, inout Shard) -> Void] = [:]
+    /// What takes the new connections of each feature's listener, in the order of the sockets.
+    package var listeners: [(Connection, inout Shard) -> Void] = []
     private(set) var flows: [FlowKind: FlowHandler] = [:]
     private(set) var pools: [PoolName: Guarded<Pool>] = [:]
     fileprivate var observers: [(event: Event, notify: (inout Shard) -> Void)] = []
-
-    /// Takes the new connections of a listener. `begin` installs a `ConnectionHandler` on each.
-    public mutating func acceptConnections(
-        from listener: ListenerKind, with begin: @escaping (Connection, inout Shard) -> Void
-    ) {
-        invariant(listener.belongsToFeature, "the node serves the listener \(listener) itself")
-        invariant(listeners[listener] == nil, "two features accept connections from \(listener)")
-        listeners[listener] = begin
-    }
 
     /// Serves the flows of this kind that other nodes open. Without a handler they are refused.
     public mutating func acceptFlows(of kind: FlowKind, with handler: @escaping FlowHandler) {

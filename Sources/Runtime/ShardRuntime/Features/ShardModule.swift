@@ -1,7 +1,5 @@
 public import Buffers
-public import Machine
 public import Monitoring
-public import Options
 public import Storage
 
 /// A part of the server that lives in a module above this one. A node has one instance of it.
@@ -9,9 +7,6 @@ public import Storage
 /// State that one shard keeps for the feature belongs to the handlers that `attach` registers. Where a
 /// request can't pay for a reference count, it has a `StateKey` instead.
 public protocol ShardModule: Sendable {
-    /// Reads the feature's options, before any shard runs. An error fails the start.
-    init(_ configuration: Configuration, shardCount: Int, log: Logger) throws
-
     /// Registers the feature's handlers. Each shard calls this once, on its own thread.
     func attach(to shard: inout Shard)
 

@@ -1,6 +1,8 @@
-/// The listening sockets that a node may have, in the order of `Listeners.fds`.
-public enum ListenerKind: UInt32 {
-    case main, resp, operations, ftp
+/// The node's own listening sockets, in the order of `Listeners.fds`. Those of features follow.
+package enum ListenerKind: UInt32 {
+    case main, resp, operations
 
-    var belongsToFeature: Bool { rawValue > Self.operations.rawValue }
+    static let firstOfFeatures = 3
+    /// The drivers have room for eight listeners, and so has the systemd unit's store.
+    package static let featuresMax = 5
 }

@@ -41,8 +41,8 @@ extension Shard {
         if logsRefusals { connection.flags.insert(.logsRefusals) }
         transport.driver.adoptSocket(connection.number, fd: fd)
         transport.driver.startReceiving(connection.number)
-        guard let kind = ListenerKind(rawValue: listener), kind.belongsToFeature else { return }
-        guard let begin = extensions.listeners[kind] else { return close(connection) }
+        guard listener >= ListenerKind.firstOfFeatures else { return }
+        let begin = extensions.listeners[Int(listener) - ListenerKind.firstOfFeatures]
         begin(connection, &self)
     }
 

@@ -90,7 +90,7 @@ package import Wire
     /// When the next check for stalled connections is due.
     var stalledCheckMs: UInt64 = 0
 
-    static let listenersMax = 4
+    static let listenersMax = ListenerKind.firstOfFeatures + ListenerKind.featuresMax
     /// HTTP/2 streams get their slots in runs of this length. So the sockets lie close together,
     /// and the driver's table of them touches few pages.
     private static let streamRunSlots = 4096

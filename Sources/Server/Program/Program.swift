@@ -1,19 +1,32 @@
+public import FeatureKit
 import Glibc
+import HTTPServer
+import Live
 import Machine
 import Node
 import NodeAccess
 import Options
+import ShardRuntime
 import Subcommands
 
-/// Reads the command line, and runs a node or a subcommand.
-enum Command {
+/// A whole server: it reads the command line, and runs a node or a subcommand.
+public enum Program {
+    /// Runs a server with these features, and ends the process.
+    public static func main(
+        features: [any Feature.Type], arguments: [String] = Array(CommandLine.arguments.dropFirst())
+    ) -> Never {
+        // Unfinished work, such as a shard that a drain cut short, ends with the process.
+        exit(run(arguments, features: features))
+    }
+
     /// The process's exit status.
-    static func run(_ arguments: [String]) -> Int32 {
+    private static func run(_ arguments: [String], features: [any Feature.Type]) -> Int32 {
         do {
+            let declarations = try Declarations(of: features)
             let service = ServiceSettings.find(
                 for: arguments, environment: SystemInfo.environment)
             if let notice = service.notice { printError(notice) }
-            let invocation = try Invocation.parse(arguments) {
+            let invocation = try Invocation.parse(arguments, declared: declarations.options) {
                 SystemInfo.environment($0) ?? service[$0]
             }
             if case .backup(let request) = invocation, case .node(let url) = request.source,
@@ -21,7 +34,7 @@ enum Command {
             {
                 try service.verifyPortOwner(host: url.address.host, port: url.address.port)
             }
-            return try run(invocation, service: service)
+            return try run(invocation, declarations, service: service)
         } catch let error as OptionsError {
             let line = "\(error)\n"
             _ = unsafe write(2, line, line.utf8.count)
@@ -32,7 +45,9 @@ enum Command {
         }
     }
 
-    private static func run(_ invocation: Invocation, service: ServiceSettings) throws -> Int32 {
+    private static func run(
+        _ invocation: Invocation, _ declarations: Declarations, service: ServiceSettings
+    ) throws -> Int32 {
         switch invocation {
         case .print(OptionsText.version):
             print(OptionsText.version + Libraries.text)
@@ -40,8 +55,7 @@ enum Command {
         case .print(let text):
             print(text, terminator: "")
             return 0
-        case .serve(let configuration):
-            return try Node.run(configuration, features: features, log: Logger(configuration))
+        case .serve(let configuration): return try serve(configuration, declarations)
         case .importDump(let file, let configuration):
             return try DumpCommand.importDump(
                 from: file, configuration: configuration, log: Logger(configuration))
@@ -61,6 +75,19 @@ enum Command {
         case .migrate(let accounts, let outbox):
             return try MigrateCommand.run(accounts: accounts, outbox: outbox)
         }
+    }
+
+    private static func serve(_ configuration: Configuration, _ declarations: Declarations) throws
+        -> Int32
+    {
+        let log = Logger(configuration)
+        let modules: Node.Modules = { configuration, shardCount in
+            // These two come first, because the features register with them.
+            let servers: [any ShardModule] = [LiveFeature(shardCount: shardCount), HTTPFeature()]
+            return try servers + declarations.makeModules(configuration, log: log)
+        }
+        return try Node.run(
+            configuration, ports: declarations.openPorts, modules: modules, log: log)
     }
 
     /// Signs as `backup` does. No token goes to a URL that somebody typed, or to a stranger's port.
