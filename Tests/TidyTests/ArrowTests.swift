@@ -10,7 +10,7 @@ private let arrows: [String: Set<String>] = [
     "Safety": ["Glibc", "Synchronization"],
     "Pools": ["Synchronization"],
     "Wire": ["CBytes", "Glibc"],
-    "Keyspace": ["CBytes", "Glibc"],
+    "Keyspace": ["CBytes", "Glibc", "Synchronization"],
     "Journal": ["Keyspace", "CBytes", "CZstd", "Glibc"],
     "Identity": ["Wire", "COpenSSL", "Glibc"],
     "TLS": ["COpenSSL", "CMeter", "Glibc"],

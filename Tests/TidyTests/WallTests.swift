@@ -32,16 +32,6 @@ import Testing
         #expect(!Self.namesConnection("let journal: ShardJournal  // Shard"))
     }
 
-    /// A write that bypasses `Store.execute` would reach neither the journal nor the subscribers.
-    @Test func `only the store runs a command on its keyspace`() {
-        let running = Tree.files(below: "Sources", endingIn: [".swift"]).filter {
-            Tree.has(Tree.text($0), "keyspace.execute(")
-        }
-        // An import builds streams in a keyspace of its own, before there is a store.
-        let importing = "Sources/Services/Storage/Dump/StreamImport.swift"
-        #expect(running == [importing, "Sources/Services/Storage/Store+Changes.swift"])
-    }
-
     @Test func `only the runtime extends the shard`() {
         let files = Tree.files(below: "Sources", endingIn: [".swift"]).filter {
             !$0.hasPrefix("Sources/Runtime/")

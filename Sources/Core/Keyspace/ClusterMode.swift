@@ -112,7 +112,7 @@ extension Keyspace {
     }
 
     /// The stamp of the table's latest clearing that still has records to remove.
-    public mutating func pendingClearingStamp(of table: TableNumber) -> Stamp? {
+    public func pendingClearingStamp(of table: TableNumber) -> Stamp? {
         isClearing ? clearings.last { $0.table == table }?.upTo : nil
     }
 

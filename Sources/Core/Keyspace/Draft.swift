@@ -4,7 +4,7 @@ extension Keyspace {
     /// Bounds the memory that one transaction can take in a draft.
     private static let draftAddressBytes = 256 << 20
 
-    public mutating func makeDraft() throws(ReservationRefused) -> Keyspace {
+    public func makeDraft() throws(ReservationRefused) -> Keyspace {
         var small = Settings(seed: settings.seed)
         small.quota = settings.quota
         small.addressBytes = Keyspace.draftAddressBytes
@@ -12,7 +12,7 @@ extension Keyspace {
     }
 
     /// The key's record or tombstone, even if it has expired.
-    public mutating func recordOrTombstone(for key: Key) -> Record? {
+    public func recordOrTombstone(for key: Key) -> Record? {
         let ref = unsafe index.find(key.hash, table: key.table, key: key.bytes)
         guard ref != 0 else { return nil }
         let record = unsafe records[ref]

@@ -1,4 +1,5 @@
 import Safety
+import Synchronization
 
 /// What happens to a write when the memory limit is reached.
 public enum Eviction: UInt8, Sendable {
@@ -32,7 +33,8 @@ public struct ReservationRefused: Error, CustomStringConvertible {
 /// tombstones) is done in bounded steps: a few with every write, the rest in `runUpkeep`, which the
 /// shard's loop calls once a turn.
 ///
-/// GET and overwriting PUT allocate nothing.
+/// GET and overwriting PUT allocate nothing. Only `mutating` members change records: `Store` relies
+/// on that when it lends its keyspace for reading.
 ///
 /// It is safe because it owns its memory, and each call that takes borrowed bytes, a cursor or a
 /// `Ref` needs an `unsafe` mark, as does each use of a `Record`.
@@ -175,6 +177,9 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     public internal(set) var nextTaskMs = Int64.max
     let logBookkeeping: UnsafeMutablePointer<LogBookkeeping>
     private let region: Region
+    /// An atomic cannot move, so a read gets the keyspace by address and need not be `mutating`.
+    /// See docs/internals/compiler-workarounds.md.
+    private let pinned = Atomic(false)
 
     /// Creates an empty keyspace. Throws if the kernel refuses the address space.
     public static func make(_ settings: Settings) throws(ReservationRefused) -> Keyspace {
@@ -252,10 +257,7 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     // MARK: Reading
 
     /// Returns the key's record, if it exists and has not expired.
-    ///
-    /// Here and below, read-only methods on the request path are `mutating`, because a non-mutating
-    /// call copies the whole keyspace (docs/internals/compiler-workarounds.md).
-    public mutating func get(_ key: Key, at now: Int64) -> Record? {
+    public func get(_ key: Key, at now: Int64) -> Record? {
         let ref = unsafe index.find(key.hash, table: key.table, key: key.bytes)
         guard ref != 0 else { return nil }
         let record = unsafe records[ref]
@@ -265,12 +267,12 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     }
 
     /// Like `get(_:at:)`, for a key whose hash is not known yet.
-    public mutating func get(_ key: RawSpan, in table: TableNumber, at now: Int64) -> Record? {
+    public func get(_ key: RawSpan, in table: TableNumber, at now: Int64) -> Record? {
         unsafe get(Key(table, key.unsafeBuffer, hasher: hasher), at: now)
     }
 
     /// The record whose key has this hash.
-    public mutating func record(withHash hash: UInt64, at now: Int64) -> Record? {
+    public func record(withHash hash: UInt64, at now: Int64) -> Record? {
         let ref = unsafe index.find(hash: hash) { unsafe !$0.isTombstone }
         return unsafe ref != 0 && isVisible(records[ref], at: now) ? records[ref] : nil
     }
@@ -283,7 +285,7 @@ public struct ReservationRefused: Error, CustomStringConvertible {
         public var exists: Bool
     }
 
-    public mutating func keyState(of key: Key, at now: Int64) -> KeyState? {
+    public func keyState(of key: Key, at now: Int64) -> KeyState? {
         let ref = unsafe index.find(key.hash, table: key.table, key: key.bytes)
         guard ref != 0 else { return nil }
         let record = unsafe records[ref]
@@ -295,7 +297,7 @@ public struct ReservationRefused: Error, CustomStringConvertible {
 
     /// Like `get(_:at:)`, with the result of `prefetchRecord` as `prefetched`. The keyspace must
     /// not have changed since that `prefetchRecord`.
-    public mutating func get(_ key: Key, prefetched: PrefetchedRecord, at now: Int64) -> Record? {
+    public func get(_ key: Key, prefetched: PrefetchedRecord, at now: Int64) -> Record? {
         let ref = prefetched.ref
         guard ref != 0, unsafe records[ref].matches(table: key.table, key: key.bytes) else {
             return unsafe get(key, at: now)
@@ -310,16 +312,16 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     ///
     /// For a pipeline, call this for all hashes, then `prefetchRecord` for all hashes, then run the
     /// commands. The cache misses of many records then overlap.
-    public mutating func prefetchBucket(_ hash: UInt64) { index.prefetchBucket(hash) }
+    public func prefetchBucket(_ hash: UInt64) { index.prefetchBucket(hash) }
 
     /// Prefetches the record that most likely has this hash.
     @discardableResult
-    public mutating func prefetchRecord(_ hash: UInt64) -> PrefetchedRecord {
+    public func prefetchRecord(_ hash: UInt64) -> PrefetchedRecord {
         PrefetchedRecord(ref: index.prefetchRecord(hash))
     }
 
     /// The number of live records in a table. Expired records count until they are removed.
-    public mutating func recordCount(of table: TableNumber) -> Int {
+    public func recordCount(of table: TableNumber) -> Int {
         Int(table) < tablesCapacity ? unsafe tables[Int(table)].count : 0
     }
 
@@ -343,9 +345,8 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     /// kept for reuse.
     public var memoryBytes: Int { arena.residentBytes + otherBytes }
 
-    /// `memoryBytes`, and the part of it that may be on the heap. It is mutating, so that the compiler
-    /// does not copy the keyspace for it.
-    public mutating func measureMemory() -> (bytes: Int, heapBytes: Int) {
+    /// `memoryBytes`, and the part of it that may be on the heap.
+    public func measureMemory() -> (bytes: Int, heapBytes: Int) {
         let other = otherBytes
         return (arena.residentBytes + other, other - pages.residentBytes)
     }
@@ -357,7 +358,7 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     public var evicts: Bool { settings.eviction == .lru }
 
     /// Whether eviction is on, and still finds records that it may take.
-    public var canEvict: Bool { mutating get { settings.eviction == .lru && !isEvictionStuck } }
+    public var canEvict: Bool { settings.eviction == .lru && !isEvictionStuck }
 
     /// The number of remembered deletions, including those of keys that were recreated since.
     public var tombstoneEntries: Int { tombstones.count }

@@ -73,7 +73,7 @@ extension Keyspace {
     }
 
     /// A random record of a table, chosen about uniformly. It may have expired.
-    public mutating func randomRecord(from table: TableNumber, random: UInt64) -> Record? {
+    public func randomRecord(from table: TableNumber, random: UInt64) -> Record? {
         guard Int(table) < tablesCapacity else { return nil }
         let ref = unsafe tables[Int(table)].listing.randomRecord(random, pages: pages)
         return unsafe ref == 0 ? nil : records[ref]
@@ -118,7 +118,7 @@ extension Keyspace {
 
 extension Keyspace {
     /// The version of a deleted key, as long as its tombstone is kept.
-    public mutating func tombstoneVersion(of key: Key) -> UInt64? {
+    public func tombstoneVersion(of key: Key) -> UInt64? {
         let ref = unsafe index.find(key.hash, table: key.table, key: key.bytes)
         guard ref != 0, unsafe records[ref].isTombstone else { return nil }
         return unsafe records[ref].version

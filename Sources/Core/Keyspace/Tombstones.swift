@@ -88,5 +88,5 @@ extension Keyspace {
         tombstones.entriesMax = max(tombstones.entriesMax, Keyspace.clusterTombstonesMax)
     }
 
-    public mutating func hasAllTombstones(sinceMs: Int64) -> Bool { tombstones.droppedMs < sinceMs }
+    public func hasAllTombstones(sinceMs: Int64) -> Bool { tombstones.droppedMs < sinceMs }
 }

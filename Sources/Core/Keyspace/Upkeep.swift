@@ -81,19 +81,15 @@ extension Keyspace {
     }
 
     /// When `runUpkeep` should be called next if nothing else happens; nil for never.
-    ///
-    /// A mutating getter, so that the keyspace is handed over by its address and not copied for it.
-    public var nextUpkeepMs: Int64? { mutating get { wheel.nextDueMs } }
+    public var nextUpkeepMs: Int64? { wheel.nextDueMs }
 
     // MARK: Memory
 
     /// The limit on the arena's resident memory.
     private var arenaLimit: Int {
-        mutating get {
-            guard settings.memoryBytesMax > 0 else { return Int.max }
-            return settings.memoryBytesMax - otherBytes
-                - Keyspace.pagesPerInsertion * Pages.pageBytes
-        }
+        guard settings.memoryBytesMax > 0 else { return Int.max }
+        return settings.memoryBytesMax - otherBytes
+            - Keyspace.pagesPerInsertion * Pages.pageBytes
     }
 
     /// The cleaner may take the last segment; without one it could never free another. For the same
@@ -109,48 +105,44 @@ extension Keyspace {
     }
 
     var writeLimit: Int {
-        mutating get {
-            // See `evictToFit`.
-            let limit = ignoresMemoryLimit ? Int.max : arenaLimit
-            return limit == Int.max ? Int.max : limit - settings.segmentBytes
-        }
+        // See `evictToFit`.
+        let limit = ignoresMemoryLimit ? Int.max : arenaLimit
+        return limit == Int.max ? Int.max : limit - settings.segmentBytes
     }
 
     /// The live bytes that fit under the limit, allowing for the garbage that the cleaner
     /// tolerates.
     var liveBytesMax: Int {
-        mutating get {
-            guard settings.memoryBytesMax > 0 else { return Int.max }
-            return (arenaLimit - 5 * settings.segmentBytes) / 8 * 7 - outsideBytes
-        }
+        guard settings.memoryBytesMax > 0 else { return Int.max }
+        return (arenaLimit - 5 * settings.segmentBytes) / 8 * 7 - outsideBytes
     }
 
     /// The bytes that the node's own records may use beyond `liveBytesMax`, so that a full node can
     /// still close a table and add a user. This is less than the allowance for garbage.
     /// Users can fill only half of it, so the admin can always ban them.
-    private var internalReserveBytes: Int { settings.memoryBytesMax / (sparesReserve ? 64 : 32) }
+    private func reserveBytes(sparing: Bool) -> Int {
+        settings.memoryBytesMax / (sparing ? 64 : 32)
+    }
+
+    private var internalReserveBytes: Int { reserveBytes(sparing: sparesReserve) }
 
     /// The bytes loaded at startup beyond the limit. Until they are freed, writes are refused or
     /// cause evictions.
-    public var excessBytes: Int {
-        mutating get { max(0, arena.live - liveBytesMax - internalReserveBytes) }
-    }
+    public var excessBytes: Int { max(0, arena.live - liveBytesMax - internalReserveBytes) }
 
     /// How many more live bytes fit without evicting anything.
-    public var freeBytes: Int { mutating get { max(0, liveBytesMax - arena.live) } }
+    public var freeBytes: Int { max(0, liveBytesMax - arena.live) }
 
     /// The part of `freeBytes` that a user must leave to backends and the admin.
-    public mutating func bytesWithheld(from caller: Caller) -> Int {
+    public func bytesWithheld(from caller: Caller) -> Int {
         let isUser = caller.isSignedIn && !caller.isPrivileged
         return isUser && !canEvict ? settings.memoryBytesMax / 32 : 0
     }
 
     /// Whether `bytes` more live bytes fit in one of the node's own tables. See `sparesReserve`.
-    public mutating func hasInternalCapacity(for bytes: Int, sparingReserve: Bool) -> Bool {
-        sparesReserve = sparingReserve
-        defer { sparesReserve = false }
-        return bytes <= 0 || settings.memoryBytesMax == 0 || canEvict
-            || arena.live + bytes <= liveBytesMax + internalReserveBytes
+    public func hasInternalCapacity(for bytes: Int, sparingReserve: Bool) -> Bool {
+        bytes <= 0 || settings.memoryBytesMax == 0 || canEvict
+            || arena.live + bytes <= liveBytesMax + reserveBytes(sparing: sparingReserve)
     }
 
     /// Whether `bytes` more live bytes fit in a table. Evicts records other than `ref`, if eviction

@@ -23,8 +23,8 @@ extension CallRun {
         guard Clock.monotonicMs() < deadlineMs else {
             return RunResult(delayReason: "The write did not begin in time")
         }
-        shard.store.keyspace.sparesReserve = true
-        defer { shard.store.keyspace.sparesReserve = false }
+        shard.store.sparesReserve = true
+        defer { shard.store.sparesReserve = false }
         if kind == .entries {
             var step = unsafe LogCalls(self, at: key, isNodeFull: isNodeFull)
             return step.apply(on: &shard)

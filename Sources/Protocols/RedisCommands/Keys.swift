@@ -269,8 +269,8 @@ extension Call {
 
     /// Stores the whole value of another key. False: the error has been written.
     func writeCopy(_ value: Value, to key: RawSpan, expiry: Expiry, event: KeyEvent) -> Bool {
-        store.keyspace.setCopyingLog(value.kind == .log)
-        defer { store.keyspace.setCopyingLog(false) }
+        store.setCopyingLog(value.kind == .log)
+        defer { store.setCopyingLog(false) }
         var value = unsafe value
         var head: [UInt8] = []
         defer { extendLifetime(head) }

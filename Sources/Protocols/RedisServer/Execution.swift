@@ -132,7 +132,7 @@ enum Execution {
         _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         into out: inout RESPWriter, on shard: inout Shard, _ body: (Call) -> Result
     ) -> Result {
-        shard.store.keyspace.writer = context.caller
+        shard.store.writer = context.caller
         return unsafe withUnsafeMutablePointer(to: &out) {
             body(
                 unsafe Call(

@@ -72,6 +72,9 @@ extension Store {
         scheduleLogSweep()
     }
 
+    /// Moves the next slice of the sweep to this time, which may be later than before.
+    package mutating func rescheduleLogSweep(atMs dueMs: Int64) { keyspace.sweepDueMs = dueMs }
+
     /// Makes sure that a sweep comes. Called when a log gets parts.
     public mutating func scheduleLogSweep(withinMs: Int64 = LogSweep.roundPauseMs) {
         keyspace.sweepDueMs = min(keyspace.sweepDueMs, wallMs + withinMs)

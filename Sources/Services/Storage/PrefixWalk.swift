@@ -52,9 +52,7 @@ extension Store {
         -> Bool
     {
         if position <= (needsSync ? commitPoint.synced : commitPoint.safe) { return true }
-        if needsSync || commitPoint.waitsForDisk {
-            unsafe journal?.unsafeValue.requestSync(upTo: position, from: 0)
-        }
+        if needsSync || commitPoint.waitsForDisk { requestSync(upTo: position) }
         return false
     }
 }

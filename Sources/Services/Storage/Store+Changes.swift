@@ -6,6 +6,21 @@ import Safety
 
 /// The path of a change: from the keyspace to the journal and the other outlets.
 extension Store {
+    /// See `Keyspace.writer`.
+    @inlinable public var writer: Caller {
+        get { keyspace.writer }
+        set { keyspace.writer = newValue }
+    }
+
+    /// See `Keyspace.sparesReserve`.
+    @inlinable public var sparesReserve: Bool {
+        get { keyspace.sparesReserve }
+        set { keyspace.sparesReserve = newValue }
+    }
+
+    /// See `Keyspace.setCopyingLog`.
+    package mutating func setCopyingLog(_ isCopying: Bool) { keyspace.setCopyingLog(isCopying) }
+
     /// The only way to run a command that may change the keyspace. Its changes are journaled before
     /// anything else can use the keyspace.
     ///
@@ -51,7 +66,7 @@ extension Store {
 
     /// Passes each change of the last keyspace call to all its consumers, in the order below. Must
     /// be called after every call that can change the keyspace, before the next one.
-    public mutating func dispatchChanges() {
+    @usableFromInline mutating func dispatchChanges() {
         if isDrafting { return }
         for index in 0..<keyspace.changeCount {
             let change = keyspace.change(at: index)

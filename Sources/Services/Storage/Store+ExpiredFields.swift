@@ -3,6 +3,11 @@ import Safety
 
 /// Removes the expired fields of hashes, a bounded number at a time.
 extension Store {
+    /// Schedules a hash for its earliest field, but not before a pause.
+    package mutating func scheduleFieldExpiry(_ keyHash: UInt64, afterMs pauseMs: Int64) {
+        keyspace.scheduleFieldExpiry(keyHash, notBeforeMs: wallMs + pauseMs, at: wallMs)
+    }
+
     /// Fields removed in one step: as many as a small hash can hold.
     static var expiredFieldsMax: Int { MemberBuffer.flatCountMax }
 

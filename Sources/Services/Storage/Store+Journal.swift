@@ -1,14 +1,39 @@
 public import Journal
 public import Keyspace
-public import Machine
+package import Machine
 import Options
-import Safety
+public import Safety
 import Synchronization
 
 /// The store's side of the journal: from loading to the last sync.
 extension Store {
+    /// False while the files of earlier runs are read, and after the last sync.
+    @inlinable public var hasJournal: Bool { journal != nil }
+
+    /// Why the journal refuses writes; nil if it takes them, or is not loaded yet.
+    @inlinable public var diskProblem: DiskProblem? { unsafe journal?.unsafeValue.diskProblem }
+
+    /// The last error of the journal's disk.
+    package var diskFailure: DiskFailure? { journal?.value.writer.failure }
+
+    /// The journal's metrics.
+    @inlinable public var journalCounts: (bytes: UInt64, syncs: UInt64, isSyncing: Bool) {
+        guard let journal else { return (0, 0, false) }
+        return (journal.value.writer.bytesWritten, journal.value.syncs, journal.value.isSyncing)
+    }
+
+    /// Asks for a sync of the journal up to a position, whatever `--fsync` says.
+    public mutating func requestSync(upTo position: CommitPosition) {
+        unsafe journal?.unsafeValue.requestSync(upTo: position, from: 0)
+    }
+
+    /// Whether the disk has confirmed the journal up to a position.
+    public func isSynced(upTo position: CommitPosition) -> Bool {
+        unsafe journal?.unsafeValue.isSynced(upTo: position, from: 0) == true
+    }
+
     /// Takes over the records and the journal that loading has made for this shard.
-    public mutating func takeOverLoadedData(
+    package mutating func takeOverLoadedData(
         _ loaded: consuming Keyspace, _ writer: consuming JournalWriter, waker: Waker, evicts: Bool
     ) {
         invariant(journal == nil, "a store was opened twice")
@@ -41,6 +66,16 @@ extension Store {
         return true
     }
 
+    /// Starts the sync and the other disk jobs that are due. True: `isSyncing` has changed.
+    @inlinable public mutating func startDiskJobs() -> Bool {
+        guard let journal else { return false }
+        unsafe journal.unsafeValue.startDiskJobs(
+            at: nowMs, isSyncWanted: commitPoint.heldCount > 0, stamp: keyspace.clock.last)
+        guard journal.value.isAwaited != isSyncing else { return false }
+        isSyncing.toggle()
+        return true
+    }
+
     /// Collects the work that the disk's workers have finished.
     public mutating func collectDiskJobs() {
         guard let journal, journal.value.hasFinishedWork else {
@@ -68,7 +103,7 @@ extension Store {
     }
 
     /// Writes and closes the journal. This is the last step before the shard's thread ends.
-    public mutating func finishJournal() {
+    package mutating func finishJournal() {
         guard let journal else { return }
         if let end = unsafe journal.unsafeValue.finish(at: nowMs) {
             durability.snapshotter?.shardDidCloseJournal(shard, at: end)

@@ -204,7 +204,7 @@ extension Store {
         var write = write
         write.tableRetention = retention(of: key.table)
         let offset = tables[key.table].slotOffset &- tables[LogParts.table].slotOffset
-        var reply = unsafe keyspace.planLogWrite(
+        var reply = unsafe ownKeyspace.planLogWrite(
             write, entries: entries, change: change, into: &logs.plan, at: wallMs
         ) {
             unsafe Slot.forKey(key.bytes.bytes, offset: offset)

@@ -6,6 +6,9 @@ import Synchronization
 /// Reports the memory limit to operators. One log line says that it is reached, another that there
 /// is free memory again. In between, `/ready` and the metrics show the state.
 extension Store {
+    /// Counts this much memory outside the keyspace against its limit.
+    @inlinable public mutating func setOutsideBytes(_ bytes: Int) { keyspace.outsideBytes = bytes }
+
     /// The merge of a committed record cannot be refused, so the memory limit is checked here.
     public mutating func mayGrow(by bytes: Int) -> Bool {
         let neededBytes = keyspace.canEvict ? 1 : bytes

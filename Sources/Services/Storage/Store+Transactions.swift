@@ -1,4 +1,4 @@
-public import Journal
+package import Journal
 public import Keyspace
 import Machine
 import Safety
@@ -86,7 +86,7 @@ extension Store {
         releaseJournalSpace(bytes)
     }
 
-    public mutating func appendTransactionEnd(_ end: TransactionEnd) -> CommitPosition {
+    package mutating func appendTransactionEnd(_ end: TransactionEnd) -> CommitPosition {
         let position = keyspace.reserveCommitPosition()
         guard let journal else { return position }
         let journaled = unsafe journal.unsafeValue.append(end)

@@ -27,10 +27,11 @@ public struct Store: ~Copyable {
     public var nowMs = Clock.monotonicMs()
     @usableFromInline var turnStartNs: UInt64 = 0
 
-    /// Open for reads. A command that may write goes through `execute`.
-    public var keyspace: Keyspace
+    /// The storage of `keyspace`, because inlinable code can't use a stored property's internal
+    /// setter. A call that changes another field meanwhile has to use this name.
+    @usableFromInline var ownKeyspace: Keyspace
     /// Whether `keyspace` is a draft of strong requests for the moment. Its changes go nowhere.
-    public var isDrafting = false
+    public internal(set) var isDrafting = false
     /// Whether the keyspace's metrics are up to date, and the journal position of their measurement.
     public var isMeasured = false
     var measuredPosition: CommitPosition = 0
@@ -70,12 +71,12 @@ public struct Store: ~Copyable {
     public let durability: Durability
     public var commitPoint = CommitPoint()
     /// This shard's journal; nil until the files of earlier runs are read.
-    public var journal: Immortal<ShardJournal>? = nil
+    @usableFromInline var journal: Immortal<ShardJournal>? = nil
     /// This shard's progress through the running snapshot and the running dump.
     var snapshot = SnapshotWalk()
     var dump = DumpWalk()
     /// The transaction of the records that are being journaled.
-    public var journalRange = JournalRange()
+    public package(set) var journalRange = JournalRange()
     /// `--fsync always`: a sync is in flight and its result has not been collected.
     public var isSyncing = false
     /// The journal has grown far beyond its bound while a snapshot runs. See `isThrottled`.
@@ -110,8 +111,8 @@ public struct Store: ~Copyable {
     /// nil: this node holds every record.
     public var mapView: MapView? = nil
 
-    /// `wakers` has an element for each shard.
-    public init(
+    /// `wakers` has an element for each shard. A feature can't make a store to replace its shard's.
+    package init(
         _ keyspace: consuming Keyspace, seed: UInt64, shard: Int, wakers: [Waker],
         shared: Immortal<SharedStoreState>, limits: StoreLimits,
         registry: TableRegistry, owners: OwnerNumbers, contentTypes: ContentTypes,
@@ -124,7 +125,7 @@ public struct Store: ~Copyable {
         sharedState = shared
         self.log = log
         self.limits = limits
-        self.keyspace = keyspace
+        ownKeyspace = keyspace
         tables = Tables(seed: seed, inherited: registry.inherited)
         ReservedTable.register(in: &tables)
         self.registry = registry
@@ -140,6 +141,14 @@ public struct Store: ~Copyable {
         var others = wakers
         others.remove(at: shard)
         replyMemoryPointer = Immortal(ReplyMemory(clientMemory, otherShards: others))
+    }
+
+    /// Other modules can only read it. They change it through `execute` and the other operations of
+    /// the store, which journal the change.
+    @inlinable
+    public internal(set) var keyspace: Keyspace {
+        @_transparent _read { yield ownKeyspace }
+        @_transparent _modify { yield &ownKeyspace }
     }
 
     @inlinable

@@ -6,17 +6,17 @@ import Safety
 /// the removal is not journaled, and the record keeps its stamp. Its version grows by one for each
 /// field, however many steps the removal takes.
 extension Keyspace {
-    public var hasExpiringFields: Bool { mutating get { nextFieldExpiryMs != .max } }
+    public var hasExpiringFields: Bool { nextFieldExpiryMs != .max }
 
     /// The hash record whose key hashes to `keyHash`, if it is visible and has an expiring field.
-    public mutating func hashWithExpiringFields(_ keyHash: UInt64, at now: Int64) -> Record? {
+    public func hashWithExpiringFields(_ keyHash: UInt64, at now: Int64) -> Record? {
         let ref = findExpiringHash(keyHash)
         return unsafe ref != 0 && isVisible(records[ref], at: now) ? records[ref] : nil
     }
 
     /// The hash of a key that may have expired fields. The same hash is returned until
     /// `scheduleFieldExpiry` is called for it.
-    public mutating func nextKeyHashWithExpiredFields(at now: Int64) -> UInt64? {
+    public func nextKeyHashWithExpiredFields(at now: Int64) -> UInt64? {
         nextFieldExpiryMs <= now ? unsafe fieldSchedule.pointee.first?.hash : nil
     }
 
@@ -84,7 +84,7 @@ extension Keyspace {
         updateScheduleSummary()
     }
 
-    private mutating func findExpiringHash(_ keyHash: UInt64) -> Ref {
+    private func findExpiringHash(_ keyHash: UInt64) -> Ref {
         unsafe index.find(hash: keyHash) { unsafe $0.hasExpiringFields }
     }
 

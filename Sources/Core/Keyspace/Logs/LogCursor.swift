@@ -100,7 +100,7 @@ extension Log {
 
 /// Reading logs. Nothing here allocates, unless it fills an array.
 extension Keyspace {
-    public mutating func seek(_ log: Log, to target: LogSeekTarget) -> LogCursor {
+    public func seek(_ log: Log, to target: LogSeekTarget) -> LogCursor {
         var cursor = unsafe LogCursor(
             offset: log.end, log: log, page: log.tailPage, position: log.tailBytes)
         switch target {
@@ -140,7 +140,7 @@ extension Keyspace {
     }
 
     /// The next entry; nil at the end, or if the cursor's state is not `ready`.
-    @unsafe public mutating func nextEntry(_ cursor: inout LogCursor) -> LogEntry? {
+    @unsafe public func nextEntry(_ cursor: inout LogCursor) -> LogEntry? {
         while let entry = unsafe stepForward(&cursor) {
             if !entry.isHole { return entry }
             if let bound = cursor.boundID, entry.id >= bound { break }
@@ -149,7 +149,7 @@ extension Keyspace {
         return nil
     }
 
-    @unsafe public mutating func previousEntry(_ cursor: inout LogCursor) -> LogEntry? {
+    @unsafe public func previousEntry(_ cursor: inout LogCursor) -> LogEntry? {
         while let entry = unsafe stepBackward(&cursor) {
             if !entry.isHole { return entry }
             if let bound = cursor.boundID, entry.id <= bound { break }
@@ -160,7 +160,7 @@ extension Keyspace {
 
     /// How many entries follow an offset. Counting walks over them, so it stops at 100,000, or after
     /// a million deleted ones, which take about 10 ms. nil: a page has not reached this node.
-    public mutating func entryCount(in log: Log, after offset: LogOffset) -> Int? {
+    public func entryCount(in log: Log, after offset: LogOffset) -> Int? {
         if unsafe offset <= log.start { return unsafe log.count }
         var cursor = unsafe seek(log, to: .end)
         var count = 0
@@ -214,7 +214,7 @@ extension Keyspace {
     }
 
     /// Steps over the next entry or hole.
-    @unsafe mutating func stepForward(_ cursor: inout LogCursor) -> LogEntry? {
+    @unsafe func stepForward(_ cursor: inout LogCursor) -> LogEntry? {
         guard cursor.state == .ready else { return nil }
         while cursor.position == cursor.page.count {
             guard unsafe cursor.page.number < cursor.log.state.tailPage else {
@@ -234,7 +234,7 @@ extension Keyspace {
         return entry
     }
 
-    @unsafe mutating func stepBackward(_ cursor: inout LogCursor) -> LogEntry? {
+    @unsafe func stepBackward(_ cursor: inout LogCursor) -> LogEntry? {
         guard cursor.state == .ready else { return nil }
         while unsafe cursor.position == cursor.lowestPosition {
             guard unsafe cursor.page.number > cursor.log.state.firstPage else { return nil }
@@ -251,7 +251,7 @@ extension Keyspace {
     }
 
     /// Moves a cursor from the end back to the position after the last entry that `isBefore`.
-    @unsafe private mutating func seekBackward(
+    @unsafe private func seekBackward(
         _ cursor: inout LogCursor, toLastWhere isBefore: (LogEntry) -> Bool
     ) {
         let log = unsafe cursor.log

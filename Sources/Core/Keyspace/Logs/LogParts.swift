@@ -162,7 +162,7 @@ extension Log {
 /// Finding the parts of logs.
 extension Keyspace {
     /// The record or the tombstone of a part.
-    public mutating func recordOrTombstone(forPart key: RawSpan) -> Record? {
+    public func recordOrTombstone(forPart key: RawSpan) -> Record? {
         let name = unsafe Key(LogParts.table, key.unsafeBuffer, hasher: hasher)
         return unsafe recordOrTombstone(for: name)
             ?? logBookkeeping.pointee.draftSource?.pointee.recordOrTombstone(for: name)
@@ -173,7 +173,7 @@ extension Keyspace {
         return unsafe record?.isTombstone == false ? record : nil
     }
 
-    public mutating func sideRecord(_ name: RawSpan, of log: Log) -> Record? {
+    public func sideRecord(_ name: RawSpan, of log: Log) -> Record? {
         guard name.count <= LogParts.sideNameBytesMax else { return nil }
         let record = unsafe log.parts?.withKey(.side, suffix: name) {
             unsafe recordOrTombstone(forPart: $0)
@@ -181,7 +181,7 @@ extension Keyspace {
         return unsafe record?.isTombstone == false ? record : nil
     }
 
-    mutating func page(_ number: UInt64, stamp: Stamp, of log: Log) -> LogPage? {
+    func page(_ number: UInt64, stamp: Stamp, of log: Log) -> LogPage? {
         let record = unsafe log.state.parts.withKey(ofPage: number, stamp) {
             unsafe recordOrTombstone(forPart: $0)
         }
@@ -194,7 +194,7 @@ extension Keyspace {
     }
 
     /// A page between the log's first page and its tail. nil: this node lacks a page on the way.
-    mutating func page(_ number: UInt64, of log: Log) -> LogPage? {
+    func page(_ number: UInt64, of log: Log) -> LogPage? {
         var found = unsafe log.tailPage
         if number < found.number, unsafe number == log.state.firstPage {
             return unsafe page(number, stamp: log.state.firstPageStamp, of: log)
@@ -212,7 +212,7 @@ extension Keyspace {
     }
 
     /// Whether every write up to this stamp has arrived, so that what is absent will never come.
-    public mutating func hasAllWrites(upTo stamp: Stamp) -> Bool {
+    public func hasAllWrites(upTo stamp: Stamp) -> Bool {
         if let draftSource = unsafe logBookkeeping.pointee.draftSource {
             return unsafe draftSource.pointee.hasAllWrites(upTo: stamp)
         }
@@ -221,7 +221,7 @@ extension Keyspace {
 
     /// Whether a page is gone for good. One side of a partition may have deleted it, while the
     /// other side wrote the head that has won.
-    mutating func isLost(page number: UInt64, stamp: Stamp, of log: Log) -> Bool {
+    func isLost(page number: UInt64, stamp: Stamp, of log: Log) -> Bool {
         let record = unsafe log.state.parts.withKey(ofPage: number, stamp) {
             unsafe recordOrTombstone(forPart: $0)
         }
@@ -247,7 +247,7 @@ extension Keyspace {
 
     /// When the owner of the keyspace should next look for obsolete parts; `.max` is never.
     public var sweepDueMs: Int64 {
-        mutating get { unsafe logBookkeeping.pointee.sweepDueMs }
+        get { unsafe logBookkeeping.pointee.sweepDueMs }
         set {
             unsafe logBookkeeping.pointee.sweepDueMs = newValue
             nextTaskMs = min(newValue, nextFieldExpiryMs)
@@ -271,7 +271,7 @@ extension Keyspace {
         return unsafe bookkeeping.pointee.ended.popLast()
     }
 
-    public var hasEndedLogs: Bool { mutating get { unsafe !logBookkeeping.pointee.ended.isEmpty } }
+    public var hasEndedLogs: Bool { unsafe !logBookkeeping.pointee.ended.isEmpty }
 
     /// The oldest part that a log no longer needs. A log that has ended has no `firstPage`, and
     /// needs none. The anchor comes last, so that a restart finds the rest.

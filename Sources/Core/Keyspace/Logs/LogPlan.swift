@@ -341,7 +341,7 @@ extension Keyspace {
         return min(most, LogPlan.smallPageBytes(forLiveBytes: state.liveBytes))
     }
 
-    var isDraft: Bool { mutating get { unsafe logBookkeeping.pointee.draftSource != nil } }
+    var isDraft: Bool { unsafe logBookkeeping.pointee.draftSource != nil }
 
     /// The stamp that the first command of the plan will take.
     mutating func nextStamp(at now: Int64) -> Stamp {

@@ -102,7 +102,7 @@ struct FileLookup: ShardJob {
             path.bytes[$0] == FilePath.slash && find(path.bytes[..<$0]) != nil
         }
         // No reply reveals a write before it is safe.
-        guard !isSafe, unsafe shard.store.journal?.unsafeValue.diskProblem == nil else {
+        guard !isSafe, shard.store.diskProblem == nil else {
             return .done(info)
         }
         walk = PrefixWalk(table, prefix: folderKey)

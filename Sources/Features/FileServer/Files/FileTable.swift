@@ -100,12 +100,9 @@ private struct JournalSync: ShardJob {
     mutating func step(on shard: inout Shard) -> JobStep<Bool> {
         let (position, endMs) = goal ?? (shard.store.keyspace.position, shard.turn.nowMs + 10_000)
         goal = (position, endMs)
-        guard let journal = shard.store.journal, shard.turn.nowMs < endMs else {
-            return .done(false)
-        }
-        unsafe journal.unsafeValue.requestSync(upTo: position, from: 0)
+        guard shard.store.hasJournal, shard.turn.nowMs < endMs else { return .done(false) }
+        shard.store.requestSync(upTo: position)
         let isCommitted = shard.store.uncommitted.allSatisfy { $0.position > position }
-        return unsafe isCommitted && journal.unsafeValue.isSynced(upTo: position, from: 0)
-            ? .done(true) : .waits
+        return isCommitted && shard.store.isSynced(upTo: position) ? .done(true) : .waits
     }
 }

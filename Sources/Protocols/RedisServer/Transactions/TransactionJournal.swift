@@ -106,12 +106,7 @@ enum TransactionJournal {
     static func hasTransactionReadyToFinish(on shard: inout Shard) -> Bool {
         if shard[.redis].committing.isEmpty { return false }
         return shard[.redis].committing[0].endPosition <= shard.store.commitPoint.safe
-            || hasJournalFailed(on: &shard)
-    }
-
-    private static func hasJournalFailed(on shard: inout Shard) -> Bool {
-        guard let journal = shard.store.journal else { return false }
-        return unsafe journal.unsafeValue.journalFailure != nil
+            || shard.store.diskProblem == .failed
     }
 
     /// Finishes the transactions whose end record is safe. Requests that wait for their keys then

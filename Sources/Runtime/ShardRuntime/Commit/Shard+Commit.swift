@@ -12,19 +12,12 @@ extension Shard {
     /// The commit point of a turn: writes the journal, and releases the replies that waited for the
     /// disk. No reply that reveals a write leaves before this.
     mutating func commitTurn() {
-        guard let journal = store.journal else { return }
+        guard store.hasJournal else { return }
         if !store.writeJournal() { withholdRepliesOfFailedCommit() }
         if unsafe !mail.revealingReplies.isEmpty {
             unsafe mail.revealingReplies.removeAll(keepingCapacity: true)
         }
-        unsafe journal.unsafeValue.startDiskJobs(
-            at: turn.nowMs, isSyncWanted: store.commitPoint.heldCount > 0,
-            stamp: store.keyspace.clock.last)
-        let isAwaited = journal.value.isAwaited
-        if isAwaited != store.isSyncing {
-            store.isSyncing = isAwaited
-            transport.driver.setSendsInSlices(isAwaited)
-        }
+        if store.startDiskJobs() { transport.driver.setSendsInSlices(store.isSyncing) }
         store.recordJournalGrowth()
         reportDiskState()
         store.requestSnapshotIfDiskIsFull()
@@ -59,9 +52,7 @@ extension Shard {
     /// After the disk has failed, the writes that wait for it will never be durable. Their clients
     /// get an error.
     private mutating func failHeldRepliesIfDiskFailed() {
-        guard let journal = store.journal, unsafe journal.unsafeValue.diskProblem == .failed else {
-            return
-        }
+        guard store.diskProblem == .failed else { return }
         while let (target, bytes) = store.commitPoint.popHeldMessage() {
             unsafe replaceReplyWithDiskError(at: bytes.start)
             unsafe dispatchMessage(OwnedMessage(unchecked: bytes), to: target)
@@ -107,12 +98,11 @@ extension Shard {
 
     /// Reports a change of the disk's state: once in the node's log, and in the metrics.
     private mutating func reportDiskState() {
-        guard let journal = store.journal else { return }
-        let problem = unsafe journal.unsafeValue.diskProblem
-        metrics.counters.journalBytes = journal.value.writer.bytesWritten
-        metrics.counters.syncs = journal.value.syncs
-        let isSyncing = journal.value.isSyncing
-        metrics.counters.pendingSync = isSyncing ? metrics.counters.syncs &+ 1 : 0
+        let problem = store.diskProblem
+        let journal = store.journalCounts
+        metrics.counters.journalBytes = journal.bytes
+        metrics.counters.syncs = journal.syncs
+        metrics.counters.pendingSync = journal.isSyncing ? journal.syncs &+ 1 : 0
         guard (problem?.rawValue ?? 0) != metrics.counters.diskTrouble else { return }
         metrics.counters.diskTrouble = problem?.rawValue ?? 0
         DiskProblem.report(problem, ofShard: shardIndex)
@@ -137,9 +127,7 @@ extension Shard {
     }
 
     private var diskError: String {
-        guard let journal = store.journal,
-            let failure = journal.value.writer.failure
-        else { return "" }
+        guard let failure = store.diskFailure else { return "" }
         return "\(failure.call.rawValue): \(SystemError.message(for: failure.errno))"
     }
 

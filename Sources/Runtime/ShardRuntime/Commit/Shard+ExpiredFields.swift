@@ -35,8 +35,7 @@ extension Shard {
                     pauseMs = Self.expiringRetryMs
                 }
             }
-            store.keyspace.scheduleFieldExpiry(
-                hash, notBeforeMs: turn.wallMs + pauseMs, at: turn.wallMs)
+            store.scheduleFieldExpiry(hash, afterMs: pauseMs)
             if Clock.monotonicNs() > endNs { return }
         }
     }

@@ -80,7 +80,7 @@ extension Shard {
             }
             let stored = StoredGuard(value: shard.store.value(of: name), drafted: [])
             let (update, value) = decide(&shard, stored)
-            shard.store.keyspace.writer = author?.caller ?? .admin
+            shard.store.writer = author?.caller ?? .admin
             // A hook is as safe as `--fsync` says. Browsers are tied to the key of Web Push.
             let needsSync = name.table != ReservedTable.hooks || name.key == HookRecord.pushKey.key
             shard.storeGuardHere(name, update, usesReserve: usesReserve, needsSync: needsSync) {
@@ -183,7 +183,7 @@ extension Shard {
         if let refusal = guardRefusal { return then(&self, .failure(refusal)) }
         var decision = Result<(update: GuardUpdate, value: Value), GuardFailure>.failure(.busy)
         let request = StrongRequest([name], writes: true) { shard in
-            shard.store.keyspace.writer = author?.caller ?? .admin
+            shard.store.writer = author?.caller ?? .admin
             let result = decision.flatMap { update, value -> Result<Value, GuardFailure> in
                 let failure = shard.write(update, to: name, usesReserve: usesReserve)
                 return failure.map { .failure($0) } ?? .success(value)
@@ -210,9 +210,9 @@ extension Shard {
     }
 
     private mutating func storedGuard(_ name: RecordName, in draft: Draft) -> StoredGuard {
-        swap(&store.keyspace, &draft.keyspace)
-        defer { swap(&store.keyspace, &draft.keyspace) }
-        return StoredGuard(value: store.value(of: name), drafted: draft.names)
+        store.enter(draft.records)
+        defer { store.leave(draft.records) }
+        return StoredGuard(value: store.value(of: name), drafted: draft.records.names)
     }
 
     /// The record keeps its stamp, so a node that has it already does not apply it twice.

@@ -87,7 +87,7 @@ struct RestoreJob: GatherJob {
             if shard.store.ensureDurable(upTo: shard.store.keyspace.position) {
                 return .done(result)
             }
-            return unsafe shard.store.journal?.unsafeValue.diskProblem == nil
+            return unsafe shard.store.diskProblem == nil
                 ? .waits : .done(PrefixResult(shard.store.journalRefusal))
         }
         if let refusal = shard.writeRefusal { return unsafe .done(PrefixResult(refusal)) }
@@ -155,25 +155,8 @@ extension Shard {
     fileprivate mutating func restoreRecord(_ item: RestoreJob.Item) -> Bool {
         unsafe item.bytes.withUnsafeBytes { bytes in
             guard let record = unsafe JournalRecord(encoded: bytes),
-                let owner = store.owners.number(
-                    adding: Identifier(high: record.owner.high, low: record.owner.low),
-                    name: RawSpan())
+                let stamp = unsafe store.restore(record, into: item.name.table)
             else { return false }
-            let type =
-                unsafe store.contentTypes.findOrAddNumber(of: record.contentType.bytes)
-                ?? ContentTypes.unknown
-            var clock = store.keyspace.clock
-            // A log's offsets, and the names of its pages, are stamps from the old cluster's clocks.
-            clock.advance(to: record.stamp)
-            let incoming = unsafe IncomingRecord(
-                Key(item.name.table, record.key, hasher: store.keyspace.hasher),
-                Value(record.valueKind, record.value, contentType: type), version: record.version,
-                stamp: clock.next(at: turn.wallMs), created: record.created,
-                owner: RecordOwner(rawValue: owner), expiresAt: record.expiresAt)
-            guard unsafe store.keyspace.mergeRemote(incoming, at: turn.wallMs) == .applied else {
-                return false
-            }
-            if store.keyspace.changeCount > 0 { store.dispatchChanges() }
             if item.name.table == ReservedTable.logs, !store.isDrafting {
                 store.scheduleLogSweep()
             } else if item.name.table < ReservedTable.count, !store.isDrafting {
@@ -181,7 +164,7 @@ extension Shard {
                 if item.name.table == ReservedTable.holds {
                     store.indexPresenceMarker(value, isStored: true)
                 }
-                applyInternalRecord(item.name, value: value, at: clock.last)
+                applyInternalRecord(item.name, value: value, at: stamp)
                 sendArrivedAccountsToService()
             }
             return true

@@ -74,7 +74,7 @@ extension Shard {
                     runHookService()
                 } else if case .flows(let news) = clusterMessage {
                     peers.flows.incoming.append(news)
-                } else if case .placement(let mapView) = clusterMessage, store.journal == nil {
+                } else if case .placement(let mapView) = clusterMessage, !store.hasJournal {
                     // The first request after loading must find the map.
                     applyClusterMap(mapView)
                 } else {
@@ -84,7 +84,7 @@ extension Shard {
             if !peers.flows.incoming.isEmpty { receiveFlowPackets() }
         }
         // Messages from the cluster thread wait until the shard has loaded its own files.
-        guard !peers.inbox.isEmpty, store.journal != nil,
+        guard !peers.inbox.isEmpty, store.hasJournal,
             turn.nowMs >= peers.retryMs
         else { return }
         let endNs = Clock.monotonicNs() + Peers.mergeNsMax
@@ -120,7 +120,7 @@ extension Shard {
         case .fence(let number, let stamp): return passFence(number, at: stamp)
         case .logProgress(let stamp, let timeMs):
             peers.guardStamp = stamp
-            store.keyspace.setAgreedTime(ms: timeMs)
+            store.setAgreedTime(ms: timeMs)
         case .awaitFile(let number): return pollClusterFileIsWritten(number: number)
         case .cut(let snapshot): return mayMergePastBackupCut(ofSnapshot: snapshot)
         case .sync(let number, let timeMs): beginJournalSyncForCluster(number: number, atMs: timeMs)
@@ -137,10 +137,8 @@ extension Shard {
         case .checkEmpty(let table): reportIfTableIsEmpty(table)
         case .endWalk(let number): peers.walks[number] = nil
         case .dropTombstones(let stamp, let agreed):
-            store.pendingChanges.flushes = store.pendingChanges.flushes.filter { $0.value > stamp }
-            return !store.keyspace.dropTombstones(
-                upTo: stamp, agreedUpTo: agreed,
-                madeByMs: hooks.tombstoneCutoffMs(at: turn.wallMs), budget: 256)
+            let cutoffMs = hooks.tombstoneCutoffMs(at: turn.wallMs)
+            return !store.dropTombstones(upTo: stamp, agreedUpTo: agreed, madeByMs: cutoffMs)
         case .reply(let ticket, let body):
             sendReply(status: .ok, extras: .none, body: .json(body), ticket: ticket)
         case .refusal(let ticket, let status, let reason):
@@ -149,10 +147,10 @@ extension Shard {
                 status: status, extras: .none, body: .error(ErrorText(reason)), ticket: ticket)
         case .barrier(let barrier, let number): return beginBarrier(barrier, number: number)
         case .lease(let hasMajority, let stamp):
-            store.keyspace.advanceClock(to: stamp)
+            store.advanceClock(to: stamp)
             didBecomeWriteLeader(hasMajority: hasMajority)
         case .groupLeases(let groups, let stamp):
-            store.keyspace.advanceClock(to: stamp)
+            store.advanceClock(to: stamp)
             didAcquireLeases(of: groups)
         case .block, .groupBlocks, .flows, .hooks, .noMajority, .readinessChanged, .missed,
             .guardsApplied:
@@ -207,10 +205,7 @@ extension Shard {
     }
 
     private mutating func beginReplicating(as origin: Origin, after stamp: Stamp, isNew: Bool) {
-        store.keyspace.enableClusterMode(origin: origin, after: stamp)
-        store.keyspace.setAgreedTime(ms: 0)
-        store.pendingChanges.isReplicating = true
-        store.pendingChanges.origin = origin
+        store.beginReplicating(as: origin, after: stamp)
         updateTableConsistency()
         commandServer?.membershipDidChange(on: &self)
         peers.isNew = isNew
@@ -221,7 +216,7 @@ extension Shard {
 
     /// The first full copy has arrived.
     private mutating func finishInitialSync(after stamp: Stamp) {
-        store.keyspace.advanceClock(to: stamp)
+        store.advanceClock(to: stamp)
         peers.isNew = false
         store.updateTables()
         updateTableConsistency()
@@ -308,75 +303,22 @@ extension Shard {
         return false
     }
 
-    /// Merges a change made on another node.
-    @unsafe mutating func mergeRemoteRecord(_ record: borrowing JournalRecord) {
-        guard
-            let table = unsafe self.store.findOrAddTable(
-                in: record.space, named: record.table.bytes),
-            let owner = store.owners.number(
-                adding: Identifier(high: record.owner.high, low: record.owner.low), name: RawSpan())
+    /// Merges a change made on another node. See `Store.merge` for `replaced`.
+    @unsafe mutating func mergeRemoteRecord(
+        _ record: borrowing JournalRecord, replacing replaced: Stamp? = nil
+    ) {
+        guard let table = unsafe store.findOrAddTable(in: record.space, named: record.table.bytes)
         else { return }
-        let key = unsafe Key(table, record.key, hasher: store.keyspace.hasher)
-        let type =
-            unsafe store.contentTypes.findOrAddNumber(of: record.contentType.bytes)
-            ?? ContentTypes.unknown
         store.pendingChanges.isMerging = true
         defer { store.pendingChanges.isMerging = false }
-        if record.kind == .evicted {
-            store.pendingChanges.isMergingEviction = true
-            defer { store.pendingChanges.isMergingEviction = false }
-            unsafe store.keyspace.applyRemoteEviction(key, upTo: record.stamp)
-            if store.keyspace.changeCount > 0 { store.dispatchChanges() }
-            return
-        }
-        var incoming = unsafe IncomingRecord(
-            key, Value(record.valueKind, record.value, contentType: type), version: record.version,
-            stamp: record.stamp, created: record.created, owner: RecordOwner(rawValue: owner),
-            expiresAt: record.expiresAt, isTombstone: record.kind == .deleted)
         let absence = peers.absences[record.stamp.origin]
-        if let absence { unsafe countLostWrite(of: key, replacedBy: record.stamp, during: absence) }
-        let flush = absence.flatMap { lastTableFlushStamp(of: table, before: $0.upperBound) }
-        // The mark of a table that 1.3.0 or a single node has written may come after its records.
-        let isAgreed = record.stamp.isAgreed
-        if isAgreed, record.kind != .spliced {
-            unsafe countOutrankedWrite(of: key, by: record.stamp)
-        }
-        if record.valueKind == .log || isAgreed { store.markOrdered(table) }
-        if record.expiresAt != 0 { store.updateAgreedRecords(of: table) }
-        if let cleared = store.keyspace.pendingClearingStamp(of: table) ?? flush {
-            unsafe store.keyspace.removeIfCleared(key, at: turn.wallMs)
-            store.pendingChanges.isMerging = false
-            if store.keyspace.changeCount > 0 { store.dispatchChanges() }
-            if !record.stamp.replaces(cleared) {
-                // The table was cleared after this write, so the deletion must be replicated.
-                unsafe incoming.isTombstone = true
-                unsafe incoming.stamp = cleared
-            } else {
-                store.pendingChanges.isMerging = true
-            }
-        }
-        let formerMarker =
-            unsafe table == ReservedTable.holds ? store.storedPresenceMarker(at: key) : nil
-        let isSplice = unsafe record.kind == .spliced && !incoming.isTombstone
-        let applied =
-            unsafe isSplice
-            ? store.keyspace.mergeRemote(
-                incoming, splicing: record.splice, on: record.base, at: turn.wallMs)
-            : store.keyspace.mergeRemote(incoming, at: turn.wallMs)
-        if store.keyspace.changeCount > 0 { store.dispatchChanges() }
-        // A half-applied splice must not count as its result. The origin will send the whole
-        // record.
-        if isSplice, applied == .outOfMemory, record.valueKind.hasMembers {
-            unsafe store.keyspace.dropEvicted(key, upTo: record.stamp)
-        }
-        if applied == .applied, table == ReservedTable.holds {
-            if let formerMarker { store.indexPresenceMarker(formerMarker, isStored: false) }
-            if let mark = unsafe store.storedPresenceMarker(at: key) {
-                store.indexPresenceMarker(mark, isStored: true)
-            }
-        }
+        guard
+            let merged = unsafe store.merge(
+                record, into: table, absence: absence, replacing: replaced)
+        else { return }
+        if merged.losesWrite { peers.exchange.lostWrites.add(1, ordering: .relaxed) }
         // The stamps of two revocations don't say which of them ends more.
-        let counts = applied == .applied || table == ReservedTable.logins
+        let counts = merged.isApplied || table == ReservedTable.logins
         guard counts, table < ReservedTable.count else { return }
         let isUpdate = record.kind == .updated
         if table == ReservedTable.logs {
@@ -385,41 +327,10 @@ extension Shard {
         }
         let (keyBytes, value) = unsafe (Array(record.key), Array(record.value))
         let name = RecordName(table: table, key: keyBytes)
-        if applied == .applied {
+        if merged.isApplied {
             applyInternalRecord(name, value: isUpdate ? value : nil, at: record.stamp)
         }
         if table == ReservedTable.logins, isUpdate { joinRevocation(value, into: name) }
-    }
-
-    /// A flush could not delete the keys that only an absent member had.
-    private func lastTableFlushStamp(of table: TableNumber, before endMs: Int64) -> Stamp? {
-        let ofAll = store.pendingChanges.flushes[nil].flatMap { stamp in
-            let databases = 0..<Int64(RESPDatabases.count)
-            return databases.contains { store.tables.number(ofDatabase: $0) == table } ? stamp : nil
-        }
-        return [ofAll, store.pendingChanges.flushes[table]].compactMap { $0 }
-            .filter { $0.milliseconds < endMs }.max()
-    }
-
-    /// Counts a write of this node that a later one replaces, if neither node could reach the
-    /// other.
-    private mutating func countLostWrite(
-        of key: Key, replacedBy stamp: Stamp, during time: ClosedRange<Int64>
-    ) {
-        guard time.contains(stamp.milliseconds), key.table >= ReservedTable.count,
-            let own = unsafe store.keyspace.recordOrTombstone(for: key)?.stamp, own < stamp,
-            own.origin == store.pendingChanges.origin, time.contains(own.milliseconds)
-        else { return }
-        peers.exchange.lostWrites.add(1, ordering: .relaxed)
-    }
-
-    /// Counts a plain write of this node that loses against an earlier agreed one.
-    private mutating func countOutrankedWrite(of key: Key, by agreed: Stamp) {
-        guard key.table >= ReservedTable.count,
-            let own = unsafe store.keyspace.recordOrTombstone(for: key)?.stamp, own > agreed,
-            own.origin == store.pendingChanges.origin
-        else { return }
-        peers.exchange.lostWrites.add(1, ordering: .relaxed)
     }
 
     /// Puts a record of an internal table into effect. `value` is nil if it was deleted.

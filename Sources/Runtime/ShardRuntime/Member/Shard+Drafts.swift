@@ -152,15 +152,17 @@ extension Shard {
     /// Returns how many requests the draft covers.
     private mutating func runStrongRequestsInDraft(after stamp: Stamp) -> Int {
         if peers.hasBacklog { reorderStrongRequestsFairly() }
-        if peers.draft == nil { peers.draft = try? Draft(store.keyspace.makeDraft()) }
+        if peers.draft == nil { peers.draft = try? Draft(DraftRecords(store.keyspace.makeDraft())) }
         let draft = peers.draft
-        draft?.keyspace.advanceClock(to: max(stamp, store.keyspace.clock.last))
+        draft?.records.advanceClock(to: max(stamp, store.keyspace.clock.last))
         let endNs = Clock.monotonicNs() + Self.draftNsMax
         var count = 0
         for request in peers.requests {
             request.reply = runStrongRequest(request, in: draft)
             count += 1
-            if let draft, max(draft.bytes, draft.keyspace.liveBytes) > Self.draftBytesMax { break }
+            if let draft, max(draft.bytes, draft.records.keyspace.liveBytes) > Self.draftBytesMax {
+                break
+            }
             if draft?.failure != nil || Clock.monotonicNs() > endNs { break }
         }
         peers.hasBacklog = count < peers.requests.count
@@ -202,36 +204,25 @@ extension Shard {
         }
         // A read can skip the draft, unless keys are locked: a read removes expired fields, and a
         // long command may rely on the record.
-        if !request.writes, !hasLocks, draft.names.isDisjoint(with: request.names) {
+        if !request.writes, !hasLocks, draft.records.names.isDisjoint(with: request.names) {
             return request.run(&self)
         }
         if request.growthBytes > 0, !store.mayGrow(by: request.growthBytes + draft.bytes) {
             return { fail(&$0, .outOfMemory) }
         }
-        for name in request.names where !draft.names.contains(name) {
-            let isCopied = unsafe name.key.withUnsafeBytes { bytes in
-                let key = unsafe Key(name.table, bytes, hasher: store.keyspace.hasher)
-                return unsafe draft.keyspace.copyIntoDraft(
-                    key, from: &store.keyspace, at: turn.wallMs)
-            }
-            guard isCopied else { return { fail(&$0, .tooLarge) } }
-            draft.names.insert(name)
+        for name in request.names where !draft.records.names.contains(name) {
+            guard store.copy(name, into: draft.records) else { return { fail(&$0, .tooLarge) } }
         }
         request.prepare?(&self, draft)
-        let stamp = draft.keyspace.clock.last
+        let stamp = draft.records.keyspace.clock.last
         let isOrdered = request.names.contains { store.isOrdered($0.table) }
-        draft.keyspace.enableClusterMode(
-            origin: isOrdered ? Stamp.agreedOrigin : store.pendingChanges.origin, after: stamp)
+        draft.records.setOrigin(isOrdered ? Stamp.agreedOrigin : store.pendingChanges.origin)
         draft.hasScriptAdded = false
-        swap(&store.keyspace, &draft.keyspace)
-        store.isDrafting = true
-        unsafe store.keyspace.setDraftSource(draft.storage)
+        store.enter(draft.records)
         let reply = request.run(&self)
-        unsafe store.keyspace.setDraftSource(nil)
-        store.isDrafting = false
-        swap(&store.keyspace, &draft.keyspace)
+        store.leave(draft.records)
         let parts = store.takeDraftedParts()
-        draft.names.formUnion(parts)
+        draft.records.names.formUnion(parts)
         collectWrittenRecords(request.names + parts, after: stamp, in: draft)
         if draft.hasScriptAdded, !store.mayGrow(by: draft.bytes) { draft.failure = .outOfMemory }
         return reply
@@ -240,16 +231,7 @@ extension Shard {
     /// Empties the draft, and returns the records that were written in it.
     private mutating func takeDraftEntries() -> [Entry] {
         guard let draft = peers.draft else { return [] }
-        for name in draft.names {
-            unsafe name.key.withUnsafeBytes { bytes in
-                let key = unsafe Key(name.table, bytes, hasher: store.keyspace.hasher)
-                unsafe draft.keyspace.removeFromDraft(key, source: &store.keyspace)
-            }
-        }
-        draft.keyspace.releaseDraftMemory()
-        draft.names.removeAll()
-        // No eventual write may get the stamp of a drafted one.
-        store.keyspace.advanceClock(to: draft.keyspace.clock.last)
+        store.empty(draft.records)
         defer {
             draft.entries = []
             draft.bytes = 0
@@ -265,7 +247,7 @@ extension Shard {
         var entries: [Entry] = []
         for name in Set(names) where draft.bytes <= StrongLog.proposalBytesMax {
             let record = unsafe name.key.withUnsafeBytes {
-                unsafe draft.keyspace.recordOrTombstone(
+                unsafe draft.records.keyspace.recordOrTombstone(
                     for: Key(name.table, $0, hasher: store.keyspace.hasher))
             }
             guard let record = unsafe record, unsafe record.stamp > stamp else { continue }

@@ -47,8 +47,7 @@ extension Shard {
 
     /// Makes this shard one of a single node, and releases all that waits for other members.
     mutating func stopReplicating() {
-        store.pendingChanges.isReplicating = false
-        store.keyspace.disableClusterMode()
+        store.stopReplicating()
         commandServer?.membershipDidChange(on: &self)
         store.pendingChanges.changes = []
         peers.uncommittedChanges = []

@@ -27,7 +27,7 @@ extension Shard {
 
     @inline(never)
     mutating func sweepLogs() {
-        store.keyspace.sweepDueMs = turn.wallMs + LogSweep.roundPauseMs
+        store.rescheduleLogSweep(atMs: turn.wallMs + LogSweep.roundPauseMs)
         guard !peers.logCleanup.isWaiting, !acceptsNoMoreRequests else { return }
         let nodes = clusterNodes
         if peers.logCleanup.remaining.isEmpty {
@@ -96,7 +96,7 @@ extension Shard {
                 guard openCount == 0 else { return }
                 shard.peers.logCleanup.isWaiting = false
                 shard.peers.logCleanup.foundMs = shard.turn.nowMs
-                shard.store.keyspace.sweepDueMs = shard.turn.wallMs
+                shard.store.rescheduleLogSweep(atMs: shard.turn.wallMs)
             }
         }
     }
@@ -148,11 +148,11 @@ extension Shard {
             return !(store.dropLogParts(for: task, budget: &budget) && isDone)
         }
         if lockedCount > 0, lockedCount == peers.logCleanup.remaining.count {
-            store.keyspace.sweepDueMs = turn.wallMs + 1
+            store.rescheduleLogSweep(atMs: turn.wallMs + 1)
         } else if !peers.logCleanup.remaining.isEmpty || store.keyspace.hasEndedLogs {
-            store.keyspace.sweepDueMs = turn.wallMs
+            store.rescheduleLogSweep(atMs: turn.wallMs)
         } else if store.isSweeping {
-            store.keyspace.sweepDueMs = turn.wallMs + LogSweep.slicePauseMs
+            store.rescheduleLogSweep(atMs: turn.wallMs + LogSweep.slicePauseMs)
         }
     }
 }

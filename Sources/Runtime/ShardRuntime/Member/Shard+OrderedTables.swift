@@ -69,7 +69,7 @@ extension Shard {
     /// Call when the tables' rules have changed, or whether the node is in a cluster.
     @inline(never)
     mutating func updateTableConsistency() {
-        guard store.journal != nil else { return }
+        guard store.hasJournal else { return }
         store.updateStrongTables(evicts: nodeState.options.evicts)
         storeOrderedMarks()
         settleTablesInAdvance()

@@ -45,10 +45,8 @@ extension Shard {
                 store.hasJournalCapacity(changes: 2, valueBytes: bytes.count)
             else { return }
             guard drops else {
-                if seen >= record.stamp || seen.replaces(record.stamp) {
-                    unsafe store.keyspace.dropEvicted(key, upTo: seen)
-                }
-                return unsafe mergeRemoteRecord(record)
+                let outranks = seen >= record.stamp || seen.replaces(record.stamp)
+                return unsafe mergeRemoteRecord(record, replacing: outranks ? seen : nil)
             }
             // An eviction leaves no tombstone. This one must not reach the other nodes.
             record.kind = .evicted

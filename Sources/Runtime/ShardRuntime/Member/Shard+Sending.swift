@@ -57,19 +57,16 @@ extension Shard {
 
     mutating func beginJournalSyncForCluster(number: UInt64, atMs timeMs: Int64) {
         let flush = flushLongRecordChanges()
-        let stamp = store.keyspace.stampBeforeFutureChanges(at: timeMs)
+        let stamp = store.stampBeforeFutureChanges(at: timeMs)
         let position = store.keyspace.position
         peers.syncs.append(
             Peers.Sync(number: number, stamp: stamp, position: position, flush: flush))
-        if let journal = store.journal {
-            unsafe journal.unsafeValue.requestSync(upTo: position, from: 0)
-        }
+        store.requestSync(upTo: position)
     }
 
     /// A restart forgets which heads are missing, so it has to read their edits again.
     private mutating func reportCompletedSyncs() {
-        while let first = peers.syncs.first, let journal = store.journal,
-            unsafe journal.unsafeValue.isSynced(upTo: first.position, from: 0),
+        while let first = peers.syncs.first, store.isSynced(upTo: first.position),
             peers.isFlushComplete(first.flush), peers.missingHeads.isEmpty
         {
             peers.exchange.sendToThread(

@@ -246,7 +246,7 @@ extension Shard {
                 return true
             }
             let position = store.keyspace.position
-            unsafe store.journal?.unsafeValue.requestSync(upTo: position, from: 0)
+            store.requestSync(upTo: position)
             condition = .synced(position, untilMs: turn.nowMs + UInt64(PeerQuery.versionsTimeoutMs))
         case .closed(let groups):
             // Connections that waited for the lease get one turn before it is given up again.
@@ -311,7 +311,7 @@ extension Shard {
         case .idle(let groups): return !hasPendingRequests(inUnserved: groups)
         case .sent(let flush): return peers.isFlushComplete(flush)
         case .synced(let position, _):
-            return unsafe store.journal?.unsafeValue.isSynced(upTo: position, from: 0) == true
+            return store.isSynced(upTo: position)
         }
     }
 }

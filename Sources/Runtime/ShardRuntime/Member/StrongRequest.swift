@@ -77,18 +77,9 @@ package final class StrongRequest {
     }
 }
 
-/// The keyspace in which a shard tries out strong writes. It is empty between two rounds.
-///
-/// It is safe because it owns the keyspace's memory, and frees it only with itself.
-@safe package final class Draft {
-    /// While a request runs, the shard's own keyspace is here, and the draft reads logs' pages from it.
-    let storage = UnsafeMutablePointer<Keyspace>.allocate(capacity: 1)
-    var keyspace: Keyspace {
-        unsafeAddress { unsafe UnsafePointer(storage) }
-        unsafeMutableAddress { unsafe storage }
-    }
-    /// The keys that were copied into the draft.
-    var names: Set<RecordName> = []
+/// The strong writes that a shard has tried out in this round.
+package final class Draft {
+    let records: DraftRecords
     /// The records that were written, and their size in a proposal.
     var entries: [Entry] = []
     var bytes = 0
@@ -97,9 +88,7 @@ package final class StrongRequest {
     /// Why the last request must have no effect. The whole draft is dropped then.
     package var failure: StrongRequest.Failure?
 
-    init(_ keyspace: consuming Keyspace) { unsafe storage.initialize(to: keyspace) }
-
-    deinit { unsafe storage.deinitialize(count: 1).deallocate() }
+    init(_ records: DraftRecords) { self.records = records }
 
     func add(_ entry: Entry) {
         entries.append(entry)

@@ -103,7 +103,7 @@ extension Shard {
         // A user who has gone keeps a record and a number. Both count against `--max-memory`.
         let users = store.keyspace.recordCount(of: ReservedTable.owners)
         let userBytes = users * OwnerNumbers.bytesOfUser
-        store.keyspace.outsideBytes = userBytes
+        store.setOutsideBytes(userBytes)
         let indexed =
             own - users - store.keyspace.recordCount(of: ReservedTable.logs)
             - store.keyspace.recordCount(of: ReservedTable.holds) + store.tables.count

@@ -68,7 +68,7 @@ extension Shard {
     ) {
         let position = position ?? store.keyspace.position
         if store.ensureDurable(upTo: position, needsSync: needsSync) { return then(&self, true) }
-        if unsafe store.journal?.unsafeValue.diskProblem == .failed { return then(&self, false) }
+        if store.diskProblem == .failed { return then(&self, false) }
         scheduleRetry { $0.whenCommitted(position, needsSync: needsSync, then) }
     }
 }

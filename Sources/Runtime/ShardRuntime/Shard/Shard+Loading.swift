@@ -9,14 +9,14 @@ public import Storage
 /// records. Until then it replies that the node is loading.
 extension Shard {
     /// Also while a node that has joined a cluster waits for the first copy of its records.
-    @inlinable public var isLoading: Bool { store.journal == nil || peers.isNew }
+    @inlinable public var isLoading: Bool { !store.hasJournal || peers.isNew }
 
     /// Takes over this shard's loaded records and its journal, once those of all shards are loaded.
     ///
     /// Called each turn, and again when another shard sends work: that shard may have seen the end
     /// of loading a moment earlier.
     mutating func installLoadedRecords() {
-        guard store.journal == nil, store.durability.isLoaded else { return }
+        guard !store.hasJournal, store.durability.isLoaded else { return }
         let loaded = nodeState.loaded.withLock { $0[shardIndex] }.take()
         if let service = accounts.service {
             for account in loaded.accounts { unsafe service.unsafeValue.addStoredAccount(account) }

@@ -208,7 +208,7 @@ package struct PrefixDeletion: GatherJob {
         // Events leave only when their writes are safe.
         if isAtEnd || eventsAhead >= Self.eventsAheadMax, !shard.store.ensureDurable(upTo: position)
         {
-            if unsafe shard.store.journal?.unsafeValue.diskProblem != nil {
+            if shard.store.diskProblem != nil {
                 return unsafe .done(PrefixResult(shard.store.journalRefusal))
             }
             return waitOrFail(

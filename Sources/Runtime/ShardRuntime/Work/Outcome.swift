@@ -283,10 +283,10 @@ extension Store {
     /// The reply to a write for which the journal has no space.
     var journalRefusal: Outcome {
         mutating get {
-            guard let journal = journal else {
+            guard hasJournal else {
                 return .error(.serviceUnavailable, "The node is still loading")
             }
-            let problem = unsafe journal.unsafeValue.diskProblem ?? .full
+            let problem = diskProblem ?? .full
             return .error(.serviceUnavailable, problem.message)
         }
     }

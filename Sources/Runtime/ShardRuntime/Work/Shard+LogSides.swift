@@ -117,7 +117,7 @@ extension Shard {
             ?? [UInt8](repeating: 0, count: bytes + 8)
         write.otherGrowth.add(
             max(0, value.count - stored.count),
-            byOwner: owner != store.keyspace.writer.principal)
+            byOwner: owner != store.writer.principal)
         return value
     }
 

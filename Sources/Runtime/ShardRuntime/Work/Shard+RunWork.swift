@@ -45,7 +45,7 @@ extension Shard {
         if store.isInCluster, let refusal = unsafe clusterRefusal(of: work, key: key) {
             return refusal
         }
-        store.keyspace.writer = work.caller
+        store.writer = work.caller
         if work.kind.rawValue >= TableWork.Kind.logStep.rawValue {
             if work.kind == .logStep { return unsafe runLogStep(work, key: key) }
             if work.kind == .mark { return unsafe EntryWork.mark(work, key: key, on: &self) }
@@ -95,8 +95,8 @@ extension Shard {
                 ? Value(.json, work.value)
                 : Value(.bytes, work.value, contentType: work.contentType))
         if work.ttlMs > 0 { command.expiry = .at(turn.wallMs + work.ttlMs) }
-        store.keyspace.sparesReserve = work.caller.rights.contains(.sparesReserve)
-        defer { store.keyspace.sparesReserve = false }
+        store.sparesReserve = work.caller.rights.contains(.sparesReserve)
+        defer { store.sparesReserve = false }
         switch work.kind {
         case .publish:
             return unsafe streamServer.publish(work, isJSON: true, hasWaited: false, on: &self)
@@ -382,7 +382,7 @@ extension Shard {
         case .notOwner:
             return .error(.unauthorized, Self.notOwner)
         case .conditionFailed: return .error(.preconditionFailed, "There is no such record")
-        case .outOfMemory: return memoryRefusal(for: store.keyspace.writer)
+        case .outOfMemory: return memoryRefusal(for: store.writer)
         case .overQuota:
             let owner = store.owners.name(of: store.ownerOverQuota.rawValue)
             return unsafe Outcome(

@@ -218,7 +218,7 @@ extension Store {
         let empty = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         // After a restart, other nodes must learn which keys an unfinished clearing has deleted.
         let withCleared = isInCluster
-        let isMore = unsafe keyspace.scanRecords(
+        let isMore = unsafe ownKeyspace.scanRecords(
             &cursor, withCleared: withCleared, bytesMax: SnapshotWalk.stepBytesMax
         ) { record in
             // As `ensureTableIsKnown` does, which cannot be called while the keyspace is borrowed.

@@ -19,7 +19,7 @@ extension Keyspace {
         }
     }
 
-    public mutating func sideRecord(named name: [UInt8], of log: Log) -> Record? {
+    public func sideRecord(named name: [UInt8], of log: Log) -> Record? {
         unsafe sideRecord(name.bytes, of: log)
     }
 }
