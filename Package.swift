@@ -204,12 +204,12 @@ let package = Package(
                 "HTTPAPI", "Accounts", "Replication", "TLS", "HTTP2", "HookDelivery", "Files",
                 "Monitoring",
             ]),
-        module("Sources/Server/Node", ["ShardRuntime", "Pusher"], cold),
+        module("Sources/Server/Node", ["FeatureKit", "Pusher"], cold),
         module(
             "Sources/Server/Subcommands",
             ["Accounts", "Replication", "HTTPAPI", "Hooks", "Files", "TLS"], small),
         module(
-            "Sources/Server/Program", ["FeatureKit", "Node", "Subcommands", "CGlibc", "CScripts"],
+            "Sources/Server/Program", ["Node", "Subcommands", "CGlibc", "CScripts"],
             cold),
         module(
             "Sources/Server/ShippedFeatures",

@@ -102,19 +102,20 @@ private let arrows: [String: Set<String>] = [
         "Options", "Replication", "ShardRuntime", "Storage", "Synchronization", "Wire",
     ],
     "Node": [
-        "Accounts", "Buffers", "Files", "Glibc", "HTTP2", "HTTPAPI", "HookDelivery", "Keyspace",
-        "Machine", "Monitoring", "Options", "Pusher", "Replication", "ShardRuntime", "Storage",
-        "Synchronization", "Wire",
+        "Accounts", "Buffers", "FeatureKit", "Files", "Glibc", "HTTP2", "HTTPAPI", "HookDelivery",
+        "Keyspace", "Machine", "Monitoring", "Options", "Pusher", "Replication", "ShardRuntime",
+        "Storage", "Synchronization", "Wire",
     ],
     "Subcommands": [
         "Replication", "Accounts", "Storage", "Files", "Hooks", "HTTPAPI", "Machine", "Keyspace",
         "Journal", "Identity", "TLS", "Cluster", "Options", "Glibc",
     ],
-    "FeatureKit": ["Machine", "Monitoring", "Options", "ShardRuntime", "Synchronization"],
+    "FeatureKit": [
+        "HTTPServer", "Live", "Machine", "Monitoring", "Options", "ShardRuntime", "Synchronization",
+    ],
     "Program": [
         "FeatureKit", "Node", "Subcommands", "Machine", "Options", "Glibc", "CLiburing", "CNghttp2",
-        "COpenSSL", "CScripts", "CZlib", "CZstd", "NodeAccess", "ShardRuntime", "Live",
-        "HTTPServer",
+        "COpenSSL", "CScripts", "CZlib", "CZstd", "NodeAccess",
     ],
     "ShippedFeatures": Set(features + ["FeatureKit", "RedisServer"]),
     "needletail": ["Program", "ShippedFeatures"],

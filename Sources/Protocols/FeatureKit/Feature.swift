@@ -1,3 +1,5 @@
+import HTTPServer
+import Live
 public import Machine
 package import Monitoring
 public import Options
@@ -18,8 +20,8 @@ public struct Declarations: Sendable {
     var ports: [DeclaredPort] = []
     private var setUps: [@Sendable (Configuration, Logger) throws -> Void] = []
     private var attachments: [@Sendable (inout Shard) -> Void] = []
-    fileprivate var starts: [@Sendable (RunningNode) throws -> Void] = []
-    fileprivate var stops: [@Sendable () -> Void] = []
+    package private(set) var starts: [@Sendable (RunningNode) throws -> Void] = []
+    package private(set) var stops: [@Sendable () -> Void] = []
 
     package init(of features: [any Feature.Type]) throws(DeclarationError) {
         for feature in features { feature.declare(in: &self) }
@@ -55,13 +57,14 @@ public struct Declarations: Sendable {
         stops.append(stop)
     }
 
-    package func makeModules(_ configuration: Configuration, log: Logger) throws
+    /// Makes what plugs into the shards, before any of them runs.
+    package func makeModules(_ configuration: Configuration, shardCount: Int, log: Logger) throws
         -> [any ShardModule]
     {
         for setUp in setUps { try setUp(configuration, log) }
-        var modules = servers.map { $0(log) }
-        modules.append(DeclaredModule(declarations: self))
-        return modules
+        // These two come first, because the others register with them.
+        let first: [any ShardModule] = [LiveFeature(shardCount: shardCount), HTTPFeature()]
+        return first + servers.map { $0(log) } + [DeclaredModule(declarations: self)]
     }
 
     func attach(to shard: inout Shard) {
@@ -82,14 +85,4 @@ private struct DeclaredModule: ShardModule {
     let declarations: Declarations
 
     func attach(to shard: inout Shard) { declarations.attach(to: &shard) }
-
-    func start(in node: RunningNode) throws {
-        for start in declarations.starts { try start(node) }
-    }
-
-    func stop() {
-        for stop in declarations.stops { stop() }
-    }
-
-    func addMetrics(to snapshot: inout NodeSnapshot) { snapshot.declared = declarations.metrics }
 }

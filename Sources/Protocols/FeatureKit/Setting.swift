@@ -55,14 +55,14 @@ extension Declarations {
     /// given. `otherwise` tells the operator what happens then.
     @_spi(Runtime)
     public mutating func option<Value: Sendable>(
-        _ name: String, in section: Option.Section = .node, otherwise: String?, help: String,
+        _ name: String, otherwise: String?, help: String,
         parser: (@escaping @Sendable (inout Configuration, Value) -> Void) -> OptionParser
     ) -> Setting<Value?> {
         let setting = Setting<Value?>()
         setting.store(nil)
         let shown: Option.Default = otherwise.map { .automatic($0) } ?? Option.Default.none
         options.append(
-            Option(name, section, parser({ setting.store($1) }), default: shown, doc: help))
+            Option(name, .node, parser({ setting.store($1) }), default: shown, doc: help))
         return setting
     }
 

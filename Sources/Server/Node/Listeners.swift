@@ -14,7 +14,7 @@ struct Listeners {
     /// systemd has kept a socket of the last run, so clients may be waiting for this one.
     let areInherited: Bool
 
-    init(_ configuration: Configuration, ports: [Node.Port]) throws {
+    init(_ configuration: Configuration, ports: [(name: String, address: Address)]) throws {
         guard ports.count <= ListenerKind.featuresMax else {
             let names = ports.map(\.name).joined(separator: ", ")
             throw SystemError(

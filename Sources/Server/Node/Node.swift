@@ -1,4 +1,5 @@
 import Accounts
+public import FeatureKit
 import Files
 import Glibc
 import HTTPAPI
@@ -10,19 +11,15 @@ public import Options
 import Pusher
 import Replication
 import Safety
-public import ShardRuntime
+import ShardRuntime
 import Storage
 import Synchronization
 
 /// A whole node: finds out what the machine supports, starts a shard for each core, and shuts them
 /// down in order.
 public struct Node {
-    /// An address on which a feature listens, and the name of its protocol for the log.
-    public typealias Port = (name: String, address: Address)
-    /// Makes what plugs into the shards, before any of them runs. An error fails the start.
-    public typealias Modules = (Configuration, _ shardCount: Int) throws -> [any ShardModule]
-
     private let setup: Setup
+    private let features: Declarations
     /// What the shards are given.
     private let shardStart: ShardStart
     private let database: DatabaseThread?
@@ -34,7 +31,7 @@ public struct Node {
 
     /// Serves until a signal ends it. The result is the process's exit status.
     public static func run(
-        _ configuration: Configuration, ports: [Port], modules: Modules, log: Logger
+        _ configuration: Configuration, features: Declarations, log: Logger
     ) throws -> Int32 {
         CrashReport.install(program: "needletail", version: OptionsText.versionNumber)
         Clock.advanceForTest(ms: UInt64(configuration.testClockMs))
@@ -43,7 +40,7 @@ public struct Node {
         let signals = Signals.block()
         do {
             return try startAndServe(
-                configuration, ports: ports, modules: modules, signals: signals, log: log)
+                configuration, features: features, signals: signals, log: log)
         } catch {
             // systemd may retry for hours. Meanwhile clients must be refused, and not hang.
             for fd in Systemd.storedListeners { Systemd.shutDown(listener: fd) }
@@ -52,7 +49,7 @@ public struct Node {
     }
 
     private static func startAndServe(
-        _ configuration: Configuration, ports: [Port], modules: Modules, signals: Signals,
+        _ configuration: Configuration, features: Declarations, signals: Signals,
         log: Logger
     ) throws -> Int32 {
         let shardCount = try ShardMemory.shardCount(configuration)
@@ -60,10 +57,10 @@ public struct Node {
         let postgres = try configuration.databaseURL.map { try DatabaseThread.connect($0) }
         let directory = try DataDirectory.open(configuration.dir, nodeID: configuration.nodeID)
         let setup = try Setup(
-            configuration, ports: ports, directory: directory, shardCount: shardCount,
+            configuration, ports: features.openPorts, directory: directory, shardCount: shardCount,
             descriptors: descriptors,
             log: log)
-        let node = try Node(setup, modules: modules, postgres: postgres)
+        let node = try Node(setup, features: features, postgres: postgres)
         try node.startShards()
         try node.loadStoredData(signals)
         try node.openToCluster()
@@ -74,14 +71,14 @@ public struct Node {
     }
 
     /// Makes what the shards share.
-    private init(_ setup: Setup, modules: Modules, postgres: Postgres?) throws {
+    private init(_ setup: Setup, features: Declarations, postgres: Postgres?) throws {
         let configuration = setup.configuration
         let keyspace = setup.keyspace
         let log = setup.log
         let shardCount = setup.shardCount
         let limits = setup.limits
         let settings = try setup.makeShardSettings()
-        let features = try modules(configuration, shardCount)
+        let modules = try features.makeModules(configuration, shardCount: shardCount, log: log)
         let files = FileStore(
             directory: setup.info.directory, fileBytesMax: configuration.fileBytesMax,
             quotaBytes: configuration.fileQuotaBytes, syncs: configuration.fsync != .no, log: log)
@@ -126,10 +123,12 @@ public struct Node {
         unsafe state.unsafeValue.problemCheck = ProblemCheck(
             state, durability: durability, exchange: exchange,
             memoryBytesMax: limits.memoryBytesMax)
-        unsafe state.unsafeValue.features = features
+        unsafe state.unsafeValue.features = modules
+        unsafe state.unsafeValue.declaredMetrics = features.metrics
         durability.lastBackup.loadLastBackupTime()
 
         self.setup = setup
+        self.features = features
         self.database = database
         latch = ShardLatch(expecting: shardCount)
         shardStart = ShardStart(
@@ -227,7 +226,7 @@ public struct Node {
             isReady: { check.notReadyError == nil },
             isInCluster: { wasMember || exchange.view.withLock { $0 != nil } },
             inbox: state.value.inboxes[0])
-        for feature in state.value.features { try feature.start(in: node) }
+        for start in features.starts { try start(node) }
     }
 
     private func notifySystemd() {
@@ -275,7 +274,7 @@ public struct Node {
         if exchange.isRemoved.load(ordering: .sequentiallyConsistent) {
             drainMs = min(drainMs, Self.finishingMsMax)
         }
-        for feature in state.value.features { feature.stop() }
+        for stop in features.stops { stop() }
         drainShards(signals, timeoutMs: drainMs)
         exchange.stopThread(withinMs: ClusterBootstrap.stopMs)
         state.value.hooks.stopSender()

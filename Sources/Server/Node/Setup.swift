@@ -35,7 +35,8 @@ struct Setup {
     let info: NodeInfo
 
     init(
-        _ initial: Configuration, ports: [Node.Port], directory: borrowing DataDirectory,
+        _ initial: Configuration, ports: [(name: String, address: Address)],
+        directory: borrowing DataDirectory,
         shardCount: Int,
         descriptors: Descriptors, log: Logger
     ) throws {

@@ -1,12 +1,9 @@
 public import FeatureKit
 import Glibc
-import HTTPServer
-import Live
 import Machine
 import Node
 import NodeAccess
 import Options
-import ShardRuntime
 import Subcommands
 
 /// A whole server: it reads the command line, and runs a node or a subcommand.
@@ -55,7 +52,8 @@ public enum Program {
         case .print(let text):
             print(text, terminator: "")
             return 0
-        case .serve(let configuration): return try serve(configuration, declarations)
+        case .serve(let configuration):
+            return try Node.run(configuration, features: declarations, log: Logger(configuration))
         case .importDump(let file, let configuration):
             return try DumpCommand.importDump(
                 from: file, configuration: configuration, log: Logger(configuration))
@@ -75,19 +73,6 @@ public enum Program {
         case .migrate(let accounts, let outbox):
             return try MigrateCommand.run(accounts: accounts, outbox: outbox)
         }
-    }
-
-    private static func serve(_ configuration: Configuration, _ declarations: Declarations) throws
-        -> Int32
-    {
-        let log = Logger(configuration)
-        let modules: Node.Modules = { configuration, shardCount in
-            // These two come first, because the features register with them.
-            let servers: [any ShardModule] = [LiveFeature(shardCount: shardCount), HTTPFeature()]
-            return try servers + declarations.makeModules(configuration, log: log)
-        }
-        return try Node.run(
-            configuration, ports: declarations.openPorts, modules: modules, log: log)
     }
 
     /// Signs as `backup` does. No token goes to a URL that somebody typed, or to a stranger's port.

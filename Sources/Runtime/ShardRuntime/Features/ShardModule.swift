@@ -1,5 +1,4 @@
 public import Buffers
-public import Monitoring
 public import Storage
 
 /// A part of the server that lives in a module above this one. A node has one instance of it.
@@ -12,26 +11,11 @@ public protocol ShardModule: Sendable {
 
     /// Takes what earlier runs have stored, before any shard has its records.
     func didLoad(_ stored: StoredValues, memory: ClientMemory)
-
-    /// Starts the feature's threads, once the node has loaded its records.
-    func start(in node: RunningNode) throws
-
-    /// Ends those threads, before the shards drain.
-    func stop()
-
-    /// Adds the feature's own metrics. Any shard may call this.
-    func addMetrics(to snapshot: inout NodeSnapshot)
 }
 
 extension ShardModule {
     /// Does nothing.
     public func didLoad(_ stored: StoredValues, memory: ClientMemory) {}
-    /// Does nothing.
-    public func start(in node: RunningNode) {}
-    /// Does nothing.
-    public func stop() {}
-    /// Adds nothing.
-    public func addMetrics(to snapshot: inout NodeSnapshot) {}
 }
 
 /// What a feature's own thread may know of the node.

@@ -25,7 +25,7 @@ extension Shard {
         snapshot.hooks = hooks.currentMetrics
         snapshot.files = fileStore.metrics
         snapshot.cluster = peers.exchange.view.withLock { $0 }
-        for feature in nodeState.features { feature.addMetrics(to: &snapshot) }
+        snapshot.declared = nodeState.declaredMetrics
         return snapshot
     }
 

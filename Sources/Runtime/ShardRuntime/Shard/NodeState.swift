@@ -70,6 +70,7 @@ package import Synchronization
     package var bandwidth: Bandwidth? = nil
     package var problemCheck: ProblemCheck! = nil
     package var features: [any ShardModule] = []
+    package var declaredMetrics: [DeclaredMetric] = []
     /// Connections of each shard. The next one goes to the shard that has the fewest.
     package let shardConnections: ImmortalArray<Atomic<Int>>
     package let shardCount: Int
