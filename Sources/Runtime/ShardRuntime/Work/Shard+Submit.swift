@@ -1,6 +1,6 @@
-package import HTTPAPI
+public import HTTPAPI
 import Storage
-package import Wire
+public import Wire
 
 /// The result of `submitWork`.
 public enum Submitted {
@@ -12,12 +12,19 @@ public enum Submitted {
     case busy
 }
 
-/// The result of work whose reply is short, as a value of its own.
-package struct WorkResult {
-    package let status: HTTPStatus
-    package let error: ErrorText?
+/// The result of work, as a value of its own.
+public struct WorkResult {
+    /// 200 to 299 if the work has succeeded.
+    public let status: HTTPStatus
+    /// Why it has failed.
+    public let error: ErrorText?
     /// Empty unless the work has succeeded.
-    package let body: [UInt8]
+    public let body: [UInt8]
+
+    @unsafe init(copying reply: WorkReply) {
+        let body = reply.status.rawValue < 300 ? unsafe Array(reply.body) : []
+        unsafe self.init(status: reply.status, error: reply.error, body: body)
+    }
 
     package init(status: HTTPStatus, error: ErrorText?, body: [UInt8]) {
         self.status = status
@@ -35,10 +42,7 @@ extension Shard {
     ) -> Bool {
         let submitted = unsafe submitWork(work, from: connection) { shard, slot in
             shard.mail.pending.makeTicket(in: slot) { shard, reply in
-                let body = reply.status.rawValue < 300 ? unsafe Array(reply.body) : []
-                then(
-                    &shard,
-                    unsafe WorkResult(status: reply.status, error: reply.error, body: body))
+                then(&shard, unsafe WorkResult(copying: reply))
             }
         }
         switch submitted {
