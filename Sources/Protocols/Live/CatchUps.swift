@@ -277,7 +277,7 @@ public enum CatchUps {
         }
 
         let isOfLog = head.wantsEntries && LogFollowing.sendLogPage(page, to: stream, on: &shard)
-        if isOfLog, head.endsStream { return }
+        if isOfLog, head.endsStream || shard[.subscribers][stream].flags.contains(.ended) { return }
 
         for (index, entry) in page.entries.enumerated() where !isOfLog {
             let isLast = index == page.entries.count - 1

@@ -33,6 +33,7 @@ public enum EntryPages {
         }
         switch logRequest.dialect {
         case .events: break
+        case .formatted: if !isLog { unsafe record = nil }
         case .durable:
             return unsafe addRenderedEntries(
                 of: isLog ? record : nil, at: key, logRequest: logRequest, to: &page, on: &shard)

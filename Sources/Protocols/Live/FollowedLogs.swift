@@ -13,6 +13,8 @@ public enum LogDialect: UInt8, Sendable, BitwiseCopyable {
     case poll
     /// The events of the Durable Streams protocol.
     case durable
+    /// The text that an `EntryFormat` makes of each entry, and nothing else.
+    case formatted
 }
 
 /// Where a stream stands in its logs: in each one that it names by key, and in those under its
@@ -51,6 +53,8 @@ final class FollowedLogs {
     private(set) var wantsAnyStates = false
     private let held: HeldBytes
     var dialect = LogDialect.events
+    /// For the dialect `formatted`.
+    var format: EntryFormat?
     /// The cursor that a reader of Durable Streams was given first. Later ones are not smaller.
     var cursor: UInt64 = 0
     var onPollEnd: EndedPolls.Completion?

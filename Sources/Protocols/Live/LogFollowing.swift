@@ -281,6 +281,14 @@ public enum LogFollowing {
                 topic.table, isKey: true, page.lastKey, hasher: shard.store.keyspace.hasher)
         }
         let connection = shard.transport.connection(shard[.subscribers][stream].connection)
+        if let format = shard[.subscribers][stream].entryFormat {
+            if let end = head.logEnd {
+                followLog(topic, from: .after(end), for: stream, on: &shard)
+            }
+            let goesOn = format.send(page, to: stream, on: &shard)
+            if !goesOn || head.endsStream { Streams.endStream(connection, on: &shard) }
+            return true
+        }
         if let logs = shard[.subscribers][stream].logs, logs.dialect != .events {
             for entry in page.entries {
                 StreamOutput.sendBytes(to: stream, capacity: entry.text.count, on: &shard) {

@@ -214,6 +214,7 @@ public enum StreamOutput {
         to stream: SubscriberID, capacity: Int, chunkBeyond: Int = 0, on shard: inout Shard,
         _ write: (inout Shard, inout ByteWriter) -> Void
     ) {
+        guard !shard[.subscribers][stream].isFormatted else { return }
         let isChunk = shard[.subscribers][stream].format == .chunked
         let tailBytes = isChunk && chunkBeyond == 0 ? Chunk.tailBytes : 0
         let frame = Frame.make(
@@ -352,6 +353,9 @@ public enum StreamOutput {
     }
 
     static func sendHeartbeat(to stream: SubscriberID, on shard: inout Shard) {
+        if shard[.subscribers][stream].isFormatted {
+            return EntryFormat.sendHeartbeat(to: stream, on: &shard)
+        }
         enqueue(shard[.subscribers].heartbeat, to: stream, on: &shard)
     }
 

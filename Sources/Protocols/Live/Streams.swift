@@ -68,6 +68,8 @@ public enum Streams {
         public var dialect = LogDialect.events
         /// For the dialect `durable`: the cursor that its events carry at least.
         public var cursor: UInt64 = 0
+        /// For the dialect `formatted`.
+        package var entryFormat: EntryFormat?
 
         /// A client that has set no options.
         public init(credential: Credential = Credential(), network: UInt64 = 0) {
@@ -91,6 +93,7 @@ public enum Streams {
         if options.needsToken { flags.insert(.needsToken) }
         if options.needsOwnerCheck { flags.insert(.headWaits) }
         if options.skipsInitial { flags.insert(.skipsInitial) }
+        if options.dialect == .formatted { flags.insert(.hasForm) }
         if mayGrow { flags.insert(.mayGrow) }
         let isOne = !mayGrow || shard.shardCount == 1
         let target = isOne ? commonShard(of: topics, on: &shard) : Subscriber.spansShards
@@ -111,6 +114,7 @@ public enum Streams {
         if options.dialect != .events {
             StreamMemory.ensureFollowedLogs(of: stream, on: &shard).dialect = options.dialect
             shard[.subscribers][stream].logs?.cursor = options.cursor
+            shard[.subscribers][stream].logs?.format = options.entryFormat
         }
         if !options.form.isDefault { StreamForms.setForm(options.form, of: stream, on: &shard) }
 
@@ -129,7 +133,7 @@ public enum Streams {
         }
         let heartbeatMs =
             shard.turn.nowMs + shard[.subscribers].jitter(below: shard.settings.heartbeatMs) + 1
-        if format != .webSocket, options.dialect != .poll,
+        if format != .webSocket, options.dialect != .poll, options.dialect != .formatted,
             let parentConnection = shard.transport.parentConnection(of: connection),
             case .http2(let session) = parentConnection.session
         {
@@ -476,6 +480,7 @@ public enum Streams {
             StreamOutput.sendBytes(to: stream, capacity: 8, on: &shard) {
                 HTTPChunkWriter.writeLastChunk(into: &$1)
             }
+            shard[.subscribers][stream].entryFormat?.sendLastChunk(to: stream, on: &shard)
         }
         shard[.subscribers][stream].flags.insert(.ended)
         unsubscribeAll(of: stream, on: &shard)

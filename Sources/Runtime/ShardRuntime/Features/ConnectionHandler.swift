@@ -95,6 +95,14 @@ extension Shard {
         updateSpareSlotBytes()
     }
 
+    /// Ends the handler's part in a connection that has opened a stream. It goes on as a stream of
+    /// HTTP does, and closes when that ends.
+    package mutating func leaveToStream(_ connection: Connection) {
+        guard let id = connection.handlerID else { return }
+        removeHandler(id, from: connection)
+        connection.session = .http
+    }
+
     /// The connection's handler; nil if it speaks one of the node's own protocols.
     public func handler(of connection: Connection) -> (any ConnectionHandler)? {
         connection.handlerID.map { handlers[$0].handler }

@@ -1,0 +1,96 @@
+import Buffers
+import Keyspace
+import Pools
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+extension Subscriber {
+    /// Such a stream gets no event, id or control message of Live's own.
+    var isFormatted: Bool { flags.contains(.hasForm) && logs?.dialect == .formatted }
+
+    var entryFormat: EntryFormat? { flags.contains(.hasForm) ? logs?.format : nil }
+}
+
+/// Writes the entries of one log for one stream, in a feature's words.
+package final class EntryFormat {
+    /// Gets an entry's offset, and its value as JSON. nil ends the stream as a failure.
+    package typealias Render = (_ offset: String, _ value: [UInt8]) -> [UInt8]?
+
+    private let render: Render
+    private let follows: Bool
+    private let heartbeat: [UInt8]
+    /// Whether the client may take an end as regular. Otherwise its reply breaks off.
+    private var mayEnd: Bool
+
+    /// Unless it `follows`, the stream ends after the last stored entry.
+    package init(follows: Bool, heartbeat: [UInt8], render: @escaping Render) {
+        self.render = render
+        self.follows = follows
+        self.heartbeat = heartbeat
+        mayEnd = follows
+    }
+
+    /// False: the stream has to end.
+    func send(_ page: EventPage, to stream: SubscriberID, on shard: inout Shard) -> Bool {
+        var text: [UInt8] = []
+        var isAtEnd = false
+        var hasFailed = false
+        for entry in page.entries where !hasFailed {
+            guard let head = LogEventHead(in: entry.text.bytes) else { continue }
+            if head.kind == .closed || (head.kind == .following && !follows) { isAtEnd = true }
+            guard head.kind == .appended else { continue }
+            let rendered = render(head.after.text, Self.value(of: entry))
+            hasFailed = rendered == nil
+            text += rendered ?? []
+        }
+        guard Self.send(text, to: stream, on: &shard), !hasFailed else {
+            mayEnd = false
+            return false
+        }
+        if isAtEnd { mayEnd = true }
+        return !isAtEnd
+    }
+
+    static func sendHeartbeat(to stream: SubscriberID, on shard: inout Shard) {
+        _ = send(shard[.subscribers][stream].entryFormat?.heartbeat ?? [], to: stream, on: &shard)
+    }
+
+    /// The stream's framing is off by now.
+    func sendLastChunk(to stream: SubscriberID, on shard: inout Shard) {
+        if mayEnd { _ = Self.send(Array("0\r\n\r\n".utf8), to: stream, on: &shard) }
+    }
+
+    private static func value(of entry: EventPage.Entry) -> [UInt8] {
+        var event = Array(entry.text.dropFirst(LogEventHead.byteCount))
+        if let long = entry.long {
+            event = Array(long.span.extracting(LongEvent.jsonRange(count: long.count)))
+        }
+        return (JSONText.field("value", of: event) ?? .null).bytes
+    }
+
+    /// The text is this stream's alone, so its tenant pays for it. False: there is no memory.
+    private static func send(_ text: [UInt8], to stream: SubscriberID, on shard: inout Shard)
+        -> Bool
+    {
+        guard !text.isEmpty else { return true }
+        let isChunk = shard[.subscribers][stream].format == .chunked
+        let head = Array((isChunk ? String(text.count, radix: 16) + "\r\n" : "").utf8)
+        let bytes = SharedBytes.make(
+            head.count + text.count + (isChunk ? 2 : 0), countedIn: shard.clientMemory,
+            for: shard[.subscribers][stream].tenant
+        ) {
+            $0.write(head.bytes)
+            $0.write(text.bytes)
+            if isChunk { HTTPChunkWriter.writeChunkEnd(into: &$0) }
+        }
+        guard let bytes else {
+            shard.replyMemory.signalMemoryPressure()
+            return false
+        }
+        let frame = Frame(in: shard[.subscribers].frames, sharing: bytes)
+        StreamOutput.enqueue(frame, range: 0..<bytes.count, to: stream, on: &shard)
+        return true
+    }
+}
