@@ -110,22 +110,16 @@ public struct QueryParameters: OptionSet, Sendable {
                 left &= left - 1
             }
             if left != 0 { continue }
-            let name = ClientText(item.name, in: bytes)
-            return "Unknown parameter \(name): this request takes \(list)"
+            return .unknownParameter(ClientText(item.name, in: bytes), known: names.map { "\($0)" })
         }
         return nil
     }
+}
 
-    private var list: ErrorText {
-        if isEmpty { return "none" }
-        if self == .ttl { return "only ttl, as in ?ttl=30s" }
-        var list: ErrorText = "only "
-        var isFirst = true
-        for name in names {
-            if !isFirst { list.appendLiteral(", ") }
-            list.appendLiteral(name)
-            isFirst = false
-        }
-        return list
+extension ErrorText {
+    public static func unknownParameter(_ name: ClientText, known: [String]) -> ErrorText {
+        var list = known.isEmpty ? "none" : "only " + known.joined(separator: ", ")
+        if known == ["ttl"] { list += ", as in ?ttl=30s" }
+        return "Unknown parameter \(name): this request takes \(ErrorText(list))"
     }
 }

@@ -69,6 +69,19 @@ extension Request {
         return false
     }
 
+    /// Copies of all header fields, with their names in lower case. A repeated field has its values
+    /// joined by commas.
+    public var copiedFields: [String: String] {
+        var fields: [String: String] = [:]
+        var rest = fieldLines
+        while let line = rest.next(in: span) {
+            let name = String(decoding: slice(line.name)).lowercased()
+            let value = String(decoding: slice(line.value))
+            fields[name] = fields[name].map { $0 + ", " + value } ?? value
+        }
+        return fields
+    }
+
     /// Whether a proxy has forwarded the request for another client.
     public var isForwarded: Bool {
         var rest = fieldLines

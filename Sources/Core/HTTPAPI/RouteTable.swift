@@ -507,14 +507,9 @@ public enum Route: UInt8, CaseIterable, Sendable {
 }
 
 extension Route.Row {
-    /// Calls `body` with the name of each method that the path takes, as `Allow` lists them.
-    public func forEachMethod(_ body: (StaticString) -> Void) {
-        if get != nil { body("GET") }
-        if get != nil, !isUpgrade { body("HEAD") }
-        if put != nil { body("PUT") }
-        if post != nil { body("POST") }
-        if patch != nil { body("PATCH") }
-        if delete != nil { body("DELETE") }
-        body("OPTIONS")
+    /// The methods that the path takes, as `Allow` lists them.
+    public var methodNames: [StaticString] {
+        let all: [HTTPMethod] = [.get, .head, .put, .post, .patch, .delete]
+        return all.filter { operation($0) != nil }.map(\.name) + ["OPTIONS"]
     }
 }

@@ -8,7 +8,7 @@ public import Wire
 /// treated as 'no expiry': a record that should expire must not stay.
 public enum TTL {
     /// A hundred years: small enough that adding it to a timestamp cannot overflow.
-    static let millisecondsMax: Int64 = 36_525 * 86_400_000
+    public static let millisecondsMax: Int64 = 36_525 * 86_400_000
 
     /// Milliseconds. Nil if the text is not a duration, or if it is zero or more than
     /// `millisecondsMax`. The text is already percent-decoded.

@@ -72,6 +72,13 @@ public enum Admission {
         case .home where request.method != .post: return false
         default: if route.isForOperators { return false }
         }
+        return refuseIfOverMemory(connection, request: request, format: format, on: &shard)
+    }
+
+    static func refuseIfOverMemory(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        on shard: inout Shard
+    ) -> Bool {
         guard shard.isRefusedForMemory(Authorization.caller(of: request, on: &shard)) else {
             return false
         }

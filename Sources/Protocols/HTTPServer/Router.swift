@@ -25,8 +25,7 @@ enum Router {
                 on: &shard)
         }
         if request.target == .asterisk {
-            return replyOptions(
-                connection, request: request, format: format, route: nil, on: &shard)
+            return replyOptions(connection, request: request, format: format, on: &shard)
         }
         let start = Clock.cycleCount()
         if connection.flags.contains(.needsTenant) {
@@ -69,6 +68,11 @@ enum Router {
         if shard.settings.testRoutes, request.path.begins(with: "/_test/") {
             return TestRoutes.serve(connection, request: request, format: format, on: &shard)
         }
+        if shard[.routes].declared.reservesNames,
+            serveIfReserved(connection, request: request, format: format, on: &shard)
+        {
+            return
+        }
         let path = TablePath.parse(request.path, scratch: shard.requestScratch)
         if shard.isLoading, path.kind != .none, request.method != .options {
             return connection.replyLoading(format, on: &shard)
@@ -89,6 +93,21 @@ enum Router {
         default:
             routeNonTablePath(connection, request: request, format: format, path: path, on: &shard)
         }
+    }
+
+    /// False: no feature has reserved the request's path.
+    @inline(never)
+    private static func serveIfReserved(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        on shard: inout Shard
+    ) -> Bool {
+        guard shard[.routes].declared.reserves(request.path, for: request.method) else {
+            return false
+        }
+        if !FeatureRouter.serve(connection, request: request, format: format, on: &shard) {
+            connection.replyError(format, .notFound, message: notInThisVersion, on: &shard)
+        }
+        return true
     }
 
     /// nil: the path is malformed, or leads to no table.
@@ -121,14 +140,25 @@ enum Router {
         _ route: Route, for connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
-        if shard.settings.hasOperationsListener, !connection.flags.contains(.operations),
-            route.isForOperators
+        if shard.settings.hasOperationsListener, route.isForOperators,
+            refuseOnMainListener(connection, format: format, on: &shard)
         {
-            return connection.replyError(
-                format, .notFound,
-                message: "This path is served only at the address of --operations", on: &shard)
+            return
         }
         serve(route, for: connection, request: request, format: format, on: &shard)
+    }
+
+    /// For a route of operators. True: the request is answered.
+    static func refuseOnMainListener(
+        _ connection: Connection, format: ReplyFormat, on shard: inout Shard
+    ) -> Bool {
+        guard shard.settings.hasOperationsListener, !connection.flags.contains(.operations) else {
+            return false
+        }
+        connection.replyError(
+            format, .notFound, message: "This path is served only at the address of --operations",
+            on: &shard)
+        return true
     }
 
     /// Calls the route's handler, if the route takes the method and the query.
@@ -137,10 +167,9 @@ enum Router {
         path: TablePath = .none, on shard: inout Shard
     ) {
         guard let operation = route.row.operation(request.method) else {
-            return request.method == .options
-                ? replyOptions(
-                    connection, request: request, format: format, route: route, on: &shard)
-                : replyMethodNotAllowed(connection, format: format, route: route, on: &shard)
+            return replyAllowedMethods(
+                route.row.methodNames, to: connection, request: request, format: format,
+                isLog: path.kind == .log, on: &shard)
         }
         guard
             Authorization.validateQuery(
@@ -231,6 +260,9 @@ enum Router {
         on shard: inout Shard
     ) {
         guard let handler = shard[.routes].handlers[route] else {
+            if FeatureRouter.serve(connection, request: request, format: format, on: &shard) {
+                return
+            }
             return connection.replyError(format, .notFound, message: notInThisVersion, on: &shard)
         }
         handler(connection, request, format, &shard)
@@ -278,6 +310,12 @@ enum Router {
             return serveFixedPath(
                 route, for: connection, request: request, format: format, on: &shard)
         }
+        if FeatureRouter.serve(
+            connection, request: request, format: format, isBelowTable: path.kind == .log,
+            on: &shard)
+        {
+            return
+        }
         if serveByPathHandler(connection, request: request, format: format, on: &shard) { return }
         if shard[.routes].hasPage?(request.path) == true {
             return serve(.page, for: connection, request: request, format: format, on: &shard)
@@ -302,8 +340,7 @@ enum Router {
                 message: "No table can be called \(name): the name is reserved", on: &shard)
         }
         if request.method == .options {
-            return replyOptions(
-                connection, request: request, format: format, route: nil, on: &shard)
+            return replyOptions(connection, request: request, format: format, on: &shard)
         }
         connection.replyError(
             format, .notFound, message: notFoundMessage(for: request.path, parsed: path), on: &shard
@@ -348,28 +385,53 @@ enum Router {
             return true
         }
         let route = path.kind == .none ? Route.matchFixedPath(raw) : tableRoute(of: path)
-        return route?.row.operation(head.method).map { $0.body != .none } ?? false
+        if let operation = route?.row.operation(head.method), operation.body != .none {
+            return true
+        }
+        let method = head.method
+        let declared = shard[.routes].declared
+        let isBelowTable = path.kind == .log && !declared.reserves(raw, for: method)
+        let taking = declared.matching(raw, isBelowTable: isBelowTable).first { $0.takes(method) }
+        return taking.map { $0.body != .none } ?? false
     }
 
     // MARK: Methods
 
     private static var anyMethod: StaticString { "GET, HEAD, OPTIONS, PUT, POST, PATCH, DELETE" }
 
+    /// Answers OPTIONS, or a method that the path does not take.
+    static func replyAllowedMethods(
+        _ methods: [StaticString], to connection: Connection, request: borrowing Request,
+        format: ReplyFormat, isLog: Bool, on shard: inout Shard
+    ) {
+        let allowed = methods.map { "\($0)" }.joined(separator: ", ")
+        guard request.method != .options else {
+            return replyOptions(
+                connection, request: request, format: format, allowed: allowed, isLog: isLog,
+                on: &shard)
+        }
+        var writer = unsafe connection.beginReply(format, .methodNotAllowed, on: &shard)
+        allowed.withBytes { HTTPReplyHead.writeField("Allow", $0, into: &writer) }
+        connection.finishErrorReply(
+            format, .methodNotAllowed, message: ErrorText("This path takes only " + allowed),
+            writer: writer, on: &shard)
+    }
+
     /// Also answers a CORS preflight, which a browser sends before the real request. A path that is
     /// no route allows every method.
     private static func replyOptions(
         _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        route: Route?, on shard: inout Shard
+        allowed: String = "\(anyMethod)", isLog: Bool = false, on shard: inout Shard
     ) {
         var writer = unsafe connection.beginReply(format, .noContent, on: &shard)
-        writeAllowField(route, into: &writer)
+        allowed.withBytes { HTTPReplyHead.writeField("Allow", $0, into: &writer) }
         if format.contains(.crossOrigin), request.value(of: .accessControlRequestMethod) != nil {
             HTTPReplyHead.writeField("Access-Control-Allow-Methods", anyMethod, into: &writer)
             HTTPReplyHead.writeField(
                 "Access-Control-Allow-Headers",
                 "Authorization, Content-Type, Datastar-Request, Idempotency-Key, If-Match, If-None-Match, Last-Event-ID, X-API-Key, X-Consistency, X-Needletail-Token",
                 into: &writer)
-            if route == .log {
+            if isLog {
                 writer.write(", ")
                 writer.write(DurableReply.requestFields)
             }
@@ -377,33 +439,6 @@ enum Router {
         }
         HTTPReplyHead.writeEnd(into: &writer)
         shard.commitOutput(connection, from: writer)
-    }
-
-    private static func replyMethodNotAllowed(
-        _ connection: Connection, format: ReplyFormat, route: Route, on shard: inout Shard
-    ) {
-        var writer = unsafe connection.beginReply(format, .methodNotAllowed, on: &shard)
-        writeAllowField(route, into: &writer)
-        var message: ErrorText = "This path takes only "
-        var isFirst = true
-        route.row.forEachMethod {
-            if !isFirst { message.appendLiteral(", ") }
-            message.appendLiteral($0)
-            isFirst = false
-        }
-        connection.finishErrorReply(
-            format, .methodNotAllowed, message: message, writer: writer, on: &shard)
-    }
-
-    private static func writeAllowField(_ route: Route?, into writer: inout ByteWriter) {
-        guard let route else { return HTTPReplyHead.writeField("Allow", anyMethod, into: &writer) }
-        HTTPReplyHead.writeFieldName("Allow", into: &writer)
-        var isFirst = true
-        route.row.forEachMethod {
-            if !isFirst { writer.write(", ") }
-            writer.write($0)
-            isFirst = false
-        }
     }
 
     @inline(never)

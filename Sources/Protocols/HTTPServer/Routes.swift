@@ -7,6 +7,8 @@ public import ShardRuntime
 public struct Routes {
     /// Serves a request that has passed the checks of its row in the route table.
     public typealias Handler = (Connection, borrowing Request, ReplyFormat, inout Shard) -> Void
+    package typealias DeclaredHandler =
+        @Sendable (Connection, borrowing Request, ReplyFormat, inout Shard) -> Void
     /// Answers the handshake of a subscribe URL that asks for a WebSocket, even a malformed one. The topics
     /// have been admitted; nil: the node has too many tables.
     public typealias UpgradeHandler = (
@@ -15,6 +17,7 @@ public struct Routes {
     ) -> Void
 
     private(set) var handlers: [Route: Handler] = [:]
+    private(set) var declared = DeclaredRoutes()
     private(set) var pathHandlers: [any PathHandler] = []
     private(set) var hasPage: ((RawSpan) -> Bool)?
     private(set) var upgrade: UpgradeHandler?
@@ -25,6 +28,8 @@ public struct Routes {
         invariant(handlers[route] == nil, "two features serve the route \(route)")
         handlers[route] = handler
     }
+
+    package mutating func add(_ route: DeclaredRoute) { declared.add(route) }
 
     /// Says which paths belong to the route `page`, whose row names none.
     public mutating func registerPages(matching hasPage: @escaping (_ path: RawSpan) -> Bool) {
