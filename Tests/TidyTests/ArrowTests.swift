@@ -111,7 +111,9 @@ private let arrows: [String: Set<String>] = [
         "Journal", "Identity", "TLS", "Cluster", "Options", "Glibc",
     ],
     "FeatureKit": [
-        "HTTPServer", "Live", "Machine", "Monitoring", "Options", "ShardRuntime", "Synchronization",
+        "Accounts", "Buffers", "Cluster", "HTTPAPI", "HTTPServer", "Identity", "Keyspace", "Live",
+        "Machine", "Monitoring", "Options", "Pools", "ShardRuntime", "Storage", "Synchronization",
+        "TLS", "Wire",
     ],
     "Program": [
         "FeatureKit", "Node", "Subcommands", "Machine", "Options", "Glibc", "CLiburing", "CNghttp2",

@@ -1,4 +1,4 @@
-import HTTPServer
+package import HTTPServer
 import Live
 public import Machine
 package import Monitoring
@@ -19,13 +19,15 @@ public struct Declarations: Sendable {
     package var servers: [@Sendable (Logger) -> any ShardModule] = []
     var ports: [DeclaredPort] = []
     private var setUps: [@Sendable (Configuration, Logger) throws -> Void] = []
+    package internal(set) var routes: [DeclaredRoute] = []
     private var attachments: [@Sendable (inout Shard) -> Void] = []
     package private(set) var starts: [@Sendable (RunningNode) throws -> Void] = []
     package private(set) var stops: [@Sendable () -> Void] = []
 
     package init(of features: [any Feature.Type]) throws(DeclarationError) {
         for feature in features { feature.declare(in: &self) }
-        if let mistake = Option.findMistake(in: options) ?? findMistakeInMetrics() {
+        let mistake = Option.findMistake(in: options) ?? findMistakeInMetrics()
+        if let mistake = mistake ?? findMistakeInRoutes() {
             throw DeclarationError(description: mistake)
         }
     }
@@ -71,6 +73,7 @@ public struct Declarations: Sendable {
         for port in ports where port.address.value != nil {
             shard.extensions.listeners.append(port.accept)
         }
+        for route in routes { shard[.routes].add(route) }
         for attach in attachments { attach(&shard) }
     }
 }

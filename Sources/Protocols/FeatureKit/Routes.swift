@@ -1,0 +1,84 @@
+public import HTTPAPI
+public import HTTPServer
+public import ShardRuntime
+public import Wire
+
+/// Who may call a route. The rules of tables apply besides, to each record and log.
+public enum RouteAccess: Sendable {
+    /// Also a client without a token.
+    case anyone
+    /// A client with a valid token or API key. Others get 401.
+    case signedIn
+    /// Only the admin.
+    case admin
+}
+
+extension Declarations {
+    /// Serves a method at a path such as `/notes/{topic}`. A last parameter `{path...}` takes the rest.
+    ///
+    /// The path's first segment is reserved: no request below `/notes/` goes to the table API. But
+    /// `PUT /notes` still sets the rules of the table `notes`.
+    ///
+    /// The node answers OPTIONS, other methods, and parameters that `query` does not name. Name
+    /// `access_token` to let browsers send a token there. A body longer than `bodyMax` gets 413. While
+    /// the node can't serve, or the client is over its rate, the handler is not called.
+    ///
+    /// The handler runs on any shard's thread, and must not block.
+    public mutating func route(
+        _ method: HTTPMethod, _ path: String, summary: String, query: [String] = [],
+        bodyMax: Int = 64 << 10, access: RouteAccess = .anyone,
+        handler: @escaping @Sendable (Call) throws -> Void
+    ) {
+        let enforced: Route.Access =
+            switch access {
+            case .anyone: .anyone
+            case .signedIn: .signedIn
+            case .admin: .admin
+            }
+        let takesBody = [.put, .post, .patch].contains(method)
+        route(
+            method, path, summary: summary, query: query, body: takesBody ? .bytes : .none,
+            access: enforced
+        ) { call, request, _ in
+            call.mayReplyLater = false
+            try call.validate(request, needsToken: access != .anyone, bodyMax: bodyMax)
+            try handler(call)
+        }
+    }
+
+    /// A route whose handler gets the request and the shard too. It may reply in any later callback of
+    /// that shard, and must do so. Of `access`, the node enforces only `admin`.
+    @_spi(Runtime)
+    public mutating func route(
+        _ method: HTTPMethod, _ path: String, summary: String, query: [String] = [],
+        body: Route.Body = .none, access: Route.Access = .anyone, traits: DeclaredRoute.Traits = [],
+        handler: @escaping @Sendable (Call, borrowing Request, inout Shard) throws -> Void
+    ) {
+        let pattern = PathPattern(path)
+        let route = DeclaredRoute(
+            method: method, path: pattern, summary: summary, query: query, body: body,
+            access: access, traits: traits
+        ) { connection, request, format, shard in
+            let call = Call(connection, request: request, format: format, path: pattern, on: &shard)
+            call.mayReplyLater = true
+            call.serve(request, traits: traits, on: &shard) { try handler(call, $0, &$1) }
+        }
+        routes.append(route)
+    }
+
+    func findMistakeInRoutes() -> String? {
+        var seen = Set<String>()
+        for route in routes {
+            let name = "\(route.method.name) \(route.path.text)"
+            guard route.path.isWellFormed else {
+                return
+                    "the route \(name) must begin with a slash and a name, and only its end may be {rest...}"
+            }
+            guard [.get, .put, .post, .patch, .delete].contains(route.method) else {
+                return "the route \(name) must have GET, PUT, POST, PATCH or DELETE"
+            }
+            guard seen.insert(name).inserted else { return "two features declare \(name)" }
+        }
+        return nil
+    }
+}
