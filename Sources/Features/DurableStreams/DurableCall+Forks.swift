@@ -40,40 +40,35 @@ extension DurableCall {
                 kind, argument: argument, at: name, call: self, on: &shard, then: then)
         }
         // An inspection counts as a write, so that a cluster's leader answers, which knows the
-        // newest forks.
-        unsafe runStep(
-            at: name, writes: kind != .read, on: &shard,
-            run: { (shard, work, key) throws(DurableReply) in
-                var unpacker = Unpacker(argument)
-                return try unsafe self.executeForkStep(
-                    kind, argument: &unpacker, work: work, key: key, on: &shard)
+        // newest forks. Only a read shows entries. The other steps keep the lists of forks true,
+        // which the owners have asked for with their forks and deletions.
+        runStep(
+            kind == .read ? .read : .writeLog, at: name, skipsRules: kind != .read, on: &shard,
+            run: { (shard, key) throws(DurableReply) in
+                try self.executeForkStep(kind, argument: argument, at: key, on: &shard)
             }, then: then)
     }
 
     private func executeForkStep(
-        _ kind: ForkStep, argument unpacker: inout Unpacker, work: TableWork, key: Key,
-        on shard: inout Shard
+        _ kind: ForkStep, argument: [UInt8], at key: borrowing LentKey, on shard: inout Shard
     ) throws(DurableReply) -> [UInt8] {
+        var unpacker = Unpacker(argument)
         var packer = Packer()
-        let log = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs).flatMap {
-            unsafe $0.kind == .log ? $0 : nil
-        }
         switch kind {
         case .read:
             guard let point = request.fork else { throw .noLog }
-            let previous = unpacker.remainingBytes > 0 ? ForkProgress(from: &unpacker) : nil
-            try unsafe readSlice(point, after: previous, work: work, key: key, on: &shard).pack(
-                into: &packer)
+            let previous = argument.isEmpty ? nil : ForkProgress(from: &unpacker)
+            try readSlice(point, after: previous, from: key, on: &shard).pack(into: &packer)
         case .register:
-            guard let log = unsafe log, unsafe log.created == unpacker.readStamp() else { break }
-            var forks = unsafe Self.forks(of: log, on: &shard)
+            guard key.log(on: &shard)?.created == unpacker.readStamp() else { break }
+            var forks = Self.forks(of: key, on: &shard)
             forks.add(name)
-            try unsafe shard.setLogSideRecord(Self.forksSide, of: key, to: forks.stored)
+            try key.setSide(Self.forksSide, to: forks.stored, on: &shard)
         case .inspect:
-            guard let log = unsafe log else { throw .noLog }
-            unsafe Self.lineage(of: log, on: &shard).pack(into: &packer)
+            guard let log = key.log(on: &shard) else { throw .noLog }
+            Self.lineage(of: log, at: key, on: &shard).pack(into: &packer)
         case .remove:
-            try unsafe Self.removeLog(key, created: unpacker.readStamp(), if: .deleted, on: &shard)
+            try Self.removeLog(at: key, created: unpacker.readStamp(), if: .deleted, on: &shard)
         }
         return packer.bytes
     }
@@ -153,11 +148,10 @@ extension DurableCall {
             return abandonFork(
                 copy, reply: .retryLater(ErrorText(Outcome.outOfClientMemory)), on: &shard)
         }
-        unsafe runStep(at: name, writes: true, bytes: slice.span, on: &shard) {
-            (shard, work, key) throws(DurableReply) in
+        runStep(.writeLog, at: name, bytes: slice.span, on: &shard) {
+            (shard, key) throws(DurableReply) in
             defer { withExtendedLifetime(slice) {} }
-            return try unsafe self.writeSlice(
-                point, progress: copy, work: work, key: key, on: &shard)
+            return try self.writeSlice(point, progress: copy, to: key, on: &shard)
         } then: { (shard, result: Result<ForkProgress, DurableReply>) in
             switch result {
             case .failure(let reply): self.abandonFork(copy, reply: reply, on: &shard)
@@ -169,89 +163,80 @@ extension DurableCall {
     }
 
     private func readSlice(
-        _ point: ForkPoint, after previous: ForkProgress?, work: TableWork, key: Key,
+        _ point: ForkPoint, after previous: ForkProgress?, from key: borrowing LentKey,
         on shard: inout Shard
     ) throws(DurableReply) -> ForkProgress {
-        guard let record = try unsafe LogAccess.authorizedLog(for: work, key, on: &shard) else {
+        guard let log = try key.finishedLog(on: &shard) else {
             throw .error(.notFound, "There is no log at the path of Stream-Forked-From")
         }
-        let log = unsafe Log(record)
-        guard unsafe log.durableStatus == nil,
-            unsafe previous?.sourceCreated ?? record.created == record.created
-        else {
+        guard log.status == nil, previous?.sourceCreated ?? log.created == log.created else {
             throw .error(.conflict, "The source of the fork is deleted")
         }
         var copy =
-            if let previous { previous } else {
-                try unsafe planFork(at: point, source: record, on: &shard)
-            }
-        var cursor = unsafe shard.store.seek(log, to: .after(copy.reached))
-        let slice = unsafe shard.store.copyLog(
-            &cursor, through: copy.through, bytesMax: Self.sliceBytesMax)
-        try LogAccess.checkState(of: cursor)
-        copy.reached = cursor.offset
-        copy.slice = slice
-        copy.sourceHasGaps = unsafe log.hasGaps
+            if let previous { previous } else { try planFork(point, of: log, at: key, on: &shard) }
+        let slice = key.copyEntries(
+            after: copy.reached, through: copy.through, bytesMax: Self.sliceBytesMax, on: &shard)
+        try slice.state.check()
+        copy.reached = slice.offset
+        copy.slice = slice.bytes
+        copy.sourceHasGaps = log.hasGaps
         guard copy.reached == copy.through, copy.partCount > 0 else { return copy }
-        cursor = unsafe shard.store.seek(log, to: .after(copy.through))
-        guard let entry = unsafe shard.store.nextEntry(&cursor) else {
-            throw .retryLater("The source has changed")
+        var part: [UInt8]?
+        key.readEntries(after: copy.through, on: &shard) { _, _, entry in
+            part = Array(entry.extracting(first: copy.partCount))
+            return false
         }
-        copy.part = unsafe Array(entry.bytes.prefix(copy.partCount))
+        guard let part else { throw .retryLater("The source has changed") }
+        copy.part = part
         return copy
     }
 
-    private func planFork(at point: ForkPoint, source: Record, on shard: inout Shard)
-        throws(DurableReply) -> ForkProgress
-    {
-        let log = unsafe Log(source)
-        guard unsafe request.contentType ?? log.type == log.type else { throw .contentTypeMismatch }
-        var cursor = unsafe shard.store.seek(log, to: .after(point.offset ?? log.end))
-        guard cursor.state != .ahead else {
+    private func planFork(
+        _ point: ForkPoint, of log: LogHead, at key: borrowing LentKey, on shard: inout Shard
+    ) throws(DurableReply) -> ForkProgress {
+        guard request.contentType ?? log.type == log.type else { throw .contentTypeMismatch }
+        let offset = point.offset ?? log.end
+        let state = key.state(after: offset, on: &shard)
+        guard state != .ahead else {
             throw .badRequest("The source ends before Stream-Fork-Offset")
         }
-        try LogAccess.checkState(of: cursor)
-        var copy = unsafe ForkProgress(
-            sourceCreated: source.created,
-            isOwnersFork: source.owner == credential.principal, type: log.type,
-            lifetime: request.lifetime ?? LogAccess.lifetime(of: source), start: log.start,
-            through: cursor.offset, reached: log.start)
-        cursor.holesLeft = LogCursor.holesPerStep
+        try state.check()
+        var copy = ForkProgress(
+            sourceCreated: log.created, isOwnersFork: log.owner == credential.principal,
+            type: log.type, lifetime: request.lifetime ?? log.lifetime, start: log.start,
+            through: offset, reached: log.start)
         var left = point.extra
+        guard left > 0 else { return copy }
         var append = Stamp?.none
-        while left > 0 {
+        let reached = key.readEntries(after: offset, on: &shard) { offset, _, entry in
             // The entries of one append share their stamp.
-            guard let entry = unsafe shard.store.nextEntry(&cursor),
-                append ?? entry.offset.stamp == entry.offset.stamp
-            else {
-                try LogAccess.checkState(of: cursor)
-                throw .badRequest("Stream-Fork-Sub-Offset lies beyond the next append")
-            }
-            append = entry.offset.stamp
-            let size = copy.type.isJSON ? 1 : unsafe entry.bytes.count
-            if left < size { copy.partCount = left } else { copy.through = entry.offset }
+            guard append ?? offset.stamp == offset.stamp else { return false }
+            append = offset.stamp
+            let size = log.type.isJSON ? 1 : entry.count
+            if left < size { copy.partCount = left } else { copy.through = offset }
             left -= size
+            return left > 0
         }
-        return copy
+        guard left > 0 else { return copy }
+        try reached.state.check()
+        throw .badRequest("Stream-Fork-Sub-Offset lies beyond the next append")
     }
 
     private func writeSlice(
-        _ point: ForkPoint, progress copy: ForkProgress, work: TableWork, key: Key,
+        _ point: ForkPoint, progress copy: ForkProgress, to key: borrowing LentKey,
         on shard: inout Shard
     ) throws(DurableReply) -> ForkProgress {
-        let record = try unsafe LogAccess.authorizedRecord(for: work, key, on: &shard)
-        guard unsafe record?.created == copy.forkCreated,
-            unsafe record.map({ unsafe $0.kind == .log && Log($0).end == copy.end }) ?? true
-        else { throw .error(.conflict, "Another request has written the fork's key meanwhile") }
-        var write = unsafe LogAccess.makeLogWrite(by: work, key, on: &shard)
-        write.start = copy.start
-        unsafe write.copied = work.value
-        if copy.sourceHasGaps { write.copiedThrough = copy.reached }
+        let log = key.log(on: &shard)
+        let isUntouched = log.map { $0.end == copy.end } ?? key.isFree(on: &shard)
+        guard isUntouched, log?.created == copy.forkCreated else {
+            throw .error(.conflict, "Another request has written the fork's key meanwhile")
+        }
+        var update = LogUpdate()
         var own = [UInt8]()
         var ranges = [Range<Int>]()
         if copy.reached == copy.through, let body {
-            write.status = 0
-            applyCreateOptions(to: &write, lifetime: copy.lifetime, on: &shard)
+            update = creation(lifetime: copy.lifetime, atMs: shard.turn.wallMs)
+            update.status = 0
             let skipped = copy.part.count
             own += copy.part
             own.append(bytes: body.span)
@@ -259,32 +244,30 @@ extension DurableCall {
                 .map { $0.lowerBound + skipped..<$0.upperBound + skipped }
             if skipped > 0 { ranges.insert(0..<skipped, at: 0) }
         } else {
-            write.status = DurableStatus.unfinished.rawValue
-            write.expiry = .at(shard.turn.wallMs + Self.unfinishedTTLMs)
+            update.status = DurableStatus.unfinished.rawValue
+            update.expiry = .at(shard.turn.wallMs + Self.unfinishedTTLMs)
         }
-        // One buffer holds the content type, the note and the entries.
-        let type = Array(copy.type.text.utf8)
-        let note = point.stored
+        update.start = copy.start
+        update.copiesValue = true
+        if copy.sourceHasGaps { update.copiedThrough = copy.reached }
+        if log == nil {
+            update.contentType = Array(copy.type.text.utf8)
+            update.note = point.stored
+        }
         var next = copy
         next.slice = []
         next.part = []
-        let joined = own + type + note
-        next.end = try unsafe joined.span.withUnsafeBytes { all throws(DurableReply) in
-            if unsafe record == nil {
-                unsafe write.contentType = .init(rebasing: all[own.count...].prefix(type.count))
-                unsafe write.note = .init(rebasing: all.suffix(note.count))
-            }
-            return try unsafe shard.writeLogEntries(write, at: ranges, of: all.bytes)
-        }
-        next.forkCreated = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs)?.created
+        next.end = try key.writeLog(update, at: ranges, of: own.bytes, on: &shard)
+        next.forkCreated = key.log(on: &shard)?.created
         return next
     }
 
     /// Removes what was copied, so that it takes none of its creator's quota.
     private func abandonFork(_ copy: ForkProgress?, reply: DurableReply, on shard: inout Shard) {
         guard let created = copy?.forkCreated else { return finish(with: reply, on: &shard) }
-        unsafe runStep(at: name, writes: true, on: &shard) { (shard, _, key) throws(DurableReply) in
-            try unsafe Self.removeLog(key, created: created, if: .unfinished, on: &shard)
+        runStep(.writeLog, at: name, skipsRules: true, on: &shard) {
+            (shard, key) throws(DurableReply) in
+            try Self.removeLog(at: key, created: created, if: .unfinished, on: &shard)
         } then: { (shard, _: Result<Void, DurableReply>) in
             self.finish(with: reply, on: &shard)
         }
@@ -301,8 +284,8 @@ extension DurableCall {
         }
     }
 
-    private static func forks(of record: Record, on shard: inout Shard) -> ForkList {
-        unsafe ForkList(stored: shard.logSideRecord(named: forksSide, of: record) ?? [])
+    private static func forks(of key: borrowing LentKey, on shard: inout Shard) -> ForkList {
+        ForkList(stored: key.side(named: forksSide, on: &shard) ?? [])
     }
 
     // MARK: Deleting
@@ -323,17 +306,17 @@ extension DurableCall {
         }
     }
 
-    private static func lineage(of record: Record, on shard: inout Shard) -> Lineage {
-        unsafe Lineage(
-            created: record.created, isDeleted: Log(record).durableStatus == .deleted,
-            source: ForkPoint.source(inNote: unsafe Array(Log(record).note)),
-            forks: forks(of: record, on: &shard).names)
+    private static func lineage(of log: LogHead, at key: borrowing LentKey, on shard: inout Shard)
+        -> Lineage
+    {
+        Lineage(
+            created: log.created, isDeleted: log.status == .deleted,
+            source: ForkPoint.source(inNote: log.note), forks: forks(of: key, on: &shard).names)
     }
 
     func deleteLog(on shard: inout Shard) {
-        unsafe runStep(at: name, writes: true, on: &shard) {
-            (shard, work, key) throws(DurableReply) in
-            try unsafe Self.deleteLog(work, key, on: &shard)
+        runStep(.writeLog, on: &shard) { (shard, key) throws(DurableReply) in
+            try Self.deleteLog(at: key, on: &shard)
         } next: { (shard, lineage: Lineage) in
             guard lineage.isDeleted || !lineage.forks.isEmpty else {
                 return self.removeUnusedSources(
@@ -349,41 +332,35 @@ extension DurableCall {
         }
     }
 
-    private static func deleteLog(_ work: TableWork, _ key: Key, on shard: inout Shard)
+    private static func deleteLog(at key: borrowing LentKey, on shard: inout Shard)
         throws(DurableReply) -> Lineage
     {
-        guard let record = try unsafe LogAccess.authorizedLog(for: work, key, on: &shard) else {
-            throw shard.refusalOfBlindDeletion.map { unsafe DurableReply($0) } ?? .noLog
+        guard let log = try key.finishedLog(on: &shard) else {
+            throw shard.refusalOfBlindDeletion.map { unsafe DurableReply(copying: $0) } ?? .noLog
         }
-        let lineage = unsafe lineage(of: record, on: &shard)
+        let lineage = lineage(of: log, at: key, on: &shard)
         if lineage.forks.isEmpty {
-            try unsafe removeLog(
-                key, created: record.created, if: Log(record).durableStatus, on: &shard)
+            try key.delete(on: &shard)
         } else if !lineage.isDeleted {
-            var write = unsafe LogAccess.makeLogWrite(by: work, key, on: &shard)
-            write.status = DurableStatus.deleted.rawValue
-            write.closes = true
+            var update = LogUpdate()
+            update.status = DurableStatus.deleted.rawValue
+            update.closes = true
             // One write trims only so much. The retention takes the rest.
-            write.trim = LogTrim(count: 0)
-            write.retention = unsafe Log(record).retention
-            write.retention?.ageMs = 1
-            try unsafe shard.writeLogEntries(write)
+            update.trim = LogTrim(count: 0)
+            update.retention = log.retention
+            update.retention?.ageMs = 1
+            try key.writeLog(update, on: &shard)
         }
         return lineage
     }
 
     private static func removeLog(
-        _ key: Key, created: Stamp, if status: DurableStatus?, on shard: inout Shard
-    )
-        throws(DurableReply)
-    {
-        guard let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs),
-            unsafe record.kind == .log,
-            unsafe record.created == created, unsafe Log(record).durableStatus == status
-        else { return }
-        let outcome = unsafe shard.executeCommand(
-            Command(.delete, key, by: record.owner, writableOwners: .all))
-        guard outcome.status == .ok else { throw unsafe DurableReply(outcome) }
+        at key: borrowing LentKey, created: Stamp, if status: DurableStatus, on shard: inout Shard
+    ) throws(DurableReply) {
+        guard let log = key.log(on: &shard), log.created == created, log.status == status else {
+            return
+        }
+        try key.delete(on: &shard)
     }
 
     /// Removes the deleted sources that the deleted fork was the last to keep, and then replies.

@@ -27,9 +27,8 @@ extension DurableCall {
     func readLog(mayCatchUp: Bool = true, mayWait: Bool = true, on shard: inout Shard) {
         let cursor = DurableBatch.nextCursor(
             after: request.cursor, atMs: shard.turn.wallMs, random: shard.turn.startNs)
-        unsafe runStep(at: name, writes: false, on: &shard) {
-            (shard, work, key) throws(DurableReply) in
-            try unsafe self.readLog(work, key, cursor: cursor, on: &shard)
+        runStep(.read, at: name, on: &shard) { (shard, key) throws(DurableReply) in
+            try self.readLog(at: key, cursor: cursor, on: &shard)
         } then: { (shard, result: Result<ReadResult, DurableReply>) in
             switch result {
             case .success(let found) where found.needsRenewal:
@@ -56,44 +55,48 @@ extension DurableCall {
         onLog name: LogName, on shard: inout Shard,
         then step: @escaping (inout Shard, _ hasAll: Bool) -> Void
     ) {
-        guard let table = LogAccess.table(named: name, on: &shard) else {
+        guard let table = name.tableNumber(on: &shard) else {
             return shard.afterCatchingUp(step)
         }
         shard.afterCatchingUp(onLog: RecordName(table: table, key: name.key), step)
     }
 
-    private func readLog(_ work: TableWork, _ key: Key, cursor: UInt64, on shard: inout Shard)
+    private func readLog(at key: borrowing LentKey, cursor: UInt64, on shard: inout Shard)
         throws(DurableReply) -> ReadResult
     {
         let request = self.request
-        let record = try unsafe LogAccess.requireLog(for: work, key, on: &shard)
-        let log = unsafe Log(record)
+        let log = try key.requireLog(on: &shard)
         if format.contains(.headOnly) {
-            let reply = unsafe DurableReply(.ok).withField("Content-Type", log.type.text)
-                .withField("Cache-Control", "no-store").withLifetime(LogAccess.lifetime(of: record))
-            return unsafe ReadResult(reply: reply.withNextOffset(log.end, isClosed: log.isClosed))
+            let reply = DurableReply(.ok).withField("Content-Type", log.type.text)
+                .withField("Cache-Control", "no-store").withLifetime(log.lifetime)
+            return ReadResult(reply: reply.withNextOffset(log.end, isClosed: log.isClosed))
         }
-        var batch = try unsafe EntryReader.findBatch(of: log, from: request.position, on: &shard)
-        let isPublic = unsafe shard.store.isVisible(record, to: .nobody)
+        let start =
+            switch request.position {
+            case .start: log.start
+            case .now: log.end
+            case .after(let offset): offset
+            }
+        var batch = try EntryReader.findBatch(of: log, at: key, after: start, on: &shard)
         let isEvents = request.live == .events
         let reply =
-            unsafe isEvents
+            isEvents
             ? batch.eventsReply
             : batch.reply(
-                to: request, identity: record.created.rawValue, isPublic: isPublic,
-                expires: record.expiresAt > 0, cursor: cursor)
+                to: request, identity: log.created.rawValue, isPublic: log.isPublic,
+                expires: log.expiresAt > 0, cursor: cursor)
         let isPollIdle = request.live == .longPoll && batch.count == 0 && batch.isUpToDate
         if !reply.status.allowsBody {
-            batch.entries = []
+            batch.count = 0
             batch.storedBytes = 0
         }
         let isChunked = isEvents && !format.contains(.version10)
         let events = isEvents ? cursor : nil
-        let name = unsafe batch.textCacheKey(record, key, cursor: events, isChunked: isChunked)
+        let name = batch.textCacheKey(of: log, at: key, cursor: events, isChunked: isChunked)
         var body = batch.isLong ? shard.replyMemory.texts.find(name) : nil
         if body == nil,
-            let count = try unsafe EntryReader.copyEntries(
-                into: &batch, name: name, cursor: events, mayWait: !work.isDraft, on: &shard)
+            let count = try EntryReader.copyEntries(
+                of: key, into: &batch, name: name, cursor: events, on: &shard)
         {
             let total = count + (isChunked ? String(count, radix: 16).utf8.count + 4 : 0)
             body = SharedBytes.make(
@@ -115,21 +118,18 @@ extension DurableCall {
             later.mustWait = batch.isLong
             throw later
         }
-        return unsafe ReadResult(
+        return ReadResult(
             reply: reply, body: body, end: batch.end,
-            follows: !batch.isFinal && (isEvents || isPollIdle), isPublic: isPublic,
-            needsRenewal: log.needsExpiryRenewal(record.expiresAt, at: shard.turn.wallMs),
-            cursor: cursor)
+            follows: !batch.isFinal && (isEvents || isPollIdle), isPublic: log.isPublic,
+            needsRenewal: log.needsExpiryRenewal, cursor: cursor)
     }
 
     /// Begins a sliding lifetime anew. If that fails, the read is answered all the same.
     private func renewLifetime(on shard: inout Shard, then: @escaping (inout Shard) -> Void) {
-        unsafe runStep(at: name, writes: true, on: &shard) { (shard, _, key) throws(DurableReply) in
-            guard let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs),
-                unsafe record.kind == .log,
-                unsafe Log(record).needsExpiryRenewal(record.expiresAt, at: shard.turn.wallMs)
-            else { return }
-            try unsafe shard.writeLogEntries(LogWrite(key, by: record.owner, writableOwners: .all))
+        runStep(.writeLog, at: name, skipsRules: true, on: &shard) {
+            (shard, key) throws(DurableReply) in
+            guard key.log(on: &shard)?.needsExpiryRenewal == true else { return }
+            try key.writeLog(LogUpdate(), on: &shard)
         } then: { (shard, _: Result<Void, DurableReply>) in
             then(&shard)
         }
@@ -140,7 +140,7 @@ extension DurableCall {
     private func replyOrFollow(_ found: ReadResult, mayWait: Bool, on shard: inout Shard) {
         let isEvents = request.live == .events && found.body != nil
         guard isEvents || (found.follows && mayWait),
-            let table = LogAccess.table(named: name, on: &shard)
+            let table = name.tableNumber(on: &shard)
         else {
             return finish(with: found.reply, body: found.body, on: &shard)
         }

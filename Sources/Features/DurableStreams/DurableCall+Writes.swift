@@ -15,7 +15,7 @@ extension DurableCall {
         case .post: appendEntries(request.bodySpan, on: &shard)
         case .delete: deleteLog(on: &shard)
         default:
-            let isKnown = LogAccess.table(named: name, on: &shard) != nil
+            let isKnown = name.tableNumber(on: &shard) != nil
             guard !isKnown, shard.needsConsensus(table: nil, requested: consistency, isRead: true)
             else {
                 return readLog(on: &shard)
@@ -43,9 +43,8 @@ extension DurableCall {
 
     func createLog(mayRelease: Bool = true, on shard: inout Shard) {
         guard let body else { return }
-        unsafe runStep(at: name, writes: true, makesLog: true, bytes: body.span, on: &shard) {
-            (shard, work, key) throws(DurableReply) in
-            try unsafe self.createLog(work, key, on: &shard)
+        runStep(.makeLog, bytes: body.span, on: &shard) { (shard, key) throws(DurableReply) in
+            try self.createLog(at: key, on: &shard)
         } next: { (shard, creation: Creation) in
             switch creation {
             case .done(let reply): self.finish(with: reply, on: &shard)
@@ -59,54 +58,44 @@ extension DurableCall {
         }
     }
 
-    private func createLog(_ work: TableWork, _ key: Key, on shard: inout Shard)
-        throws(DurableReply)
+    private func createLog(at key: borrowing LentKey, on shard: inout Shard) throws(DurableReply)
         -> Creation
     {
         let request = self.request
-        guard let record = try unsafe LogAccess.authorizedLog(for: work, key, on: &shard) else {
+        guard let log = try key.finishedLog(on: &shard) else {
             if request.fork != nil { return .free }
             let type = request.contentType ?? .bytes
-            var write = unsafe LogAccess.makeLogWrite(by: work, key, on: &shard)
-            applyCreateOptions(to: &write, lifetime: request.lifetime, on: &shard)
-            let name = Array(type.text.utf8)
-            let end = try unsafe name.span.withUnsafeBytes {
-                text throws(DurableReply) in
-                unsafe write.contentType = text
-                return try unsafe shard.writeLogEntries(
-                    write, at: AppendRules.entryRanges(in: work.value.bytes, type: type),
-                    of: work.value.bytes)
-            }
+            var update = creation(lifetime: request.lifetime, atMs: shard.turn.wallMs)
+            update.contentType = Array(type.text.utf8)
+            let ranges = try AppendRules.entryRanges(in: key.value, type: type)
+            let end = try key.writeLog(update, at: ranges, of: key.value, on: &shard)
             return .done(createdReply(type, end: end))
         }
-        let log = unsafe Log(record)
-        if unsafe log.durableStatus == .deleted { return .taken }
+        if log.status == .deleted { return .taken }
         // A fork inherits what its request leaves out.
         let isFork = request.fork != nil
-        let lifetime = unsafe LogAccess.lifetime(of: record)
-        guard unsafe log.type == request.contentType ?? (isFork ? log.type : .bytes),
-            lifetime == request.lifetime ?? (isFork ? lifetime : nil),
-            unsafe log.isClosed == request.closes,
-            unsafe log.note.elementsEqual(request.fork?.stored ?? [])
+        guard log.type == request.contentType ?? (isFork ? log.type : .bytes),
+            log.lifetime == request.lifetime ?? (isFork ? log.lifetime : nil),
+            log.isClosed == request.closes, log.note == request.fork?.stored ?? []
         else {
             throw .error(
                 .conflict, "The log exists with another content type, lifetime, source or state")
         }
-        let reply = unsafe DurableReply(.ok).withField("Content-Type", log.type.text)
-        return unsafe .done(reply.withNextOffset(log.end, isClosed: log.isClosed))
+        let reply = DurableReply(.ok).withField("Content-Type", log.type.text)
+        return .done(reply.withNextOffset(log.end, isClosed: log.isClosed))
     }
 
-    /// Sets what a PUT asks for in the write that completes its log.
-    func applyCreateOptions(
-        to write: inout LogWrite, lifetime: DurableRequest.Lifetime?, on shard: inout Shard
-    ) {
-        write.closes = request.closes
-        write.retention = retention.retention(replacing: LogRetention())
+    /// What a PUT asks for in the write that completes its log.
+    func creation(lifetime: DurableRequest.Lifetime?, atMs wallMs: Int64) -> LogUpdate {
+        var update = LogUpdate()
+        update.closes = request.closes
+        update.retention = retention.retention(replacing: LogRetention())
         switch lifetime {
-        case nil: write.expiry = .never
-        case .sliding(let ms): write.idleMs = ms
-        case .until(let ms): write.expiry = .at(max(ms, shard.turn.wallMs + 1))
+        case nil: update.expiry = .never
+        case .sliding(let ms): update.idleMs = ms
+        case .until(let ms): update.expiry = .at(max(ms, wallMs + 1))
         }
+        return update
     }
 
     func createdReply(_ type: MediaType, end: LogOffset) -> DurableReply {
@@ -120,51 +109,39 @@ extension DurableCall {
     private func appendEntries(_ body: RawSpan, on shard: inout Shard) {
         // One step keeps its order among the connection's requests, unless only it is strong.
         pausesConnection = consistency == .strong
-        unsafe runStep(at: name, writes: true, bytes: body, on: &shard) {
-            (shard, work, key) throws(DurableReply) in
-            try unsafe self.appendEntries(work, key, on: &shard)
+        runStep(.writeLog, bytes: body, on: &shard) { (shard, key) throws(DurableReply) in
+            try self.appendEntries(to: key, on: &shard)
         } next: { (shard, reply: DurableReply) in
             self.finish(with: reply, on: &shard)
         }
     }
 
-    private func appendEntries(_ work: TableWork, _ key: Key, on shard: inout Shard)
-        throws(DurableReply)
-        -> DurableReply
+    private func appendEntries(to key: borrowing LentKey, on shard: inout Shard)
+        throws(DurableReply) -> DurableReply
     {
         let request = self.request
-        let record = try unsafe LogAccess.requireLog(for: work, key, on: &shard)
-        let log = unsafe Log(record)
-        let hasBody = work.valueCount > 0
-        let producerSide = request.producer.map { Array("producer ".utf8) + $0.id }
-        let sequenceSide = request.sequence.map { _ in Array("sequence".utf8) }
-        var rules = unsafe AppendRules(type: log.type, end: log.end, isClosed: log.isClosed)
-        rules.ofProducer = producerSide.flatMap {
-            unsafe shard.lastAppend(inSideRecord: $0, of: record)
+        let log = try key.requireLog(on: &shard)
+        let hasBody = !key.value.isEmpty
+        var rules = AppendRules(type: log.type, end: log.end, isClosed: log.isClosed)
+        var update = LogUpdate()
+        if let producer = request.producer {
+            let side = Array("producer ".utf8) + producer.id
+            rules.ofProducer = key.lastAppend(inSide: side, on: &shard)
+            let last = LastAppend(end: log.end, closes: request.closes, producer)
+            update.markers.append((side, last, chargesWriter: true))
         }
-        rules.sequenced = sequenceSide.flatMap {
-            unsafe shard.lastAppend(inSideRecord: $0, of: record)
+        if let sequence = request.sequence {
+            let side = Array("sequence".utf8)
+            rules.sequenced = key.lastAppend(inSide: side, on: &shard)
+            let last = LastAppend(end: log.end, closes: request.closes, nil, text: sequence)
+            update.markers.append((side, last, chargesWriter: false))
         }
         if let reply = rules.earlyReply(to: request, hasBody: hasBody) { return reply }
-        let ranges = try unsafe AppendRules.entryRanges(in: work.value.bytes, type: log.type)
+        let ranges = try AppendRules.entryRanges(in: key.value, type: log.type)
         if hasBody, ranges.isEmpty { throw .badRequest("The array to append is empty") }
-        var write = unsafe LogAccess.makeLogWrite(by: work, key, on: &shard)
-        write.closes = request.closes
-        write.retention = unsafe retention.retention(replacing: log.retention)
-
-        let before = unsafe log.end
-        let text = request.sequence ?? []
-        var sides: [AppendMarker] = []
-        if let producerSide {
-            let last = LastAppend(end: before, closes: request.closes, request.producer)
-            sides.append((producerSide, last, chargesWriter: true))
-        }
-        if let sequenceSide {
-            let last = LastAppend(end: before, closes: request.closes, nil, text: text)
-            sides.append((sequenceSide, last, chargesWriter: false))
-        }
-        let end = try unsafe shard.writeLogEntries(
-            write, at: ranges, of: work.value.bytes, recording: sides)
+        update.closes = request.closes
+        update.retention = retention.retention(replacing: log.retention)
+        let end = try key.writeLog(update, at: ranges, of: key.value, on: &shard)
         return AppendRules.successReply(to: request, hasBody: hasBody, end: end)
     }
 }

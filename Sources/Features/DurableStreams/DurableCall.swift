@@ -48,15 +48,11 @@ final class DurableCall {
 
     // MARK: Steps
 
-    /// Calls `run` on the shard of a log (if it writes, at the leader or in a draft), and then
-    /// `then` on this one, once the writes that the result reveals are safe. A draft may call `run`
-    /// twice.
-    ///
-    /// `run` checks access itself. `bytes` become its `work.value`. If the client has left, the call ends.
+    /// Runs a `KeyStep` with the client's rights. If the client has left, the call ends.
     func runStep<Value>(
-        at name: LogName, writes: Bool, makesLog: Bool = false, bytes: RawSpan = RawSpan(),
-        on shard: inout Shard,
-        run: @escaping (inout Shard, TableWork, Key) throws(DurableReply) -> Value,
+        _ kind: KeyStep.Kind, at name: LogName, bytes: RawSpan = RawSpan(),
+        skipsRules: Bool = false, on shard: inout Shard,
+        run: @escaping (inout Shard, borrowing LentKey) throws(DurableReply) -> Value,
         then: @escaping (inout Shard, Result<Value, DurableReply>) -> Void
     ) {
         guard let connection = clientConnection(on: &shard) else {
@@ -69,76 +65,43 @@ final class DurableCall {
             return then(
                 &shard, .failure(.retryLater("The log has moved to another node: try again")))
         }
-        guard let table = LogAccess.table(named: name, on: &shard) else {
+        guard let table = name.tableNumber(on: &shard) else {
             return then(&shard, .failure(.noLog))
         }
-        let result = StepResult<Value>()
-        let logStep = unsafe LogStep(makesLog: makesLog) { shard, work, key in
-            do throws(DurableReply) {
-                result.value = unsafe .success(try run(&shard, work, key))
-                return true
-            } catch {
-                result.value = .failure(error)
-                return !error.mustWait
-            }
+        if shard.needsConsensus(table: table, requested: consistency, isRead: kind == .read)
+            || (kind != .read && shard.store.logsNeedMajority(in: table))
+        {
+            format.insert(.committed)
         }
         stepCount += 1
-        func finishStep(on shard: inout Shard, status: HTTPStatus, error: ErrorText?) {
-            let failure = DurableReply(status, error: error)
-            // Any other status is the node's: the step did not run, or its write is not safe.
-            let value = (status == .ok ? result.value : nil) ?? .failure(failure)
-            guard stepCount > Self.promptStepsMax else { return then(&shard, value) }
-            reserveReplySlot(on: &shard)
-            shard.runLater(onShard: shard.shardIndex) { then(&$0, value) }
-        }
         let caller = credential.caller(atMs: shard.turn.wallMs)
-        let submitted = unsafe shard.withWork(
-            writes ? .logStep : .get, form: .log, as: caller, in: table, key: name.key, value: bytes
-        ) { shard, work in
-            work.consistency = consistency
-            work.needsSync = writes && consistency == .strong
-            if shard.store.isInCluster, unsafe shard.needsConsensus(work) {
-                format.insert(.committed)
-            }
-            return unsafe work.with(logStep) { work in
-                unsafe shard.submitOperation(work, from: connection) { shard, slot in
-                    reserveReplySlot(on: &shard)
-                    return shard.makeTicket(in: slot) { shard, stepReply in
-                        withExtendedLifetime(logStep) {}
-                        unsafe finishStep(
-                            on: &shard, status: stepReply.status, error: stepReply.error)
-                    }
-                }
-            }
+        var step = KeyStep(kind, key: name.key, in: table, as: caller)
+        step.consistency = consistency
+        shard.submit(
+            skipsRules ? step.skippingRules() : step, value: bytes, from: connection,
+            willWait: reserveReplySlot, run: run
+        ) { shard, result in
+            guard self.stepCount > Self.promptStepsMax else { return then(&shard, result) }
+            self.reserveReplySlot(on: &shard)
+            shard.runLater(onShard: shard.shardIndex) { then(&$0, result) }
         }
-        switch submitted {
-        case .pending: break
-        case .busy: then(&shard, .failure(.retryLater(.tooBusy)))
-        case .done(let outcome):
-            shard.markUncommittedReply(revealing: outcome, to: connection)
-            unsafe finishStep(on: &shard, status: outcome.status, error: outcome.error)
-        }
-        withExtendedLifetime(logStep) {}
     }
 
     /// A call's further steps wait for the next turn, so that a long fork delays nobody.
     private static var promptStepsMax: Int { 2 }
 
-    /// A step whose failure is the call's reply.
+    /// A step on the call's own log, whose failure is the call's reply.
     func runStep<Value>(
-        at name: LogName, writes: Bool, makesLog: Bool = false, bytes: RawSpan = RawSpan(),
-        on shard: inout Shard,
-        run: @escaping (inout Shard, TableWork, Key) throws(DurableReply) -> Value,
+        _ kind: KeyStep.Kind, bytes: RawSpan = RawSpan(), on shard: inout Shard,
+        run: @escaping (inout Shard, borrowing LentKey) throws(DurableReply) -> Value,
         next: @escaping (inout Shard, Value) -> Void
     ) {
-        unsafe runStep(
-            at: name, writes: writes, makesLog: makesLog, bytes: bytes, on: &shard, run: run,
-            then: { shard, result in
-                switch result {
-                case .success(let value): next(&shard, value)
-                case .failure(let reply): self.finish(with: reply, on: &shard)
-                }
-            })
+        runStep(kind, at: name, bytes: bytes, on: &shard, run: run) { shard, result in
+            switch result {
+            case .success(let value): next(&shard, value)
+            case .failure(let reply): self.finish(with: reply, on: &shard)
+            }
+        }
     }
 
     // MARK: The reply
@@ -175,12 +138,4 @@ final class DurableCall {
                 reply, body: body, to: connection, format: format, by: caller, on: &shard)
         }
     }
-}
-
-extension Log {
-    var type: MediaType { MediaType(unsafe Array(contentType)) }
-}
-
-private final class StepResult<Value> {
-    var value: Result<Value, DurableReply>?
 }

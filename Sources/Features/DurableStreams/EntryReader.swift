@@ -17,57 +17,57 @@ struct EntryReader: EntryRenderer {
 
     /// Finds the entries of a read, and copies none of them.
     static func findBatch(
-        of log: Log, from position: DurableRequest.Position, bytesMax: Int = readBytesMax,
-        on shard: inout Shard
+        of log: LogHead, at key: borrowing LentKey, after start: LogOffset,
+        bytesMax: Int = readBytesMax, on shard: inout Shard
     ) throws(DurableReply) -> DurableBatch {
-        var cursor =
-            switch position {
-            case .start: unsafe shard.store.seek(log, to: .start)
-            case .now: unsafe shard.store.seek(log, to: .end)
-            case .after(let offset): unsafe shard.store.seek(log, to: .after(offset))
-            }
-        cursor.holesLeft = LogCursor.holesPerStep
-        var batch = unsafe DurableBatch(log.type, from: cursor.offset)
-        while batch.storedBytes < bytesMax, batch.count < batchEntriesMax {
-            let entry = unsafe shard.store.nextEntry(&cursor)
-            let count = unsafe entry?.bytes.count ?? 0
-            if count > largeEntryBytesMin, batch.count > 0 { break }
-            batch.end = cursor.offset
-            guard let entry else { break }
-            batch.entries.append(entry)
-            batch.storedBytes += count + (batch.type.isJSON ? 1 : 0)
+        var batch = DurableBatch(log.type, from: start)
+        let separatorBytes = log.type.isJSON ? 1 : 0
+        var isBeforeLargeEntry = false
+        let reached = key.readEntries(after: start, on: &shard) { offset, _, entry in
+            isBeforeLargeEntry = entry.count > largeEntryBytesMin && batch.count > 0
+            if isBeforeLargeEntry { return false }
+            batch.end = offset
+            batch.count += 1
+            batch.storedBytes += entry.count + separatorBytes
+            return batch.storedBytes < bytesMax && batch.count < batchEntriesMax
         }
-        if batch.count == 0 { try LogAccess.checkState(of: cursor) }
-        batch.isUpToDate = unsafe batch.end == log.end
-        batch.isFinal = unsafe batch.isUpToDate && log.isClosed
+        if !isBeforeLargeEntry { batch.end = reached.offset }
+        if batch.count == 0 { try reached.state.check() }
+        batch.isUpToDate = batch.end == log.end
+        batch.isFinal = batch.isUpToDate && log.isClosed
         return batch
     }
 
     /// Copies the entries of a batch, and returns the length of its text: as events, if there is a
     /// `cursor`. nil: a long text must wait for memory or for another turn.
-    @unsafe static func copyEntries(
-        into batch: inout DurableBatch, name: SharedTexts.Name, cursor: UInt64?, mayWait: Bool,
-        on shard: inout Shard
+    static func copyEntries(
+        of key: borrowing LentKey, into batch: inout DurableBatch, name: SharedTexts.Name,
+        cursor: UInt64?, on shard: inout Shard
     ) throws(DurableReply) -> Int? {
         let limit = shard.store.textBytesMax(isCopied: false)
         var count = batch.isLong ? shard.replyMemory.texts.length(of: name) ?? 0 : 0
         if batch.isLong, count <= limit {
             guard shard.store.hasMemory(forText: count),
-                !mayWait || !shard.replyMemory.isRenderBudgetSpent()
+                key.isDraft || !shard.replyMemory.isRenderBudgetSpent()
             else { return nil }
             shard.replyMemory.chargeRenderBudget(batch.storedBytes)
         }
-        for entry in batch.entries where count <= limit {
-            guard entry.kind == .fields else {
-                unsafe batch.add(entry.bytes.bytes)
-                continue
-            }
-            let fields = unsafe EntryFields(RawSpan(unsafeBuffer: entry.bytes))
-            count = fields.jsonCount
-            guard count <= limit else { break }
-            ByteWriter.withScratch(capacity: count) { writer in
-                fields.writeJSON(into: &writer)
-                batch.add(writer.bytes())
+        var leftCount = batch.count
+        if leftCount > 0, count <= limit {
+            key.readEntries(after: batch.start, on: &shard) { _, kind, entry in
+                leftCount -= 1
+                guard kind == .fields else {
+                    batch.add(entry)
+                    return leftCount > 0
+                }
+                let fields = EntryFields(entry)
+                count = fields.jsonCount
+                guard count <= limit else { return false }
+                ByteWriter.withScratch(capacity: count) { writer in
+                    fields.writeJSON(into: &writer)
+                    batch.add(writer.bytes())
+                }
+                return leftCount > 0
             }
         }
         if count <= limit { count = cursor.map(batch.eventsByteCount) ?? batch.bytes.count }
@@ -81,23 +81,22 @@ struct EntryReader: EntryRenderer {
 
     /// Renders a reader's next events. An error ends the stream, and the next request gets it.
     func render(
-        _ record: Record, at key: Key, after offset: LogOffset, cursor: UInt64,
-        on shard: inout Shard
+        _ key: borrowing LentKey, after offset: LogOffset, cursor: UInt64, on shard: inout Shard
     ) -> RenderedEntries {
-        guard unsafe Log(record).durableStatus == nil else { return .ended }
+        guard let log = key.log(on: &shard), log.status == nil else { return .ended }
         guard
-            var batch = try? unsafe Self.findBatch(
-                of: Log(record), from: .after(offset), bytesMax: 8 << 10, on: &shard)
+            var batch = try? Self.findBatch(
+                of: log, at: key, after: offset, bytesMax: 8 << 10, on: &shard)
         else { return .missing }
         var text: RenderedEntries.Text?
         if batch.end != offset || batch.isFinal {
             let current = DurableBatch.nextCursor(after: 0, atMs: shard.turn.wallMs, random: 0)
             let cursor = max(cursor, current)
-            let name = unsafe batch.textCacheKey(record, key, cursor: cursor, isChunked: false)
+            let name = batch.textCacheKey(of: log, at: key, cursor: cursor, isChunked: false)
             let length: Int?
             do {
-                length = try unsafe Self.copyEntries(
-                    into: &batch, name: name, cursor: cursor, mayWait: true, on: &shard)
+                length = try Self.copyEntries(
+                    of: key, into: &batch, name: name, cursor: cursor, on: &shard)
             } catch {
                 return .ended
             }
@@ -112,12 +111,11 @@ extension DurableBatch {
     var isLong: Bool { storedBytes > ReplyMemory.inlineBytesMax }
 
     /// Reads with the same text have the same name. `cursor` is nil unless the text is events.
-    func textCacheKey(_ record: Record, _ key: Key, cursor: UInt64?, isChunked: Bool)
+    func textCacheKey(of log: LogHead, at key: borrowing LentKey, cursor: UInt64?, isChunked: Bool)
         -> SharedTexts.Name
     {
         let form: [UInt64?] = [key.hash, cursor, isChunked ? 1 : 0]
         let hash = UInt64(truncatingIfNeeded: [start, end].hashValue ^ form.hashValue)
-        return unsafe .init(
-            form: .batch, table: key.table, hash: hash, stamp: record.stamp.rawValue)
+        return .init(form: .batch, table: key.table, hash: hash, stamp: log.stamp.rawValue)
     }
 }

@@ -70,7 +70,8 @@ enum LogRoute {
             let caller = credential.caller(atMs: shard.turn.wallMs)
             let refusal =
                 unsafe shard.store.resolveTable(name.table.bytes, for: caller, writes: true) == nil
-                ? DurableReply(shard.store.tableCreationRefusal(name.table.bytes, caller: caller))
+                ? DurableReply(
+                    copying: shard.store.tableCreationRefusal(name.table.bytes, caller: caller))
                 : nil
             if let refusal { throw refusal }
         }

@@ -78,53 +78,27 @@ final class RunBatch {
     private func startRun(at index: Int, on shard: inout Shard) {
         let run = runs[index]
         let deadlineMs = self.deadlineMs
-        let output = StepOutput()
         guard let table = shard.tableNumber(named: run.table, in: .shared, adding: false) else {
             return finishRun(
                 at: index, result: RunResult(delayReason: "The table is not there yet"), on: &shard)
         }
-        guard route.isStored else {
-            return publishNextMessage(ofRunAt: index, in: table, on: &shard)
-        }
+        guard route.isStored else { return publishNextMessage(ofRunAt: index, on: &shard) }
         // A draft can't see the node's memory, and all shards fill at about the same rate.
         let isFull = !shard.store.limits.evicts && shard.store.keyspace.freeBytes == 0
-        let step = unsafe LogStep(makesLog: run.hasAppends) { shard, work, key in
-            output.result = unsafe run.execute(
-                work, key, deadlineMs: deadlineMs, isNodeFull: isFull, on: &shard)
-            return true
-        }
-        let then = { (shard: inout Shard, workReply: WorkReply?) in
-            withExtendedLifetime(step) {}
-            var result = output.result
-            // Any other status is the node's: the step did not run, or its writes are not safe.
-            if workReply?.status != .ok {
-                result = unsafe RunResult(
-                    delayReason: workReply?.error?.string ?? "The node is too busy")
-                if workReply?.status.isFinal == true {
-                    result.failures = [result.delayReason]
-                    result.delayReason = ""
-                }
-            }
-            self.finishRun(at: index, result: result, on: &shard)
-        }
-        unsafe shard.withWork(
-            .logStep, form: run.kind == .entries ? .log : .record, as: .nodeComponent(.postgres),
-            in: table, key: run.key, value: run.values.bytes
-        ) { shard, work in
-            unsafe work.with(step) { work in
-                if route.usesStrongLog {
-                    unsafe shard.proposeWork(work, then: then)
-                } else {
-                    _ = unsafe shard.submitWork(work, then: then)
-                }
-            }
+        let kind: KeyStep.Kind =
+            run.hasAppends ? .makeLog : run.kind == .entries ? .writeLog : .writeRecord
+        var step = KeyStep(kind, key: run.key, in: table, as: .nodeComponent(.postgres))
+        if route.usesStrongLog { step.consistency = .strong }
+        shard.submit(step.skippingRules(), value: run.values.bytes, from: nil, willWait: { _ in }) {
+            shard, key in
+            run.execute(at: key, deadlineMs: deadlineMs, isNodeFull: isFull, on: &shard)
+        } then: { shard, result in
+            self.finishRun(at: index, result: RunResult(result), on: &shard)
         }
     }
 
     /// Messages go one at a time, so that none overtakes one that is refused.
-    private func publishNextMessage(
-        ofRunAt index: Int, in table: TableNumber, on shard: inout Shard
-    ) {
+    private func publishNextMessage(ofRunAt index: Int, on shard: inout Shard) {
         let run = runs[index]
         let sentCount = results[index].failures.count
         guard sentCount < run.calls.count else {
@@ -137,19 +111,17 @@ final class RunBatch {
             results[index].delayReason = "A topic has more messages than one round can send"
             return finishRun(at: index, result: results[index], on: &shard)
         }
-        let value = run.values.bytes.extracting(run.calls[sentCount].valueRange)
-        unsafe shard.withWork(
-            .publish, as: .nodeComponent(.postgres), in: table, key: run.key, value: value
-        ) { shard, work in
-            _ = unsafe shard.submitWork(work) { (shard: inout Shard, workReply: WorkReply?) in
-                let reason = unsafe workReply?.error?.string ?? "The node is too busy"
-                guard let status = workReply?.status, status == .accepted || status.isFinal else {
-                    self.results[index].delayReason = reason
-                    return self.finishRun(at: index, result: self.results[index], on: &shard)
-                }
-                self.results[index].failures.append(status == .accepted ? nil : reason)
-                self.publishNextMessage(ofRunAt: index, in: table, on: &shard)
+        let message = KeyOperation(
+            .publish, as: .nodeComponent(.postgres), table: run.table, key: run.key,
+            value: Array(run.values[run.calls[sentCount].valueRange]))
+        shard.submit(message, from: nil) { shard, result in
+            let reason = result.error?.string ?? "The node is too busy"
+            guard result.status == .accepted || result.status.isFinal else {
+                self.results[index].delayReason = reason
+                return self.finishRun(at: index, result: self.results[index], on: &shard)
             }
+            self.results[index].failures.append(result.status == .accepted ? nil : reason)
+            self.publishNextMessage(ofRunAt: index, on: &shard)
         }
     }
 
@@ -169,7 +141,15 @@ final class RunBatch {
     }
 }
 
-/// The key's shard writes it, and the requesting shard reads it after the reply.
-private final class StepOutput {
-    var result = RunResult()
+extension RunResult {
+    /// A failure is the node's: the step did not run, or its writes are not safe.
+    fileprivate init(_ result: Result<RunResult, DurableReply>) {
+        switch result {
+        case .success(let result): self = result
+        case .failure(let refusal):
+            let reason = refusal.error?.string ?? "The node is too busy"
+            self.init(delayReason: refusal.status.isFinal ? "" : reason)
+            if refusal.status.isFinal { failures = [reason] }
+        }
+    }
 }

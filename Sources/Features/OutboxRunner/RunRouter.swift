@@ -46,7 +46,7 @@ enum RunRouter {
         else {
             return nil
         }
-        // `submitWork` routes a message itself.
+        // `submit` routes a message itself.
         if run.kind == .messages {
             return RunRoute(group: nil, usesStrongLog: false, isStored: false)
         }

@@ -157,9 +157,8 @@ public enum EntryPages {
             page.head.endsStream = true
             return .done
         }
-        switch unsafe renderer.render(
-            record, at: key, after: offset, cursor: logRequest.cursor, on: &shard)
-        {
+        let lent = unsafe LentKey(reading: key)
+        switch renderer.render(lent, after: offset, cursor: logRequest.cursor, on: &shard) {
         case .ended: page.head.endsStream = true
         case .missing: return markMissingWrites(for: logRequest, in: &page)
         case .outOfMemory: return .outOfMemory

@@ -6,8 +6,7 @@ public import Wire
 public protocol EntryRenderer {
     /// The events after `offset`. `cursor` is that of the stream's options.
     func render(
-        _ record: Record, at key: Key, after offset: LogOffset, cursor: UInt64,
-        on shard: inout Shard
+        _ key: borrowing LentKey, after offset: LogOffset, cursor: UInt64, on shard: inout Shard
     ) -> RenderedEntries
 }
 

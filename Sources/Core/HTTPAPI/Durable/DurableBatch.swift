@@ -12,10 +12,8 @@ public struct DurableBatch {
     /// The log has no more entries, for now or for good.
     public var isUpToDate = false
     public var isFinal = false
-    /// They are valid until the keyspace changes.
-    public var entries: [LogEntry] = []
+    public var count = 0
     public var storedBytes = 0
-    public var count: Int { entries.count }
     /// The body of a reply, once `add` has copied the entries.
     public private(set) var bytes: [UInt8]
 

@@ -1,27 +1,10 @@
 package import HTTPAPI
 import Identity
-public import Keyspace
+package import Keyspace
 import Storage
 import Wire
 
-/// A step of a Durable Streams request. A `TableWork` refers to it, and its ticket keeps it alive.
-/// Only one shard touches it at a time, and the mailboxes order them.
-///
-/// It is safe because it stores no pointer, and a call of `run` needs an `unsafe` mark.
-@safe public final class LogStep {
-    /// False: the step must wait, and runs again.
-    let run: (inout Shard, TableWork, Key) -> Bool
-    /// It makes a log if the key holds nothing, so its table has to be ordered first.
-    let makesLog: Bool
-
-    /// The shard of the key calls `run` with the work and its key.
-    public init(makesLog: Bool, _ run: @escaping (inout Shard, TableWork, Key) -> Bool) {
-        self.makesLog = makesLog
-        unsafe self.run = unsafe run
-    }
-}
-
-/// Work on a log: an append, a step, and the offset at which a reader would begin.
+/// Work on a log: an append, and the offset at which a reader would begin.
 extension Shard {
     /// The table's rules, the owner and `If-Match` are checked by now. `command` has the key, the
     /// writer's rights and the expiry.
@@ -131,23 +114,6 @@ extension Shard {
         guard cursor.state == .ready else { return Self.incompleteLog }
         found.body = unsafe .logWithOffset(record, cursor.offset)
         return found
-    }
-
-    /// Runs a step on the log's shard.
-    @inline(never)
-    mutating func runLogStep(_ work: TableWork, key: Key) -> Outcome {
-        guard let step = unsafe work.logStep else { return .keyNotFound }
-        guard unsafe step.run(&self, work, key) else { return .later }
-        var outcome = Outcome(status: .ok, body: .none)
-        // A write waits even if it changed nothing: the reply to a repetition confirms the
-        // original.
-        let record = unsafe work.kind == .get ? store.keyspace.get(key, at: turn.wallMs) : nil
-        if unsafe work.kind != .get
-            || record.map({ unsafe store.commitPoint.mustDelayReply(revealing: $0) }) == true
-        {
-            outcome.position = store.keyspace.position
-        }
-        return outcome
     }
 
     /// The error for an id, a state or a mark on a log that can't have them.

@@ -27,7 +27,7 @@ extension Shard {
 
     /// Adds the key to a 403. The result is valid until the next one.
     @inline(never)
-    public mutating func addingKeyToRefusal(of work: TableWork, _ outcome: Outcome) -> Outcome {
+    package mutating func addingKeyToRefusal(of work: TableWork, _ outcome: Outcome) -> Outcome {
         unsafe addingTopicToRefusal(
             unsafe store.displayText(in: work.table, key: Array(work.key), isKey: true),
             outcome: outcome)

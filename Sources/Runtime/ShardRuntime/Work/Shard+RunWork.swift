@@ -221,7 +221,7 @@ extension Shard {
     }
 
     /// Why the client may not write the key; nil if it may.
-    public mutating func writeAccessRefusal(_ work: TableWork, record: Record?) -> Outcome? {
+    mutating func writeAccessRefusal(_ work: TableWork, record: Record?) -> Outcome? {
         unsafe writeAccessRefusal(
             work, record: record, access: store.writeAccess(to: work.table, for: work.caller))
     }
@@ -351,7 +351,7 @@ extension Shard {
     }
 
     /// Runs a command on a key of this shard, without checking the table's rules.
-    @unsafe public mutating func executeCommand(_ command: borrowing Command) -> Outcome {
+    @unsafe mutating func executeCommand(_ command: borrowing Command) -> Outcome {
         let reply = unsafe store.execute(command)
         switch reply.status {
         case .created, .updated, .found:

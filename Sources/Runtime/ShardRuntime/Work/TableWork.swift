@@ -21,7 +21,7 @@ public import Storage
         case addUse
         /// Adds an entry to a log.
         case append
-        /// A write of the Durable Streams protocol. From this kind on they are no plain writes,
+        /// A `KeyStep` that writes. From this kind on they are no plain writes,
         /// and come last so that one comparison finds them.
         case logStep
         /// How many subscribers the key has. The log of slow turns prints this case's name.
@@ -140,7 +140,9 @@ public import Storage
     }
 
     /// Whether it makes a log if the key holds nothing.
-    var mayMakeLog: Bool { unsafe kind == .append ? ifMatch == nil : logStep?.makesLog == true }
+    var mayMakeLog: Bool {
+        unsafe kind == .append ? ifMatch == nil : logStep?.step.kind == .makeLog
+    }
 
     /// Whether it writes a log, whatever the key holds now.
     var writesLog: Bool {
@@ -258,7 +260,7 @@ extension TableWork {
     }
 
     /// The caller keeps the step alive until the work is answered.
-    public func with<Value>(_ step: LogStep, _ body: (TableWork) -> Value) -> Value {
+    func with<Value>(_ step: LogStep, _ body: (TableWork) -> Value) -> Value {
         unsafe withArgument(Unmanaged.passUnretained(step), as: .logStep, body)
     }
 
