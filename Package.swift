@@ -231,6 +231,8 @@ let package = Package(
         // For tests, benchmarks and generated pages only.
         module("Tests/Support/Simulation", ["Journal", "Keyspace", "Cluster"]),
         module("Tests/Support/Reference", [], strict + [unoptimised]),
+        module(
+            "Tests/Support/ServedRoutes", ["ShippedFeatures", "Reference"], testing + [unoptimised]),
         program("keyspace-bench", ["Keyspace"], path: "Benchmarks/Keyspace"),
         program(
             "journal-bench", ["Journal", "Keyspace", "Simulation"], testing,
@@ -243,7 +245,7 @@ let package = Package(
             "cluster-soak", ["Cluster", "Simulation"], testing, path: "Tests/Support/ClusterSoak"),
         program("crash-probe", ["CMachine", "Machine"], path: "Tests/Support/CrashProbe"),
         program(
-            "write-pages", ["ShippedFeatures", "Reference"], testing + [unoptimised],
+            "write-pages", ["ServedRoutes"], testing + [unoptimised],
             path: "Tests/Support/write-pages"),
         .executableTarget(name: "leash", path: "Tests/Support/leash"),
         module(
@@ -271,7 +273,7 @@ let package = Package(
         tests("IdentityTests", ["Identity", "Wire", "TestBytes"]),
         tests("StorageTests", ["Storage", "TestBytes"]),
         tests("RedisCommandsTests", ["RedisCommands"]),
-        tests("HTTPAPITests", ["HTTPAPI", "Reference", "TestBytes"]),
+        tests("HTTPAPITests", ["HTTPAPI", "TestBytes"]),
         tests("HooksTests", ["Hooks", "Identity", "Keyspace"]),
         tests("AccountsTests", ["Accounts"]),
         tests("OutboxTests", ["Outbox"]),
@@ -285,7 +287,7 @@ let package = Package(
         serverTests("HTTPServerTests", also: ["COpenSSL", "CNghttp2"]),
         serverTests("RedisServerTests"),
         serverTests("LiveServerTests"),
-        serverTests("NodeServerTests", also: ["HTTPAPI"]),
+        serverTests("NodeServerTests", also: ["ServedRoutes"]),
     ]
 )
 

@@ -24,7 +24,6 @@ import Testing
             #expect(Self.route(at: path) == route, "\(path)")
             #expect(Self.route(at: path + "x") == nil, "\(path)x")
         }
-        #expect(Self.route(at: "/auth/alice") == .login)
     }
 
     private static func route(at path: String) -> Route? {

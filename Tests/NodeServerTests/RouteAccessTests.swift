@@ -1,73 +1,55 @@
+import ServedRoutes
 import TestClient
 import Testing
-import Wire
 
-@testable import enum HTTPAPI.Route
+import enum HTTPAPI.Route
+import enum Reference.Paths
 
-/// Walks the route table. A new route does not compile until `sample` has a row for it.
+/// Walks the rows of the route table, and the routes that features declare.
 @Suite struct `Every route for everybody` {
     private typealias Who = `Every rule for everybody in every way`.Who
 
-    private static let methods: [(String, HTTPMethod)] = [
-        ("GET", .get), ("PUT", .put), ("POST", .post), ("PATCH", .patch), ("DELETE", .delete),
+    /// The described routes that need no credential on a node whose tables are all closed.
+    private static let open: Set = [
+        "GET /{table}", "GET /push-key", "GET /signup", "POST /signup", "GET /login", "POST /login",
+        "POST /auth/{user}", "POST /token/refresh", "POST /cluster/join", "POST /cluster/file",
+        "GET /ws", "GET /", "GET /health", "GET /ready", "GET /metrics", "GET /stats",
+        "GET /membership",
     ]
 
-    private static let someOffset = "?offset=0000000000000001_0000000000000000"
+    /// Values for the parameters of paths. Any other is `some`.
+    private static let parameters = [
+        "{table}": "default", "{key}": "hers", "{user}": "alice", "{address}": "127.0.0.1:1",
+        "{path}": "carol/hers",
+    ]
 
-    /// A target of the route, and the methods that need no credential on a node whose tables are
-    /// all closed.
-    private static func sample(_ route: Route) -> (target: String, open: [String]) {
-        let path = "\(route.row.path)"
-        return switch route {
-        case .record: ("/default/key/hers", [])
-        case .append: ("/default/append/hers", [])
-        case .batchAppend: ("/default/append", [])
-        case .entries: ("/default/entries/hers", [])
-        case .mark: ("/default/mark/hers", [])
-        case .log: ("/default/log/hers", [])
-        case .keys: ("/default/keys", [])
-        case .records: ("/default/store", [])
-        case .count: ("/default/count", [])
-        case .table: ("/default", ["GET"])
-        case .subscribeKey: ("/default/subscribe/hers", [])
-        case .subscribeTable: ("/default/subscribe", [])
-        case .subscribers: ("/default/subscribers/hers", [])
-        case .subscribe: ("/subscribe?topic=default/hers", [])
-        case .publish: ("/default/publish/hers", [])
-        case .user: ("/admin/users/alice", [])
-        case .connection: ("/admin/connections/127.0.0.1:1", [])
-        case .apiKey: ("/apikeys/some", [])
-        case .hook: ("/hooks/some", [])
-        case .anyHook: ("/admin/hooks/some", [])
-        case .hooks, .allHooks: (path, [])
-        case .pushKey: (path, ["GET"])
-        case .privateRecord: ("/v1/kv/hers", [])
-        case .file: ("/file/carol/hers", [])
-        case .privateStream: ("/v1/subscribe/hers", [])
-        case .logout, .password, .users, .apiKeys, .usage, .usageStats, .privateKeys,
-            .privateStreams,
-            .snapshot, .backup, .restore, .tables, .connections, .activity, .problems, .channels,
-            .revocation:
-            (path, [])
-        case .signup, .session: (path, ["GET", "POST"])
-        case .login, .renewal, .join, .filePiece: (path, ["POST"])
-        case .socket, .home, .page, .health, .ready, .metrics, .stats, .membership: (path, ["GET"])
-        }
+    private static let queries = [
+        "GET /subscribe": "?topic=default/hers",
+        "DELETE /{table}/entries/{key}": "?offset=0000000000000001_0000000000000000",
+    ]
+
+    private static let bodies = [
+        "PATCH /admin/users/{user}": #"{"is_active":false}"#,
+        "POST /password": #"{"secret":"alice's secret","new_secret":"another secret"}"#,
+        "POST /apikeys": #"{"name":"a key"}"#,
+        "POST /logout": #"{"all":true}"#,
+    ]
+
+    private static func target(of route: ServedRoute) -> String {
+        let segments = route.path.split(separator: "/").map(String.init)
+        let filled = segments.map { $0.hasPrefix("{") ? parameters[$0] ?? "some" : $0 }
+        return "/" + filled.joined(separator: "/") + (queries[route.name] ?? "")
     }
 
-    private static func sample(_ body: Route.Body) -> String {
-        switch body {
+    private static func body(for route: ServedRoute) -> String {
+        switch route.body {
         case .none: ""
         case .value: #"{"value":1}"#
         case .batch: #"{"keys":["hers"],"value":1}"#
         case .mark: #"{"offsets":[],"state":"read"}"#
         case .names: #"["hers"]"#
         case .settings: #"{"read":"public"}"#
-        case .state: #"{"is_active":false}"#
-        case .secrets: #"{"secret":"alice's secret","new_secret":"another secret"}"#
-        case .apiKey: #"{"name":"a key"}"#
-        case .logout: #"{"all":true}"#
-        default: #"{"hers":1}"#
+        default: bodies[route.name] ?? #"{"hers":1}"#
         }
     }
 
@@ -79,27 +61,32 @@ import Wire
         expect(201, try node.asAlice().put("/default/key/hers", "{}"))
         try node.setRule("admin", "default")
         try node.setRule("admin", "default", "write")
+        #expect(Self.open.isSubset(of: ServedRoute.all.map(\.name)))
         var cells = 0
-        for route in Route.allCases {
-            let (target, open) = Self.sample(route)
-            for (name, method) in Self.methods {
-                guard let operation = route.row.operation(method) else { continue }
-                #expect((operation.access == .anyone) == open.contains(name), "\(name) \(target)")
-                let refused: [Who] =
-                    switch operation.access {
-                    case .anyone: []
-                    case .person, .signedIn: [.nobody]
-                    case .reader, .writer, .backend, .admin: Who.allCases.filter { $0 != .admin }
-                    }
-                for who in refused {
-                    let caller = Caller(try node.server.connect(), who.token(node))
-                    let type = route == .log ? "Content-Type: application/json\r\n" : ""
-                    let body = Self.sample(operation.body)
-                    let query = route == .entries && method == .delete ? Self.someOffset : ""
-                    let status = try caller.request(name, target + query, body, type).status
-                    #expect(status == (who == .nobody ? 401 : 403), "\(name) \(target), \(who)")
-                    cells += 1
+        for route in ServedRoute.all {
+            if Paths.description(of: route.method, route.path) != nil {
+                #expect(
+                    (route.access == .anyone) == Self.open.contains(route.name), "\(route.name)")
+            } else if route.access != .signedIn, route.access != .admin {
+                // A declaration does not say which table's rules apply.
+                print("left to its feature's tests: \(route.name)")
+                continue
+            }
+            let refused: [Who] =
+                switch route.access {
+                case .anyone: []
+                case .person, .signedIn: [.nobody]
+                case .reader, .writer, .backend, .admin: Who.allCases.filter { $0 != .admin }
                 }
+            let target = Self.target(of: route)
+            let body = Self.body(for: route)
+            let isLog = route.path == "/{table}/log/{key}"
+            let type = isLog ? "Content-Type: application/json\r\n" : ""
+            for who in refused {
+                let caller = Caller(try node.server.connect(), who.token(node))
+                let status = try caller.request(route.method, target, body, type).status
+                #expect(status == (who == .nobody ? 401 : 403), "\(route.method) \(target), \(who)")
+                cells += 1
             }
         }
         print("cells of routes: \(cells)")

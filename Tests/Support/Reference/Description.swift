@@ -13,6 +13,8 @@ public struct PathDescription: Sendable {
         case service = "A space of your own"
         case accounts = "Accounts"
         case operations = "Operations"
+        /// Routes that have only their declaration.
+        case others = "Other routes"
     }
 }
 

@@ -1,6 +1,6 @@
 /// docs/reference/http.md: the reference for people.
 public enum HTTPPage {
-    public static let markdown: String = {
+    public static func markdown(of paths: [PathDescription]) -> String {
         var text = """
             # The HTTP API
 
@@ -46,20 +46,20 @@ public enum HTTPPage {
             |---|---|
 
             """
-        for path in Paths.all {
+        for path in paths {
             for operation in path.operations {
                 text += "| `\(operation.method) \(path.path)` "
                 text += "| [\(operation.title)](#\(anchor(operation.title))) |\n"
             }
         }
-        for group in PathDescription.Group.allCases {
+        for group in paths.groups {
             text += "\n## \(group.rawValue)\n"
-            for path in Paths.all where path.group == group {
+            for path in paths where path.group == group {
                 for operation in path.operations { text += section(operation, path) }
             }
         }
         return text
-    }()
+    }
 
     private static func section(_ operation: Operation, _ path: PathDescription) -> String {
         var text = "\n### \(operation.title)\n\n```\n\(operation.method) \(path.path)\n```\n\n"

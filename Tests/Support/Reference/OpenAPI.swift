@@ -1,7 +1,7 @@
 /// openapi.json: the reference for programs.
 public enum OpenAPI {
-    public static let document: String = {
-        let paths = Paths.all.map { ($0.path, item($0)) }
+    public static func document(of all: [PathDescription]) -> String {
+        let paths = all.map { ($0.path, item($0)) }
         let schemas = Schemas.all.map { ($0.name, JSONTree.raw($0.schema)) }
         return JSONTree.object([
             ("openapi", "3.1.0"),
@@ -20,7 +20,7 @@ public enum OpenAPI {
             (
                 "tags",
                 .list(
-                    PathDescription.Group.allCases.map { .object([("name", .text($0.rawValue))]) })
+                    all.groups.map { .object([("name", .text($0.rawValue))]) })
             ),
             ("paths", .object(paths)),
             (
@@ -46,7 +46,7 @@ public enum OpenAPI {
                 ])
             ),
         ]).text() + "\n"
-    }()
+    }
 
     private static func item(_ path: PathDescription) -> JSONTree {
         .object(path.operations.map { ($0.method.lowercased(), operation($0, in: path)) })

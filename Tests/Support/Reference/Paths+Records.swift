@@ -1,9 +1,9 @@
-/// Every path of the API, in the order of the reference.
+/// The paths that are described by hand, in the order of the reference.
 ///
-/// A test compares this with the table that requests are routed by, and fails where a path, a
+/// A test compares this with the routes of the node, and fails where a path, a
 /// method or a parameter is missing on either side.
 public enum Paths {
-    public static let all: [PathDescription] = [
+    static let described: [PathDescription] = [
         record, defaultRecord, store, keys, count, home, keyStream, tableStream, stream,
         subscriberCount,
         publish, append, batchAppend, entryPages, mark, durableLog, socket, table, tables,

@@ -2,19 +2,21 @@ import FeatureKit
 import Foundation
 import Options
 import Reference
+import ServedRoutes
 import ShippedFeatures
 import Wire
 
 /// Writes the pages that are made from tables in the code. `./dev docs` runs it at the top of the tree.
 @main struct WritePages {
     static let declarations = try! Declarations(of: shippedFeatures)
+    static let paths = Paths.all(with: ServedRoute.declared.map(\.outline))
 
     static let pages = [
         ("docs/reference/options.md", OptionsText.markdown(with: declarations.options)),
         (MetricsPage.path, MetricsPage.markdown(with: declarations.metrics)),
         ("docs/reference/commands.md", CommandsPage.markdown),
-        ("docs/reference/http.md", HTTPPage.markdown),
-        ("docs/reference/openapi.json", OpenAPI.document),
+        ("docs/reference/http.md", HTTPPage.markdown(of: paths)),
+        ("docs/reference/openapi.json", OpenAPI.document(of: paths)),
     ]
 
     static func main() throws {
