@@ -88,8 +88,8 @@ private let arrows: [String: Set<String>] = [
         "Storage", "TLS", "Wire",
     ],
     "DurableStreams": [
-        "Accounts", "Buffers", "Cluster", "HTTPAPI", "HTTPServer", "Keyspace", "Live", "Machine",
-        "Monitoring", "Options", "Pools", "ShardRuntime", "Storage", "Wire",
+        "Accounts", "Buffers", "Cluster", "HTTPAPI", "HTTPServer", "Keyspace", "Live", "Monitoring",
+        "Pools", "ShardRuntime", "Storage", "Wire",
     ],
     "Sockets": [
         "Accounts", "Buffers", "Cluster", "HTTPAPI", "HTTPServer", "HookDelivery", "Identity",

@@ -8,7 +8,7 @@ public import Wire
 public enum Route: UInt8, CaseIterable, Sendable {
     case record, keys, records, count, table, subscribeKey, subscribeTable, subscribers
     case subscribe, socket
-    case publish, append, batchAppend, entries, mark, log
+    case publish, append, batchAppend, entries, mark
     case login, signup, session, renewal, revocation, logout, password, users, user
     case apiKeys, apiKey, usage, usageStats
     case privateRecord, privateKeys, privateStream, privateStreams
@@ -190,15 +190,6 @@ public enum Route: UInt8, CaseIterable, Sendable {
                 post: Operation(
                     summary: "Mark entries of an inbox as read, unread or archived", body: .mark,
                     access: .writer))
-        case .log:
-            Row(
-                path: "/{table}/log/{key}",
-                get: Operation(summary: "Read or follow a log", parameters: .any, access: .reader),
-                put: Operation(
-                    summary: "Create a log", parameters: .any, body: .bytes, access: .writer),
-                post: Operation(
-                    summary: "Append to a log", parameters: .any, body: .bytes, access: .writer),
-                delete: Operation(summary: "Delete a log", parameters: .any, access: .writer))
         case .keys:
             Row(
                 path: "/{table}/keys",

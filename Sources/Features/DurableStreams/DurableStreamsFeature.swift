@@ -3,12 +3,24 @@ import HTTPAPI
 import HTTPServer
 import Live
 import ShardRuntime
+import Wire
 
 /// Serves logs by the Durable Streams protocol, at `/{t}/log/{k}`.
 public enum DurableStreamsFeature: Feature {
     public static func declare(in server: inout Declarations) {
+        let operations: [(HTTPMethod, String)] = [
+            (.get, "Read or follow a log"), (.put, "Create a log"), (.post, "Append to a log"),
+            (.delete, "Delete a log"),
+        ]
+        // A `Call` would hold pipelined appends back, and a replica could not make one.
+        for (method, summary) in operations {
+            server.routeWithoutCall(
+                method, "/{table}/log/{key...}", summary: summary,
+                body: method == .put || method == .post ? .bytes : .none,
+                access: method == .get ? .reader : .writer, traits: .anyQuery,
+                handler: LogRoute.serve)
+        }
         server.onEachShard { shard in
-            shard[.routes].register(.log, handler: LogRoute.serve)
             shard.extensions.acceptFlows(of: .http, with: LogRoute.acceptForwardedRequest)
             EntryPages.installRenderer(EntryReader(), on: &shard)
         }

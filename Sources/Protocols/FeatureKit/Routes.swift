@@ -55,15 +55,29 @@ extension Declarations {
         handler: @escaping @Sendable (Call, borrowing Request, inout Shard) throws -> Void
     ) {
         let pattern = PathPattern(path)
-        let route = DeclaredRoute(
-            method: method, path: pattern, summary: summary, query: query, body: body,
+        routeWithoutCall(
+            method, path, summary: summary, query: query, body: body,
             access: access, traits: traits
         ) { connection, request, format, shard in
             let call = Call(connection, request: request, format: format, path: pattern, on: &shard)
             call.mayReplyLater = true
             call.serve(request, traits: traits, on: &shard) { try handler(call, $0, &$1) }
         }
-        routes.append(route)
+    }
+
+    /// A route whose handler identifies its caller and keeps the order of replies itself. So the
+    /// connection's later requests need not wait, and nothing is copied.
+    @_spi(Runtime)
+    public mutating func routeWithoutCall(
+        _ method: HTTPMethod, _ path: String, summary: String, query: [String] = [],
+        body: Route.Body, access: Route.Access, traits: DeclaredRoute.Traits,
+        handler:
+            @escaping @Sendable (Connection, borrowing Request, ReplyFormat, inout Shard) -> Void
+    ) {
+        routes.append(
+            DeclaredRoute(
+                method: method, path: PathPattern(path), summary: summary, query: query, body: body,
+                access: access, traits: traits, handler: handler))
     }
 
     func findMistakeInRoutes() -> String? {

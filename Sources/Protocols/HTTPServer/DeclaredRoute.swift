@@ -60,12 +60,15 @@ public struct DeclaredRoute: Sendable {
 struct DeclaredRoutes {
     /// Those with fewer parameters come first.
     private var routes: [DeclaredRoute] = []
+    /// Those that begin with a table are apart, because each append to a log searches them.
+    private var routesBelowTable: [DeclaredRoute] = []
     /// The first segments that would otherwise name a table, such as `notes`.
     private var reservedNames: [ArraySlice<UInt8>] = []
     /// Every request asks this, and reading it counts no reference.
     private(set) var reservesNames = false
 
     mutating func add(_ route: DeclaredRoute) {
+        guard route.path.firstLiteral != nil else { return routesBelowTable.append(route) }
         let index = routes.firstIndex { $0.path.parameterCount > route.path.parameterCount }
         routes.insert(route, at: index ?? routes.count)
         guard let name = route.path.firstLiteral, TableName.validate(name.bytes) == .valid,
@@ -79,9 +82,7 @@ struct DeclaredRoutes {
     /// paths that begin with a table.
     func matching(_ path: RawSpan, isBelowTable: Bool = false) -> [DeclaredRoute] {
         let segments = PathPattern.segments(of: path)
-        return routes.filter {
-            ($0.path.firstLiteral == nil) == isBelowTable && $0.path.matches(segments)
-        }
+        return (isBelowTable ? routesBelowTable : routes).filter { $0.path.matches(segments) }
     }
 
     /// Whether a path is below a reserved name. The name alone stays with the settings of its table,

@@ -82,6 +82,11 @@ enum Router {
                 route, for: connection, request: request, format: format, path: path, on: &shard)
         }
         switch path.kind {
+        case .log:
+            let isServed = FeatureRouter.serve(
+                connection, request: request, format: format, isBelowTable: true, on: &shard)
+            if isServed { return }
+            connection.replyError(format, .notFound, message: notInThisVersion, on: &shard)
         case .badTable: connection.replyError(format, .badRequest, message: .badTable, on: &shard)
         case .badKey:
             connection.replyError(
@@ -126,12 +131,11 @@ enum Router {
         case .append: hasKey ? .append : .batchAppend
         case .entries: .entries
         case .mark: .mark
-        case .log: .log
         case .publish: .publish
         case .privateRecord: .privateRecord
         case .privateKeys: .privateKeys
         case .privateStream: hasKey ? .privateStream : .privateStreams
-        case .none, .badTable, .badKey, .badEncoding: nil
+        case .log, .none, .badTable, .badKey, .badEncoding: nil
         }
     }
 
@@ -169,7 +173,7 @@ enum Router {
         guard let operation = route.row.operation(request.method) else {
             return replyAllowedMethods(
                 route.row.methodNames, to: connection, request: request, format: format,
-                isLog: path.kind == .log, on: &shard)
+                on: &shard)
         }
         guard
             Authorization.validateQuery(
@@ -310,12 +314,7 @@ enum Router {
             return serveFixedPath(
                 route, for: connection, request: request, format: format, on: &shard)
         }
-        if FeatureRouter.serve(
-            connection, request: request, format: format, isBelowTable: path.kind == .log,
-            on: &shard)
-        {
-            return
-        }
+        if FeatureRouter.serve(connection, request: request, format: format, on: &shard) { return }
         if serveByPathHandler(connection, request: request, format: format, on: &shard) { return }
         if shard[.routes].hasPage?(request.path) == true {
             return serve(.page, for: connection, request: request, format: format, on: &shard)
@@ -402,7 +401,7 @@ enum Router {
     /// Answers OPTIONS, or a method that the path does not take.
     static func replyAllowedMethods(
         _ methods: [StaticString], to connection: Connection, request: borrowing Request,
-        format: ReplyFormat, isLog: Bool, on shard: inout Shard
+        format: ReplyFormat, isLog: Bool = false, on shard: inout Shard
     ) {
         let allowed = methods.map { "\($0)" }.joined(separator: ", ")
         guard request.method != .options else {

@@ -117,12 +117,12 @@ extension Shard {
     }
 
     /// The error for an id, a state or a mark on a log that can't have them.
-    public static var notAnInbox: StaticString {
+    static var notAnInbox: StaticString {
         "Ids and states need a JSON log that keeps at most 1000 entries: set keep on the log or on its table"
     }
 
     /// The error for an append to a log that has too much dead space.
-    public static var tooLargeToRewrite: StaticString {
+    static var tooLargeToRewrite: StaticString {
         "The log has over 12 MiB, so it can't free the space of its replaced and removed entries: lower keep, or remove more"
     }
 

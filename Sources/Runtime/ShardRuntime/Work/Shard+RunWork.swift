@@ -1,6 +1,6 @@
 import Buffers
 import HTTPAPI
-public import Keyspace
+package import Keyspace
 import Pools
 import Safety
 import Storage
@@ -172,7 +172,7 @@ extension Shard {
 
     /// Why the client may not read the key; nil if it may.
     @inline(__always)
-    public mutating func readRefusal(_ work: TableWork, record: Record?) -> Outcome? {
+    mutating func readRefusal(_ work: TableWork, record: Record?) -> Outcome? {
         let access = store.readAccess(to: work.table, for: work.caller)
         if access.reach == .all { return nil }
         let isOpen =
