@@ -354,7 +354,7 @@ static const unsigned char bench_md[] = {
 #define SCRIPT "text/javascript; charset=utf-8"
 #define STYLE "text/css; charset=utf-8"
 #define TEXT "text/plain; charset=utf-8"
-#define FILE(path, type, bytes) { path, type, sizeof type - 1, bytes, sizeof bytes }
+#define FILE(path, type, bytes) { path, type, bytes, sizeof bytes }
 
 static const struct ConsoleFile files[] = {
     FILE("/", HTML, landing_html),
@@ -492,5 +492,3 @@ const struct ConsoleFile *console_file(const void *path, size_t pathCount) {
         return find("/docs", "", 0, "");
     return find("", path, pathCount, "");
 }
-
-const struct ConsoleFile *console_home(bool isLocal) { return find(isLocal ? "/" : "/login", "", 0, ""); }

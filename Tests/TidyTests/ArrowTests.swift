@@ -97,7 +97,7 @@ private let arrows: [String: Set<String>] = [
         "ShardRuntime", "Storage", "Wire",
     ],
     "AdminAPI": [
-        "Accounts", "Buffers", "CConsole", "Cluster", "Files", "Glibc", "HTTPAPI", "HTTPServer",
+        "Accounts", "CConsole", "Cluster", "Files", "HTTPAPI", "HTTPServer",
         "HookDelivery", "Hooks", "Identity", "Journal", "Keyspace", "Live", "Machine", "Monitoring",
         "Options", "Replication", "ShardRuntime", "Storage", "Synchronization", "Wire",
     ],

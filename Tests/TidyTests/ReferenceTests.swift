@@ -5,14 +5,11 @@ import Testing
 /// The reference is written for people, and the routes for the node. Neither may have what the other
 /// lacks.
 @Suite("The API reference") struct ReferenceTests {
-    /// Pages for people are not part of the API.
-    private static let routes = ServedRoute.all.filter { $0.path != "/client" }
-
     @Test func `every path and method of the node is described, and no other`() {
         let paths = Paths.all(with: ServedRoute.declared.map(\.outline))
         let described = Set(
             paths.flatMap { path in path.operations.map { "\($0.method) \(path.path)" } })
-        let routed = Set(Self.routes.map(\.name))
+        let routed = Set(ServedRoute.all.map(\.name))
         #expect(
             routed.subtracting(described) == [],
             "describe them in Tests/Support/Reference, and run ./dev docs")
@@ -22,7 +19,7 @@ import Testing
     }
 
     @Test func `parameters, bodies and rights are those of the routes`() {
-        for route in Self.routes {
+        for route in ServedRoute.all {
             guard let documented = Paths.description(of: route.method, route.path) else { continue }
             if let names = route.query {
                 let query = documented.parameters.filter { $0.location == .query }.map(\.name)

@@ -1,6 +1,6 @@
 public import Identity
 import Safety
-import Wire
+public import Wire
 
 /// The bodies of the routes for accounts: flags and secrets, and why a body is refused.
 public enum AccountBody {
@@ -30,20 +30,18 @@ public enum AccountBody {
         return request.bodySpan.isEmpty
     }
 
-    /// The name and the secret of `POST /auth/{user}`, decoded one after the other into `scratch`.
+    /// The name and the secret of `POST /auth/{user}`, decoded one after the other into `buffer`.
     public static func parseLogin(
-        _ request: borrowing Request, scratch: UnsafeMutablePointer<UInt8>,
-        capacity scratchBytes: Int
-    ) throws(RequestRefusal) -> (name: UnsafeRawBufferPointer, secret: UnsafeRawBufferPointer) {
+        _ request: borrowing Request, into buffer: inout ByteWriter
+    ) throws(RequestRefusal) -> (name: Range<Int>, secret: Range<Int>) {
         let user = request.path.extracting(droppingFirst: "/auth/".utf8.count)
         if let type = request.value(of: .contentType), !Request.isJSON(type) {
             throw RequestRefusal(status: .unsupportedMediaType, message: .notSentAsJSON)
         }
-        var buffer = unsafe ByteWriter(scratch, capacity: scratchBytes)
         guard PercentEncoding.decode(user, as: .path, into: &buffer) != nil else {
             throw .badRequest(.badEscape)
         }
-        let name = buffer.bytes()
+        let nameEnd = buffer.count
         let raw: RawSpan
         switch BodyField.secret.find(in: request.bodySpan) {
         case .found(let range):
@@ -58,42 +56,63 @@ public enum AccountBody {
         guard raw.count <= secretTextBytesMax,
             JSONString.writeDecoded(raw, bytesMax: buffer.remaining, into: &buffer)
         else { throw .badRequest("A secret must be 1 to 1024 bytes") }
-        return unsafe (name.unsafeBuffer, buffer.bytes(from: name.count).unsafeBuffer)
+        return (0..<nameEnd, nameEnd..<buffer.count)
     }
 
-    /// `secret` and `new_secret`, decoded into `buffer`.
+    /// `secret` and `new_secret`, decoded into `writer`.
     public static func parseSecrets(
-        in body: RawSpan, into buffer: UnsafeMutableRawBufferPointer
-    ) -> (UnsafeRawBufferPointer, UnsafeRawBufferPointer)? {
+        in body: RawSpan, into writer: inout ByteWriter
+    ) throws(RequestRefusal) -> (current: Range<Int>, new: Range<Int>) {
+        let refusal = RequestRefusal.badRequest(
+            "The body needs two fields, secret and new_secret, each a string of 1 to 1024 bytes")
         var members = JSONMembers(body)
         var current: Range<Int>?
         var new: Range<Int>?
-        var writer = unsafe ByteWriter(over: buffer)
         while true {
             switch members.next() {
-            case .invalid: return nil
+            case .invalid: throw refusal
             case .end:
-                guard let current, let new else { return nil }
-                let text = writer.bytes()
-                return unsafe (
-                    text.extracting(current).unsafeBuffer, text.extracting(new).unsafeBuffer
-                )
+                guard let current, let new else { throw refusal }
+                return (current, new)
             case .member(let member):
                 let raw = body.extracting(member.value)
                 let start = writer.count
                 guard JSONKind(of: raw) == .string, raw.count <= secretTextBytesMax,
                     JSONString.writeDecoded(raw, bytesMax: writer.remaining, into: &writer),
                     (1...Secret.bytesMax).contains(writer.count - start)
-                else { return nil }
+                else { throw refusal }
                 let range = start..<writer.count
                 if member.isNamed("secret", in: body), current == nil {
                     current = range
                 } else if member.isNamed("new_secret", in: body), new == nil {
                     new = range
                 } else {
-                    return nil
+                    throw refusal
                 }
             }
+        }
+    }
+
+    /// The body of `POST /signup`, or of `POST /login`.
+    public static func parseSignup(_ body: [UInt8], isLogin: Bool) throws(RequestRefusal)
+        -> SignupRequest
+    {
+        do throws(SignupRequest.Fault) {
+            return try isLogin ? SignupRequest(loggingIn: body) : SignupRequest(signingUp: body)
+        } catch {
+            throw .badRequest(errorText(for: error, isSignup: !isLogin))
+        }
+    }
+
+    /// The body of `POST /apikeys`.
+    public static func parseKeyRequest(_ body: [UInt8]) throws(RequestRefusal) -> KeyRequest {
+        do { return try KeyRequest(body) } catch { throw .badRequest(errorText(for: error)) }
+    }
+
+    /// Overwrites a secret. The array must be the only reference to its bytes.
+    public static func wipe(_ secret: inout [UInt8]) {
+        unsafe secret.withUnsafeMutableBytes { bytes in
+            if let start = bytes.baseAddress { unsafe Identity.wipe(start, count: bytes.count) }
         }
     }
 
@@ -120,7 +139,7 @@ public enum AccountBody {
     /// JSON may escape each byte of a secret as six characters.
     static var secretTextBytesMax: Int { 6 * Secret.bytesMax + 2 }
 
-    public static func errorText(for fault: KeyRequest.Fault) -> ErrorText {
+    static func errorText(for fault: KeyRequest.Fault) -> ErrorText {
         switch fault {
         case .notAnObject: "The body must be JSON like {'name':'my program'}"
         case .unknown(let name): unknownFieldError(name)
@@ -132,7 +151,7 @@ public enum AccountBody {
         }
     }
 
-    public static func errorText(for fault: SignupRequest.Fault, isSignup: Bool) -> ErrorText {
+    static func errorText(for fault: SignupRequest.Fault, isSignup: Bool) -> ErrorText {
         switch fault {
         case .notAnObject:
             return isSignup

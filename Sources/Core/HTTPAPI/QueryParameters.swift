@@ -17,33 +17,25 @@ public struct QueryParameters: OptionSet, Sendable {
     @inlinable public static var initial: QueryParameters { QueryParameters(rawValue: 1 << 6) }
     @inlinable public static var lastEventID: QueryParameters { QueryParameters(rawValue: 1 << 7) }
     @inlinable public static var accessToken: QueryParameters { QueryParameters(rawValue: 1 << 8) }
-    @inlinable public static var detail: QueryParameters { QueryParameters(rawValue: 1 << 9) }
-    @inlinable static var period: QueryParameters { QueryParameters(rawValue: 1 << 10) }
-    @inlinable public static var local: QueryParameters { QueryParameters(rawValue: 1 << 11) }
-    @inlinable static var all: QueryParameters { QueryParameters(rawValue: 1 << 12) }
-    @inlinable static var node: QueryParameters { QueryParameters(rawValue: 1 << 13) }
-    @inlinable static var from: QueryParameters { QueryParameters(rawValue: 1 << 14) }
+    @inlinable public static var local: QueryParameters { QueryParameters(rawValue: 1 << 9) }
+    @inlinable static var from: QueryParameters { QueryParameters(rawValue: 1 << 10) }
     /// `keep`, `keep_bytes` and `keep_for`.
-    @inlinable static var retention: QueryParameters { QueryParameters(rawValue: 7 << 15) }
-    @inlinable static var after: QueryParameters { QueryParameters(rawValue: 1 << 18) }
-    @inlinable static var owner: QueryParameters { QueryParameters(rawValue: 1 << 19) }
-    @inlinable static var raw: QueryParameters { QueryParameters(rawValue: 1 << 20) }
-    @inlinable static var event: QueryParameters { QueryParameters(rawValue: 1 << 21) }
-    @inlinable static var hold: QueryParameters { QueryParameters(rawValue: 1 << 22) }
-    @inlinable static var linger: QueryParameters { QueryParameters(rawValue: 1 << 23) }
-    @inlinable static var datastar: QueryParameters { QueryParameters(rawValue: 1 << 24) }
-    @inlinable static var map: QueryParameters { QueryParameters(rawValue: 1 << 25) }
-    @inlinable static var user: QueryParameters { QueryParameters(rawValue: 1 << 26) }
-    @inlinable static var history: QueryParameters { QueryParameters(rawValue: 1 << 27) }
-    @inlinable static var before: QueryParameters { QueryParameters(rawValue: 1 << 28) }
-    @inlinable static var offset: QueryParameters { QueryParameters(rawValue: 1 << 29) }
-    @inlinable static var id: QueryParameters { QueryParameters(rawValue: 1 << 30) }
-    @inlinable static var quiet: QueryParameters { QueryParameters(rawValue: 1 << 31) }
-    @inlinable static var state: QueryParameters { QueryParameters(rawValue: 1 << 32) }
-    @inlinable static var states: QueryParameters { QueryParameters(rawValue: 1 << 33) }
-    private static let count = 34
+    @inlinable static var retention: QueryParameters { QueryParameters(rawValue: 7 << 11) }
+    @inlinable static var after: QueryParameters { QueryParameters(rawValue: 1 << 14) }
+    @inlinable static var raw: QueryParameters { QueryParameters(rawValue: 1 << 15) }
+    @inlinable static var event: QueryParameters { QueryParameters(rawValue: 1 << 16) }
+    @inlinable static var hold: QueryParameters { QueryParameters(rawValue: 1 << 17) }
+    @inlinable static var linger: QueryParameters { QueryParameters(rawValue: 1 << 18) }
+    @inlinable static var datastar: QueryParameters { QueryParameters(rawValue: 1 << 19) }
+    @inlinable static var before: QueryParameters { QueryParameters(rawValue: 1 << 20) }
+    @inlinable static var offset: QueryParameters { QueryParameters(rawValue: 1 << 21) }
+    @inlinable static var id: QueryParameters { QueryParameters(rawValue: 1 << 22) }
+    @inlinable static var quiet: QueryParameters { QueryParameters(rawValue: 1 << 23) }
+    @inlinable static var state: QueryParameters { QueryParameters(rawValue: 1 << 24) }
+    @inlinable static var states: QueryParameters { QueryParameters(rawValue: 1 << 25) }
+    private static let count = 26
 
-    /// Accepts everything. Links to pages may carry parameters that another site added.
+    /// Accepts everything. A refused probe would take a healthy node out of service.
     @inlinable static var any: QueryParameters { QueryParameters(rawValue: .max) }
 
     private static func name(ofBit bit: Int) -> StaticString {
@@ -57,31 +49,23 @@ public struct QueryParameters: OptionSet, Sendable {
         case 6: "initial"
         case 7: "lastEventId"
         case 8: "access_token"
-        case 9: "detail"
-        case 10: "period"
-        case 11: "local"
-        case 12: "all"
-        case 14: "from"
-        case 15: "keep"
-        case 16: "keep_bytes"
-        case 17: "keep_for"
-        case 18: "after"
-        case 19: "owner"
-        case 20: "raw"
-        case 21: "event"
-        case 22: "hold"
-        case 23: "linger"
-        case 24: "datastar"
-        case 25: "map"
-        case 26: "user"
-        case 27: "history"
-        case 28: "before"
-        case 29: "offset"
-        case 30: "id"
-        case 31: "quiet"
-        case 32: "state"
-        case 33: "states"
-        default: "node"
+        case 9: "local"
+        case 10: "from"
+        case 11: "keep"
+        case 12: "keep_bytes"
+        case 13: "keep_for"
+        case 14: "after"
+        case 15: "raw"
+        case 16: "event"
+        case 17: "hold"
+        case 18: "linger"
+        case 19: "datastar"
+        case 20: "before"
+        case 21: "offset"
+        case 22: "id"
+        case 23: "quiet"
+        case 24: "state"
+        default: "states"
         }
     }
 

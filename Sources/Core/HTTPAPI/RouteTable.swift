@@ -1,21 +1,16 @@
 public import Safety
 public import Wire
 
-/// The paths of the HTTP API, with the methods and parameters that each accepts.
+/// The node's own paths of the HTTP API, with the methods and parameters that each accepts.
 ///
 /// Routing, `Allow`, the refusal of unknown parameters, the tests of access and the API reference
-/// read this one table. CONTRIBUTING.md lists the steps for a new path.
+/// read this table. A feature declares its routes itself.
 public enum Route: UInt8, CaseIterable, Sendable {
     case record, keys, records, count, table, subscribeKey, subscribeTable, subscribers
     case subscribe, socket
     case publish, append, batchAppend, entries, mark
-    case login, signup, session, renewal, revocation, logout, password, users, user
-    case apiKeys, apiKey, usage, usageStats
     case privateRecord, privateKeys, privateStream, privateStreams
-    case hooks, hook, allHooks, anyHook, pushKey
-    case home, page
-    case health, ready, metrics, stats, membership
-    case snapshot, backup, restore, tables, connections, connection, activity, problems, channels
+    case home, health, ready, channels
     case join
     case file, filePiece
 
@@ -52,28 +47,6 @@ public enum Route: UInt8, CaseIterable, Sendable {
         case mark
         /// `{"read":"public",…}`
         case settings
-        /// `{"secret":"…"}`
-        case secret
-        /// Nothing, or `{"all":true}`
-        case logout
-        /// `{"secret":"…","new_secret":"…"}`
-        case secrets
-        /// `{"is_active":false}`
-        case state
-        /// `{"email":"…","username":"…","password":"…"}`
-        case signup
-        /// `{"email":"…","password":"…"}`
-        case credentials
-        /// `{"refresh_token":"…"}`
-        case refreshToken
-        /// `{"sub":"…"}`
-        case revocation
-        /// `{"name":"…"}`
-        case apiKey
-        /// `{"topics":[…],"url":"…"}`
-        case hook
-        /// `{"seen":"…","offset":"…"}`
-        case seen
         /// Anything.
         case bytes
         /// `{"sealed":"…"}`
@@ -253,78 +226,6 @@ public enum Route: UInt8, CaseIterable, Sendable {
                 get: Operation(
                     summary: "Read, write and subscribe over one WebSocket",
                     parameters: .accessToken), isUpgrade: true)
-        case .login:
-            Row(
-                path: "/auth/{user}",
-                post: Operation(summary: "Log in, or create an account", body: .secret))
-        case .signup:
-            Row(
-                path: "/signup",
-                get: Operation(summary: "The sign-up page", parameters: .any),
-                post: Operation(
-                    summary: "Create an account with an e-mail address", body: .signup))
-        case .session:
-            Row(
-                path: "/login",
-                get: Operation(summary: "The login page", parameters: .any),
-                post: Operation(
-                    summary: "Log in and get an access token and a refresh token",
-                    body: .credentials))
-        case .renewal:
-            Row(
-                path: "/token/refresh",
-                post: Operation(summary: "Refresh the tokens of a login", body: .refreshToken))
-        case .revocation:
-            Row(
-                path: "/token/revoke",
-                post: Operation(
-                    summary: "Revoke the tokens of an application's user", body: .revocation,
-                    access: .backend))
-        case .apiKeys:
-            Row(
-                path: "/apikeys",
-                get: Operation(summary: "List your API keys", access: .person),
-                post: Operation(summary: "Create an API key", body: .apiKey, access: .person))
-        case .apiKey:
-            Row(
-                path: "/apikeys/{id}",
-                delete: Operation(summary: "Delete an API key", access: .person))
-        case .hooks:
-            Row(
-                path: "/hooks",
-                get: Operation(
-                    summary: "List your hooks", parameters: [.limit, .cursor], access: .signedIn))
-        case .hook:
-            Row(
-                path: "/hooks/{name}",
-                get: Operation(summary: "Read a hook and its backlog", access: .signedIn),
-                put: Operation(
-                    summary: "Create a webhook or a push hook", body: .hook, access: .signedIn),
-                post: Operation(
-                    summary: "Mark a log's entries as seen", body: .seen, access: .signedIn),
-                delete: Operation(summary: "Delete a hook", access: .signedIn))
-        case .allHooks:
-            Row(
-                path: "/admin/hooks",
-                get: Operation(
-                    summary: "List the hooks of all users", parameters: [.limit, .cursor, .owner],
-                    access: .admin))
-        case .anyHook:
-            Row(
-                path: "/admin/hooks/{id}",
-                delete: Operation(summary: "Delete any user's hook", access: .admin))
-        case .pushKey:
-            Row(path: "/push-key", get: Operation(summary: "The public key for Web Push"))
-        case .usage:
-            Row(
-                path: "/usage",
-                get: Operation(
-                    summary: "Read your usage of /v1 over time", parameters: .period,
-                    access: .person))
-        case .usageStats:
-            Row(
-                path: "/usage/stats",
-                get: Operation(summary: "Read your usage totals", access: .person))
         case .privateRecord:
             Row(
                 path: "/v1/kv/{key}",
@@ -354,38 +255,12 @@ public enum Route: UInt8, CaseIterable, Sendable {
                 get: Operation(
                     summary: "Receive every change in your private space, or of some of its keys",
                     parameters: Self.stream.union([.key, .prefix]), access: .person))
-        case .logout:
-            Row(
-                path: "/logout",
-                post: Operation(
-                    summary: "Log out of this session, or of all", body: .logout, access: .person))
-        case .password:
-            Row(
-                path: "/password",
-                post: Operation(
-                    summary: "Change your secret", body: .secrets, access: .person))
-        case .users:
-            Row(
-                path: "/admin/users",
-                get: Operation(
-                    summary: "List the users", parameters: [.limit, .cursor], access: .admin))
-        case .user:
-            Row(
-                path: "/admin/users/{user}",
-                patch: Operation(
-                    summary: "Enable or disable a user", body: .state, access: .admin),
-                delete: Operation(summary: "Delete a user", access: .admin))
         case .home:
             Row(
                 path: "/",
-                get: Operation(summary: "The landing page", parameters: .any),
                 post: Operation(
                     summary: "Write many records of the table default", parameters: .ttl,
                     body: .values, access: .writer))
-        case .page:
-            Row(
-                path: "/client",
-                get: Operation(summary: "The built-in pages", parameters: .any))
         case .health:
             // Probes accept any query: a refused probe would take a healthy node out of service.
             Row(
@@ -395,42 +270,11 @@ public enum Route: UInt8, CaseIterable, Sendable {
             Row(
                 path: "/ready",
                 get: Operation(summary: "Readiness check", parameters: .any))
-        case .metrics:
-            Row(
-                path: "/metrics",
-                get: Operation(summary: "Metrics for Prometheus, or as JSON", parameters: .history))
-        case .stats: Row(path: "/stats", get: Operation(summary: "A summary of the metrics"))
-        case .membership:
-            Row(
-                path: "/membership",
-                get: Operation(summary: "The nodes of the cluster", parameters: [.detail, .map]))
-        case .tables:
-            Row(path: "/admin/tables", get: Operation(summary: "List the tables", access: .admin))
-        case .problems:
-            Row(
-                path: "/admin/problems",
-                get: Operation(summary: "List the problems", access: .admin))
         case .channels:
             Row(
                 path: "/admin/channels",
                 get: Operation(
                     summary: "List Pusher's channels", parameters: .prefix, access: .admin))
-        case .connections:
-            Row(
-                path: "/admin/connections",
-                get: Operation(
-                    summary: "List the connections", parameters: [.all, .user, .topic],
-                    access: .admin))
-        case .activity:
-            Row(
-                path: "/admin/activity",
-                get: Operation(
-                    summary: "List recent refusals and ended streams",
-                    parameters: [.user, .topic, .limit], access: .admin))
-        case .connection:
-            Row(
-                path: "/admin/connections/{address}",
-                delete: Operation(summary: "Close a connection", parameters: .node, access: .admin))
         case .join:
             Row(
                 path: "/cluster/join",
@@ -450,26 +294,13 @@ public enum Route: UInt8, CaseIterable, Sendable {
             Row(
                 path: "/cluster/file",
                 post: Operation(summary: "Send part of a file to another node", body: .bytes))
-        case .backup:
-            Row(
-                path: "/admin/backup",
-                get: Operation(summary: "Download a backup", access: .admin))
-        case .restore:
-            Row(
-                path: "/admin/restore",
-                post: Operation(
-                    summary: "Restore records from a backup", body: .bytes, access: .admin))
-        case .snapshot:
-            Row(
-                path: "/admin/snapshot",
-                post: Operation(summary: "Take a snapshot now", access: .admin))
         }
     }
 
     /// Whether `--operations` takes the route away from the main listener.
     public var isForOperators: Bool {
         switch self {
-        case .ready, .metrics, .stats, .membership: true
+        case .ready: true
         default: "\(row.path)".hasPrefix("/admin/")
         }
     }
@@ -479,28 +310,14 @@ public enum Route: UInt8, CaseIterable, Sendable {
     public static func matchFrequentPath(_ path: RawSpan) -> Route? {
         if path.equals("/health") { return .health }
         if path.equals("/ready") { return .ready }
-        if path.begins(with: "/auth/") { return .login }
         if path.equals("/ws") { return .socket }
         return nil
     }
 
     public static func matchFixedPath(_ path: RawSpan) -> Route? {
         if let frequent = matchFrequentPath(path) { return frequent }
-        if path.begins(with: "/admin/users/") { return .user }
-        if path.begins(with: "/admin/connections/") { return .connection }
-        if path.begins(with: "/admin/hooks/") { return .anyHook }
-        if path.begins(with: "/hooks/") { return .hook }
         if path.begins(with: "/file/") { return .file }
-        if path.begins(with: "/apikeys/") { return .apiKey }
         for route in allCases where path.equals(route.row.path) { return route }
         return nil
-    }
-}
-
-extension Route.Row {
-    /// The methods that the path takes, as `Allow` lists them.
-    public var methodNames: [StaticString] {
-        let all: [HTTPMethod] = [.get, .head, .put, .post, .patch, .delete]
-        return all.filter { operation($0) != nil }.map(\.name) + ["OPTIONS"]
     }
 }

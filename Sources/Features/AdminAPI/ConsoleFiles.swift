@@ -1,8 +1,9 @@
 import CConsole
+@_spi(Runtime) import FeatureKit
 import HTTPAPI
 import HTTPServer
+import Safety
 import ShardRuntime
-import Wire
 
 /// Serves the pages and assets that are embedded in the binary: the files of `CConsole`.
 ///
@@ -11,59 +12,53 @@ import Wire
 enum ConsoleFiles {
     /// Allows only the node's own scripts, styles and connections, and forbids turning text into
     /// markup.
-    private static var policy: StaticString {
+    private static let policy =
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
+
+    static func declare(in server: inout Declarations) {
+        // Links to pages may carry parameters that another site added.
+        let form: DeclaredRoute.Traits = [.anyQuery, .servedWhileLoading]
+        let page = form.union([.servedWhileNotReady, .servedWithoutMemory])
+        server.pages(where: { file(at: $0) != nil }, traits: page, handler: replyPage)
+        server.route(.get, "/", summary: "The landing page", traits: page, handler: replyHome)
+        server.route(.get, "/signup", summary: "The sign-up page", traits: form, handler: replyPage)
+        server.route(
+            .get, "/login", summary: "The login page", traits: form.union(.servedWithoutMemory),
+            handler: replyPage)
     }
 
-    /// Whether a page or an asset has this path.
-    static func hasPage(at path: RawSpan) -> Bool { unsafe page(at: path) != nil }
-
-    private static func page(at path: RawSpan) -> UnsafePointer<ConsoleFile>? {
-        unsafe path.withUnsafeBytes { bytes in
-            unsafe bytes.baseAddress.flatMap { unsafe console_file($0, bytes.count) }
-        }
-    }
-
-    static func replyPage(
-        _ connection: Connection, path: RawSpan, format: ReplyFormat, on shard: inout Shard
-    ) {
-        guard let file = unsafe page(at: path) else {
-            return connection.replyError(
-                format, .notFound, message: "There is no such page", on: &shard)
-        }
-        unsafe replyFile(connection, format: format, file: file.pointee, on: &shard)
+    private static func replyPage(_ call: Call, request: borrowing Request, on _: inout Shard)
+        throws
+    {
+        try reply(to: call, withFileAt: Array(request.path))
     }
 
     /// The landing page is for a person who tries a node on their own machine. Strangers get the
     /// sign-in page instead.
-    static func replyHome(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        on shard: inout Shard
-    ) {
-        let isLocal = Authorization.isLocalRequest(connection, request, on: &shard)
-        unsafe replyFile(
-            connection, format: format, file: console_home(isLocal).pointee, on: &shard)
+    private static func replyHome(_ call: Call, request: borrowing Request, on shard: inout Shard)
+        throws
+    {
+        guard let connection = call.connection else { return }
+        let path = Authorization.isLocalRequest(connection, request, on: &shard) ? "/" : "/login"
+        try reply(to: call, withFileAt: Array(path.utf8))
     }
 
-    private static func replyFile(
-        _ connection: Connection, format: ReplyFormat, file: ConsoleFile, on shard: inout Shard
-    ) {
-        let type = unsafe UnsafeRawBufferPointer(start: file.type, count: file.typeCount)
-        let bytes = unsafe UnsafeRawBufferPointer(start: file.bytes, count: file.byteCount)
-        if connection.refuseIfBodyExceedsMemory(format, bytes: bytes.count, on: &shard) { return }
-        var writer = unsafe connection.beginReply(format, .ok, on: &shard)
-        unsafe HTTPReplyHead.writeField("Content-Type", type.bytes, into: &writer)
-        HTTPReplyHead.writeField("X-Content-Type-Options", "nosniff", into: &writer)
-        HTTPReplyHead.writeField("Content-Security-Policy", policy, into: &writer)
-        HTTPReplyHead.writeField("Referrer-Policy", "no-referrer", into: &writer)
-        // The page changes when the node is upgraded.
-        HTTPReplyHead.writeField("Cache-Control", "no-cache", into: &writer)
-        HTTPReplyHead.writeFramingField(.length(UInt64(bytes.count)), into: &writer)
-        HTTPReplyHead.writeEnd(into: &writer)
-        shard.commitOutput(connection, from: writer)
-        if format.contains(.headOnly) { return }
-        if unsafe !shard.appendOutput(connection, bytes.bytes, isNeeded: true) {
-            shard.close(connection)
+    private static func reply(to call: Call, withFileAt path: [UInt8]) throws {
+        guard let (type, bytes) = file(at: path) else {
+            throw Refusal(.notFound, "There is no such page")
         }
+        call.addHeader("X-Content-Type-Options", "nosniff")
+        call.addHeader("Content-Security-Policy", policy)
+        call.addHeader("Referrer-Policy", "no-referrer")
+        // The page changes when the node is upgraded.
+        call.addHeader("Cache-Control", "no-cache")
+        call.reply(body: bytes(), as: type)
+    }
+
+    /// `bytes` makes a copy of constant memory.
+    private static func file(at path: [UInt8]) -> (type: String, bytes: () -> [UInt8])? {
+        guard let file = unsafe console_file(path, path.count)?.pointee else { return nil }
+        let bytes = { unsafe Array(UnsafeRawBufferPointer(start: file.bytes, count: file.count)) }
+        return (unsafe String(cString: file.type), bytes)
     }
 }

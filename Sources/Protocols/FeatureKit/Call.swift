@@ -79,7 +79,12 @@ public final class Call: Client {
 
     /// Adds a header to the reply, also to an error or a stream. A malformed one gives 500.
     public func addHeader(_ name: String, _ value: String) {
-        enqueue { [self] _, _ in replyHeaders += try Self.headerLine(name, value) }
+        // An error that is thrown next drops what is enqueued, but must have the header.
+        do {
+            replyHeaders += try Self.headerLine(name, value)
+        } catch {
+            enqueue { _, _ in throw error }
+        }
     }
 
     /// Replies with JSON.

@@ -21,8 +21,8 @@ import Wire
 public class Client {
     typealias Action = (Connection, inout Shard) throws -> Void
 
-    /// nil once the client is no longer ours to write to.
-    private(set) var connection: Connection?
+    /// nil once the client is no longer ours to write to. Nobody may keep it.
+    @_spi(Runtime) public private(set) var connection: Connection?
     /// Who has signed in. A revocation ends it before the next operation.
     @_spi(Runtime) public private(set) var credential = Credential()
     /// The name of the user who has signed in; nil for a client without a valid token.

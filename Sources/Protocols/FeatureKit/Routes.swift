@@ -80,6 +80,18 @@ extension Declarations {
                 access: access, traits: traits, handler: handler))
     }
 
+    /// Serves GET at the paths that `exists` accepts, if no route and no table has them. They are pages
+    /// for people, so the reference does not list them.
+    @_spi(Runtime)
+    public mutating func pages(
+        where exists: @escaping @Sendable (_ path: [UInt8]) -> Bool, traits: DeclaredRoute.Traits,
+        handler: @escaping @Sendable (Call, borrowing Request, inout Shard) throws -> Void
+    ) {
+        route(.get, "/{path...}", summary: "A page", traits: traits, handler: handler)
+        let route = routes.removeLast()
+        onEachShard { $0[.routes].pages.append((exists, route)) }
+    }
+
     func findMistakeInRoutes() -> String? {
         var seen = Set<String>()
         for route in routes {

@@ -68,8 +68,7 @@ public enum Admission {
         on shard: inout Shard
     ) -> Bool {
         switch route {
-        case .health, .page, .login, .session, .logout, .revocation, .join, .filePiece: return false
-        case .home where request.method != .post: return false
+        case .health, .join, .filePiece: return false
         default: if route.isForOperators { return false }
         }
         return refuseIfOverMemory(connection, request: request, format: format, on: &shard)

@@ -58,8 +58,8 @@ public struct DeclaredRoute: Sendable {
 
 /// The routes that features have declared.
 struct DeclaredRoutes {
-    /// Those with fewer parameters come first.
-    private var routes: [DeclaredRoute] = []
+    /// By their first segment. Those with fewer parameters come first.
+    private var routes: [[UInt8]: [DeclaredRoute]] = [:]
     /// Those that begin with a table are apart, because each append to a log searches them.
     private var routesBelowTable: [DeclaredRoute] = []
     /// The first segments that would otherwise name a table, such as `notes`.
@@ -68,12 +68,12 @@ struct DeclaredRoutes {
     private(set) var reservesNames = false
 
     mutating func add(_ route: DeclaredRoute) {
-        guard route.path.firstLiteral != nil else { return routesBelowTable.append(route) }
-        let index = routes.firstIndex { $0.path.parameterCount > route.path.parameterCount }
-        routes.insert(route, at: index ?? routes.count)
-        guard let name = route.path.firstLiteral, TableName.validate(name.bytes) == .valid,
-            !reservedNames.contains(name[...])
-        else { return }
+        guard let name = route.path.firstLiteral else { return routesBelowTable.append(route) }
+        routes[name, default: []].append(route)
+        routes[name]?.sort { $0.path.parameterCount < $1.path.parameterCount }
+        guard TableName.validate(name.bytes) == .valid, !reservedNames.contains(name[...]) else {
+            return
+        }
         reservedNames.append(name[...])
         reservesNames = true
     }
@@ -82,7 +82,10 @@ struct DeclaredRoutes {
     /// paths that begin with a table.
     func matching(_ path: RawSpan, isBelowTable: Bool = false) -> [DeclaredRoute] {
         let segments = PathPattern.segments(of: path)
-        return (isBelowTable ? routesBelowTable : routes).filter { $0.path.matches(segments) }
+        if isBelowTable { return routesBelowTable.filter { $0.path.matches(segments) } }
+        let first = Array(segments.first ?? [])
+        let name = PercentEncoding.decoded(first.bytes, as: .path) ?? first
+        return routes[name, default: []].filter { $0.path.matches(segments) }
     }
 
     /// Whether a path is below a reserved name. The name alone stays with the settings of its table,

@@ -13,6 +13,23 @@ enum FeatureRouter {
         isBelowTable: Bool = false, on shard: inout Shard
     ) -> Bool {
         let routes = shard[.routes].declared.matching(request.path, isBelowTable: isBelowTable)
+        return serve(connection, request: request, format: format, among: routes, on: &shard)
+    }
+
+    /// False: no feature has a page at the request's path.
+    static func servePage(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        on shard: inout Shard
+    ) -> Bool {
+        let path = Array(request.path)
+        let routes = shard[.routes].pages.filter { $0.exists(path) }.map(\.route)
+        return serve(connection, request: request, format: format, among: routes, on: &shard)
+    }
+
+    private static func serve(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        among routes: [DeclaredRoute], on shard: inout Shard
+    ) -> Bool {
         guard let first = routes.first else { return false }
         if first.traits.contains(.forOperators),
             Router.refuseOnMainListener(connection, format: format, on: &shard)
@@ -21,11 +38,10 @@ enum FeatureRouter {
         }
         let method = request.method
         guard let route = routes.first(where: { $0.takes(method) }) else {
-            let all: [HTTPMethod] = [.get, .head, .put, .post, .patch, .delete]
-            let allowed = all.filter { method in routes.contains { $0.takes(method) } }
             Router.replyAllowedMethods(
-                allowed.map(\.name) + ["OPTIONS"], to: connection, request: request, format: format,
-                isLog: isBelowTable, on: &shard)
+                to: connection, request: request, format: format,
+                isLog: first.path.text.hasPrefix("/{table}/"), on: &shard
+            ) { method in routes.contains { $0.takes(method) } }
             return true
         }
         if admit(route, for: connection, request: request, format: format, on: &shard) {

@@ -16,8 +16,7 @@ public enum ReadinessGate {
         switch route {
         case .publish: break
         // A WebSocket is opened and then closed, as in a drain.
-        case .health, .page, .join, .socket: return false
-        case .home where request.method != .post: return false
+        case .health, .join, .socket: return false
         case .subscribe, .subscribeKey, .subscribeTable, .privateStream, .privateStreams:
             guard request.webSocketHandshake == .none else { return false }
             Interruptions.disconnectParentConnection(of: connection, on: &shard)

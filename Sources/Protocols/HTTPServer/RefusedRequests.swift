@@ -50,7 +50,6 @@ public enum RefusedRequests {
 
     private static func topics(of request: borrowing Request, on shard: inout Shard) -> [String] {
         if request.path.equals("/subscribe") { return subscribedTopics(of: request, nil) }
-        guard Route.matchFrequentPath(request.path) == nil else { return [] }
         let path = TablePath.parse(request.path, scratch: shard.requestScratch)
         let table = Array(path.table)
         let key = Array(path.key)

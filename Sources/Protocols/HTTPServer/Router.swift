@@ -171,9 +171,8 @@ enum Router {
         path: TablePath = .none, on shard: inout Shard
     ) {
         guard let operation = route.row.operation(request.method) else {
-            return replyAllowedMethods(
-                route.row.methodNames, to: connection, request: request, format: format,
-                on: &shard)
+            return serveOtherMethod(
+                at: route, for: connection, request: request, format: format, on: &shard)
         }
         guard
             Authorization.validateQuery(
@@ -245,7 +244,7 @@ enum Router {
                 connection, request: request, format: format, path: path, on: &shard)
         case .publish:
             PublishRoute.serve(connection, request: request, format: format, path: path, on: &shard)
-        case .home where request.method == .post:
+        case .home:
             let name = TableName.defaultName
             ManyKeysRoutes.serve(
                 connection, request: request, format: format, kind: .store, table: name.bytes,
@@ -270,6 +269,25 @@ enum Router {
             return connection.replyError(format, .notFound, message: notInThisVersion, on: &shard)
         }
         handler(connection, request, format, &shard)
+    }
+
+    /// A feature may add methods to the path `/`, as the console does.
+    @inline(never)
+    private static func serveOtherMethod(
+        at route: Route, for connection: Connection, request: borrowing Request,
+        format: ReplyFormat, on shard: inout Shard
+    ) {
+        let declared = route == .home ? shard[.routes].declared.matching(request.path) : []
+        let method = request.method
+        if declared.contains(where: { $0.takes(method) }),
+            FeatureRouter.serve(connection, request: request, format: format, on: &shard)
+        {
+            return
+        }
+        replyAllowedMethods(to: connection, request: request, format: format, on: &shard) {
+            method in
+            route.row.operation(method) != nil || declared.contains { $0.takes(method) }
+        }
     }
 
     private static func replyReady(
@@ -316,8 +334,8 @@ enum Router {
         }
         if FeatureRouter.serve(connection, request: request, format: format, on: &shard) { return }
         if serveByPathHandler(connection, request: request, format: format, on: &shard) { return }
-        if shard[.routes].hasPage?(request.path) == true {
-            return serve(.page, for: connection, request: request, format: format, on: &shard)
+        if FeatureRouter.servePage(connection, request: request, format: format, on: &shard) {
+            return
         }
         if !PercentEncoding.isPlain(request.path, as: .path) {
             var writer = shard.requestScratch
@@ -400,10 +418,11 @@ enum Router {
 
     /// Answers OPTIONS, or a method that the path does not take.
     static func replyAllowedMethods(
-        _ methods: [StaticString], to connection: Connection, request: borrowing Request,
-        format: ReplyFormat, isLog: Bool = false, on shard: inout Shard
+        to connection: Connection, request: borrowing Request, format: ReplyFormat,
+        isLog: Bool = false, on shard: inout Shard, where isAllowed: (HTTPMethod) -> Bool
     ) {
-        let allowed = methods.map { "\($0)" }.joined(separator: ", ")
+        let methods = [HTTPMethod.get, .head, .put, .post, .patch, .delete].filter(isAllowed)
+        let allowed = (methods + [.options]).map { "\($0.name)" }.joined(separator: ", ")
         guard request.method != .options else {
             return replyOptions(
                 connection, request: request, format: format, allowed: allowed, isLog: isLog,

@@ -19,7 +19,8 @@ public struct Routes {
     private(set) var handlers: [Route: Handler] = [:]
     private(set) var declared = DeclaredRoutes()
     private(set) var pathHandlers: [any PathHandler] = []
-    private(set) var hasPage: ((RawSpan) -> Bool)?
+    package var pages: [(exists: ([UInt8]) -> Bool, route: DeclaredRoute)] = []
+    private var states: [ObjectIdentifier: AnyObject] = [:]
     private(set) var upgrade: UpgradeHandler?
     private(set) var uploadPrefix: StaticString?
 
@@ -31,10 +32,11 @@ public struct Routes {
 
     package mutating func add(_ route: DeclaredRoute) { declared.add(route) }
 
-    /// Says which paths belong to the route `page`, whose row names none.
-    public mutating func registerPages(matching hasPage: @escaping (_ path: RawSpan) -> Bool) {
-        invariant(self.hasPage == nil, "two features have pages")
-        self.hasPage = hasPage
+    /// The one object of this class that a feature's handlers share on this shard.
+    public mutating func state<State: AnyObject>(orMake make: () -> State) -> State {
+        let state = states[ObjectIdentifier(State.self)] as? State ?? make()
+        states[ObjectIdentifier(State.self)] = state
+        return state
     }
 
     /// Offers the handler each request that no route and no table has taken.

@@ -1,5 +1,5 @@
 import Accounts
-import Buffers
+@_spi(Runtime) import FeatureKit
 import HTTPAPI
 import HTTPServer
 import Identity
@@ -12,50 +12,45 @@ import Wire
 /// `/apikeys`: keys for programs. A key is an internal record, and works only once it is on disk.
 enum APIKeyRoutes {
     private static let bodyBytesMax = 64 * 1024
-    /// `GET /apikeys` and `POST /apikeys`
-    static func listOrCreate(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        on shard: inout Shard
-    ) {
-        if shard.isLoading { return connection.replyLoading(format, on: &shard) }
-        guard
-            let principal = AccountRoutes.requireLoggedInUser(
-                connection, request: request, format: format, on: &shard)
-        else {
-            return
+    private static let noSuchKey = RequestRefusal(status: .notFound, message: .noSuchAPIKey)
+
+    static func declare(in server: inout Declarations) {
+        server.route(
+            .get, "/apikeys", summary: "List your API keys", access: .person, handler: list)
+        server.route(
+            .post, "/apikeys", summary: "Create an API key", body: .bytes, access: .person,
+            traits: .borrowsBody, handler: create)
+        server.route(
+            .delete, "/apikeys/{id...}", summary: "Delete an API key", access: .person,
+            handler: revoke)
+    }
+
+    private static func list(_ call: Call, request: borrowing Request, on shard: inout Shard) throws
+    {
+        let principal = try AccountRoutes.requireLoggedInUser(of: request, on: &shard)
+        let keys = shard.accounts.keyRing.keys(of: principal.user).map {
+            JSONText(unchecked: $0.publicJSON())
         }
-        guard request.method == .post else {
-            return listKeys(connection, format, of: principal.user, on: &shard)
-        }
-        guard
-            let body = SignupRoutes.requireJSONBody(
-                connection, request: request, format: format, bytesMax: bodyBytesMax, on: &shard)
-        else {
-            return
-        }
-        let keyRequest: KeyRequest
-        do throws(KeyRequest.Fault) {
-            keyRequest = try KeyRequest(body)
-        } catch {
-            return connection.replyError(
-                format, .badRequest, message: AccountBody.errorText(for: error), on: &shard)
-        }
+        let text = JSONText(["api_keys": keys, "count": keys.count])
+        call.reply(body: text.bytes, as: "application/json")
+    }
+
+    private static func create(_ call: Call, request: borrowing Request, on shard: inout Shard)
+        throws
+    {
+        let principal = try AccountRoutes.requireLoggedInUser(of: request, on: &shard)
+        let keyRequest = try AccountBody.parseKeyRequest(request.jsonBody(bytesMax: bodyBytesMax))
         if !keyRequest.scopes.isDisjoint(with: [.admin, .backend]),
             !principal.scopes.contains(.admin)
         {
-            return connection.replyError(
-                format, .forbidden,
-                message: "Only the admin can make a key with the scope admin or backend", on: &shard
-            )
+            throw Refusal(
+                .forbidden, "Only the admin can make a key with the scope admin or backend")
         }
         guard let owner = UserName(shard.store.owners.name(of: principal.owner)) else {
-            return connection.replyError(
-                format, .forbidden, message: "Only a user of this node can make keys", on: &shard)
+            throw Refusal(.forbidden, "Only a user of this node can make keys")
         }
         guard shard.accounts.keyRing.reserveKeySlot(for: principal.user) else {
-            return connection.replyError(
-                format, .conflict,
-                message: "You have reached the limit of 100 API keys: delete one", on: &shard)
+            throw Refusal(.conflict, "You have reached the limit of 100 API keys: delete one")
         }
         let nowMs = UInt64(shard.turn.wallMs)
         let secret = APIKey.make(random: Randomness.bytes(APIKey.randomBytes).bytes)
@@ -67,97 +62,63 @@ enum APIKeyRoutes {
             expiresAtMs: keyRequest.expiresInDays.map { nowMs + $0 * 86_400_000 } ?? 0,
             createdAtMs: nowMs)
         guard let database = shard.accounts.database else {
-            return storeAndReply(
-                key, secret: secret, by: principal, for: connection, format: format, on: &shard)
+            return store(key, secret: secret, by: principal, for: call, on: &shard)
         }
-        if !shard.trySubmitToDatabase(
-            database, work: .addKey(key, secret: secret), user: key.user, for: connection,
-            format: format)
-        {
-            shard.accounts.keyRing.releaseKeySlot(for: key.user)
-        }
-    }
-
-    /// `DELETE /apikeys/{id}`: revokes the key at once, also for open streams.
-    static func revoke(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        on shard: inout Shard
-    ) {
-        if shard.isLoading { return connection.replyLoading(format, on: &shard) }
-        guard
-            let principal = AccountRoutes.requireLoggedInUser(
-                connection, request: request, format: format, on: &shard)
-        else {
-            return
-        }
-        let start = "/apikeys/".utf8.count
-        guard let id = Identifier(request.path.extracting(start..<request.path.byteCount))
-        else { return connection.replyError(format, .notFound, message: .noSuchAPIKey, on: &shard) }
-        if let database = shard.accounts.database {
+        guard let connection = call.takeOver(on: &shard),
             shard.trySubmitToDatabase(
-                database, work: .deleteKey(id), user: principal.user, for: connection,
-                format: format)
-            return
-        }
-        deleteAndReply(id, of: principal, for: connection, format: format, on: &shard)
+                database, work: .addKey(key, secret: secret), user: key.user, for: connection,
+                format: call.format)
+        else { return shard.accounts.keyRing.releaseKeySlot(for: key.user) }
     }
 
-    private static func listKeys(
-        _ connection: Connection, _ format: ReplyFormat, of user: Identifier, on shard: inout Shard
-    ) {
-        let keys = shard.accounts.keyRing.keys(of: user).map {
-            JSONText(unchecked: $0.publicJSON())
+    /// Revokes the key at once, also for open streams.
+    private static func revoke(_ call: Call, request: borrowing Request, on shard: inout Shard)
+        throws
+    {
+        let principal = try AccountRoutes.requireLoggedInUser(of: request, on: &shard)
+        let text = request.path(after: "/apikeys/")
+        guard let id = Identifier(text.bytes) else { throw noSuchKey }
+        guard let database = shard.accounts.database else {
+            return delete(id, of: principal, for: call, on: &shard)
         }
-        let text = JSONText(["api_keys": keys, "count": keys.count]).bytes
-        connection.replyText(format, status: .ok, text: LongText(text), on: &shard)
+        guard let connection = call.takeOver(on: &shard) else { return }
+        shard.trySubmitToDatabase(
+            database, work: .deleteKey(id), user: principal.user, for: connection,
+            format: call.format)
     }
 
     // MARK: The store
 
     /// `secret` is the key itself, which is shown once.
-    private static func storeAndReply(
-        _ key: StoredKey, secret: [UInt8], by principal: Identity.Principal,
-        for connection: Connection, format: ReplyFormat, on shard: inout Shard
+    private static func store(
+        _ key: StoredKey, secret: [UInt8], by principal: Identity.Principal, for call: Call,
+        on shard: inout Shard
     ) {
-        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
-            return shard.accounts.keyRing.releaseKeySlot(for: key.user)
-        }
         let author = shard.author(of: Authentication.user(principal).caller)
         shard.changeGuard(recordName(of: key.id), by: author, usesReserve: false) { _, _ in
             (.put(key.encoded), ())
         } then: { shard, result in
             shard.accounts.keyRing.releaseKeySlot(for: key.user)
-            if case .failure(let failure) = result {
-                return refuse(failure.refusal, ticket: ticket, on: &shard)
+            call.resume(on: &shard) { _ in
+                if case .failure(let failure) = result { throw failure.refusal }
+                call.replyUncached(.created, json: key.publicJSON(secret: secret))
             }
-            let text = key.publicJSON(secret: secret)
-            shard.sendReply(status: .created, extras: .uncached, body: .json(text), ticket: ticket)
         }
     }
 
-    private static func deleteAndReply(
-        _ id: Identifier, of principal: Identity.Principal, for connection: Connection,
-        format: ReplyFormat, on shard: inout Shard
+    private static func delete(
+        _ id: Identifier, of principal: Identity.Principal, for call: Call, on shard: inout Shard
     ) {
-        // The connection's next request must find the key gone.
-        guard
-            let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format, pauses: true)
-        else { return }
         let author = shard.author(of: Authentication.user(principal).caller)
         shard.changeGuard(recordName(of: id), by: author, usesReserve: true) { _, stored in
             let isOwn = stored.value.flatMap { StoredKey(encoded: $0) }?.user == principal.user
             return (isOwn ? .delete : .keep, isOwn)
         } then: { shard, result in
-            switch result {
-            case .failure(let failure): refuse(failure.refusal, ticket: ticket, on: &shard)
-            case .success(false):
-                let refusal = RequestRefusal(status: .notFound, message: .noSuchAPIKey)
-                refuse(refusal, ticket: ticket, on: &shard)
-            case .success(true):
-                shard.deliverReplyInOrder(ticket) { shard, connection, format in
-                    var writer = unsafe connection.beginReply(format, .noContent, on: &shard)
-                    HTTPReplyHead.writeEnd(into: &writer)
-                    shard.commitOutput(connection, from: writer)
+            call.resume(on: &shard) { _ in
+                switch result {
+                case .failure(let failure): throw failure.refusal
+                case .success(false): throw noSuchKey
+                case .success(true): call.reply(.noContent)
                 }
             }
         }
@@ -165,11 +126,5 @@ enum APIKeyRoutes {
 
     private static func recordName(of id: Identifier) -> RecordName {
         RecordName(table: ReservedTable.apiKeys, key: Array(id.text.utf8))
-    }
-
-    private static func refuse(_ refusal: RequestRefusal, ticket: UInt64, on shard: inout Shard) {
-        shard.deliverReplyInOrder(ticket) { shard, connection, format in
-            connection.replyError(format, refusal.status, message: refusal.message, on: &shard)
-        }
     }
 }

@@ -1,5 +1,5 @@
 import Accounts
-import Glibc
+@_spi(Runtime) import FeatureKit
 import HTTPAPI
 import HTTPServer
 import Identity
@@ -15,50 +15,82 @@ import Wire
 enum AccountRoutes {
     private static let hasWarnedOfProxy = Atomic(false)
 
+    static func declare(in server: inout Declarations) {
+        server.route(
+            .post, "/auth/{user...}", summary: "Log in, or create an account", body: .bytes,
+            traits: [.borrowsBody, .servedWithoutMemory], handler: logIn)
+        server.route(
+            .post, "/logout", summary: "Log out of this session, or of all", body: .bytes,
+            access: .person, traits: [.borrowsBody, .servedWithoutMemory], handler: logOut)
+        server.route(
+            .post, "/password", summary: "Change your secret", body: .bytes, access: .person,
+            traits: .borrowsBody, handler: changePassword)
+        server.route(
+            .get, "/usage", summary: "Read your usage of /v1 over time", query: ["period"],
+            access: .person
+        ) { try replyUsage($0, request: $1, form: usageForm(for: $1), on: &$2) }
+        server.route(.get, "/usage/stats", summary: "Read your usage totals", access: .person) {
+            replyUsage($0, request: $1, form: .usageTotals, on: &$2)
+        }
+        server.route(
+            .get, "/admin/users", summary: "List the users", query: ["limit", "cursor"],
+            access: .admin, traits: .servedWhileLoading, handler: listUsers)
+        server.route(
+            .patch, "/admin/users/{user...}", summary: "Enable or disable a user", body: .bytes,
+            access: .admin, traits: [.borrowsBody, .servedWhileLoading], handler: changeUser)
+        server.route(
+            .delete, "/admin/users/{user...}", summary: "Delete a user", access: .admin,
+            traits: .servedWhileLoading, handler: changeUser)
+    }
+
+    /// The account service answers the call.
+    static func submit(_ command: AccountCommand, for call: Call, on shard: inout Shard) {
+        guard let connection = call.takeOver(on: &shard) else { return }
+        shard.submitAccountOperation(command, for: connection, format: call.format)
+    }
+
     // MARK: Logins
 
-    /// `POST /auth/{user}`
-    static func logIn(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        on shard: inout Shard
-    ) {
-        if shard.isLoading { return connection.replyLoading(format, on: &shard) }
+    private static func logIn(_ call: Call, request: borrowing Request, on shard: inout Shard)
+        throws
+    {
+        guard let connection = call.connection else { return }
         if shard.settings.isLocalMode, AccountBody.isAdminWithoutSecret(request) {
-            return logInLocalAdmin(connection, request: request, format: format, on: &shard)
+            try requireOwnPage(connection, request: request, on: &shard)
+            return submit(.admitLocalAdmin, for: call, on: &shard)
         }
-        let name: UnsafeRawBufferPointer
-        let secret: UnsafeRawBufferPointer
-        do throws(RequestRefusal) {
-            unsafe (name, secret) = try AccountBody.parseLogin(
-                request, scratch: shard.requestScratchMemory, capacity: Shard.requestScratchBytes)
-        } catch {
-            return connection.replyError(format, error.status, message: error.message, on: &shard)
-        }
+        // The login makes its own copy of the secret.
+        defer { shard.wipeRequestScratch() }
+        var scratch = shard.requestScratch
+        let (name, secret) = try AccountBody.parseLogin(request, into: &scratch)
+        let (address, isLocal) = loginAddress(of: request, from: connection, on: &shard)
+        let mayCreate = maySignUp(connection, request, on: &shard)
+        let text = scratch.bytes()
+        let login = LoginRequest(
+            name: text.extracting(name), secret: text.extracting(secret), from: address,
+            onlyKnown: !mayCreate, isLocal: isLocal)
+        send(login, for: call, on: &shard)
+    }
+
+    /// The account service answers the call.
+    static func send(_ login: LoginRequest, for call: Call, on shard: inout Shard) {
+        guard let connection = call.takeOver(on: &shard),
+            let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: call.format)
+        else { return }
+        if shard.sendLogin(login, ticket: ticket) { return }
+        shard.sendReply(
+            status: .serviceUnavailable, extras: .none,
+            body: .error("Too many logins are pending: try again in a few seconds"), ticket: ticket)
+    }
+
+    /// The address whose failed logins are counted, and whether the client is on this machine.
+    static func loginAddress(
+        of request: borrowing Request, from connection: Connection, on shard: inout Shard
+    ) -> (address: IPAddress, isLocal: Bool) {
         let peer = PeerAddress.read(ofSocket: shard.transport.fd(of: connection))
         warnOfUntrustedProxy(request, peer: peer, on: &shard)
         let address = shard.clientAddress(of: request, from: peer)
-
-        let mayCreate = maySignUp(connection, request, on: &shard)
-        let isLocal = address.isLoopback && !request.isForwarded
-        // From here on the login has its own copy of the secret.
-        defer { unsafe explicit_bzero(shard.requestScratchMemory + name.count, secret.count) }
-        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
-            return
-        }
-        let login = unsafe LoginRequest(
-            name: name.bytes, secret: secret.bytes, from: address, onlyKnown: !mayCreate,
-            isLocal: isLocal)
-        if !shard.sendLogin(login, ticket: ticket) {
-            replyTooManyLogins(ticket: ticket, on: &shard)
-        }
-    }
-
-    static func replyTooManyLogins(ticket: UInt64, on shard: inout Shard) {
-        shard.deliverReplyInOrder(ticket) { shard, connection, format in
-            connection.replyError(
-                format, .serviceUnavailable,
-                message: "Too many logins are pending: try again in a few seconds", on: &shard)
-        }
+        return (address, address.isLoopback && !request.isForwarded)
     }
 
     /// Whether a request may create an account. With `--signup open` anybody may. Otherwise only
@@ -76,7 +108,7 @@ enum AccountRoutes {
 
     /// Warns once that logins come through an untrusted proxy on this machine. The failed logins of
     /// all clients behind it are then counted together.
-    static func warnOfUntrustedProxy(
+    private static func warnOfUntrustedProxy(
         _ request: borrowing Request, peer: IPAddress, on shard: inout Shard
     ) {
         guard peer.isLoopback, !shard.isTrustedProxy(peer),
@@ -95,21 +127,29 @@ enum AccountRoutes {
 
     /// `POST /auth/admin` without a secret. The OS user who runs the node can read its signing key
     /// anyway. A web page in that user's browser cannot, so only the node's own pages get a token.
-    static func logInLocalAdmin(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        on shard: inout Shard
-    ) {
+    private static func requireOwnPage(
+        _ connection: Connection, request: borrowing Request, on shard: inout Shard
+    ) throws {
         guard Authorization.isLocalRequest(connection, request, on: &shard),
             let port = SocketAddress.local(of: shard.transport.fd(of: connection))?.port,
             request.hasNoForeignOrigin(port: port)
         else {
-            return connection.replyError(
-                format, .forbidden,
-                message:
-                    "Only the user who runs the node gets the admin's token without a secret: at localhost, without a proxy, and not from another site's page",
-                on: &shard)
+            throw Refusal(
+                .forbidden,
+                "Only the user who runs the node gets the admin's token without a secret: at localhost, without a proxy, and not from another site's page"
+            )
         }
-        shard.submitAccountOperation(.admitLocalAdmin, for: connection, format: format)
+    }
+
+    /// Who has sent the request. Throws unless it has a valid token or API key.
+    static func requirePrincipal(of request: borrowing Request, on shard: inout Shard) throws
+        -> Identity.Principal
+    {
+        guard case .user(let principal) = Authorization.authenticate(of: request, on: &shard) else {
+            throw RequestRefusal(
+                status: .unauthorized, message: Authorization.tokenRefusal(request, on: &shard))
+        }
+        return principal
     }
 
     // MARK: The user's own account
@@ -117,186 +157,121 @@ enum AccountRoutes {
     /// The user who sent the request, if they logged in here with their own secret. API keys and
     /// the application's tokens may neither end logins nor change secrets, so a leaked one cannot
     /// take over the account.
-    static func requireLoggedInUser(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        on shard: inout Shard
-    ) -> Identity.Principal? {
-        // A logout could not be stored yet, and would hold on this node alone.
-        guard !shard.isLoading else {
-            connection.replyLoading(format, on: &shard)
-            return nil
-        }
-        guard case .user(let principal) = Authorization.authenticate(of: request, on: &shard) else {
-            connection.replyError(
-                format, .unauthorized, message: Authorization.tokenRefusal(request, on: &shard),
-                on: &shard)
-            return nil
-        }
+    static func requireLoggedInUser(of request: borrowing Request, on shard: inout Shard) throws
+        -> Identity.Principal
+    {
+        let principal = try requirePrincipal(of: request, on: &shard)
         // For an API key, the login's identifier is the key's own identifier.
         let isKey =
             principal.login == principal.credential && principal.login != principal.user
         guard !isKey, !principal.opensTopics, principal.topics == 0 else {
-            connection.replyError(
-                format, .forbidden,
-                message: isKey
+            throw Refusal(
+                .forbidden,
+                isKey
                     ? "An API key may not do this: log in with POST /login"
-                    : "This needs a login, such as POST /auth/admin or /auth/NAME: your token was signed by an application or by needletail token",
-                on: &shard)
-            return nil
+                    : "This needs a login, such as POST /auth/admin or /auth/NAME: your token was signed by an application or by needletail token"
+            )
         }
         return principal
     }
 
-    /// `POST /logout`: this login ends, or with `{"all":true}` every login of the user.
-    static func logOut(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        on shard: inout Shard
-    ) {
+    /// This login ends, or with `{"all":true}` every login of the user.
+    private static func logOut(_ call: Call, request: borrowing Request, on shard: inout Shard)
+        throws
+    {
         let revocationsSeen = shard.accounts.authenticator.revocationCount
-        guard
-            let principal = requireLoggedInUser(
-                connection, request: request, format: format, on: &shard)
-        else { return }
+        let principal = try requireLoggedInUser(of: request, on: &shard)
         var everywhere = false
         // Clients that always send JSON send an empty object.
         if request.bodySpan.count > 0, !request.bodySpan.equals("{}") {
-            switch AccountBody.parseFlag(named: "all", in: request.bodySpan) {
-            case .some(let value): everywhere = value
-            case .none:
-                return connection.replyError(
-                    format, .badRequest,
-                    message: "The body must be empty, or an object with the field all", on: &shard)
+            guard let all = AccountBody.parseFlag(named: "all", in: request.bodySpan) else {
+                throw Refusal(
+                    .badRequest, "The body must be empty, or an object with the field all")
             }
+            everywhere = all
         }
-        shard.submitAccountOperation(
-            .logOut(
-                LogOut(
-                    login: principal.login, user: principal.user, expiresAtS: principal.expiresAtS,
-                    everywhere: everywhere, revocationsSeen: revocationsSeen)), for: connection,
-            format: format)
+        let logOut = LogOut(
+            login: principal.login, user: principal.user, expiresAtS: principal.expiresAtS,
+            everywhere: everywhere, revocationsSeen: revocationsSeen)
+        submit(.logOut(logOut), for: call, on: &shard)
     }
 
-    /// `POST /password` `{"secret":…,"new_secret":…}`: replies with a new token and revokes all
-    /// earlier ones.
-    static func changePassword(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        on shard: inout Shard
-    ) {
-        guard
-            let principal = requireLoggedInUser(
-                connection, request: request, format: format, on: &shard)
-        else { return }
+    /// `{"secret":…,"new_secret":…}`: replies with a new token and revokes all earlier ones.
+    private static func changePassword(
+        _ call: Call, request: borrowing Request, on shard: inout Shard
+    ) throws {
+        guard let connection = call.connection else { return }
+        let principal = try requireLoggedInUser(of: request, on: &shard)
         guard principal.user != .admin else {
-            return connection.replyError(
-                format, .forbidden,
-                message:
-                    "To change the admin's password, restart the node with another ADMIN_PASSWORD",
-                on: &shard)
+            throw Refusal(
+                .forbidden,
+                "To change the admin's password, restart the node with another ADMIN_PASSWORD")
         }
-        let buffer = unsafe UnsafeMutableRawBufferPointer(
-            start: shard.requestScratchMemory, count: Shard.requestScratchBytes)
-        defer { unsafe wipe(shard.requestScratchMemory, count: Shard.requestScratchBytes) }
-        guard
-            let (secret, newSecret) = unsafe AccountBody.parseSecrets(
-                in: request.bodySpan, into: buffer)
-        else {
-            return connection.replyError(
-                format, .badRequest,
-                message:
-                    "The body needs two fields, secret and new_secret, each a string of 1 to 1024 bytes",
-                on: &shard)
-        }
-        let peer = PeerAddress.read(ofSocket: shard.transport.fd(of: connection))
-        let address = shard.clientAddress(of: request, from: peer)
-        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
-            return
-        }
-        let login = unsafe LoginRequest(
-            name: shard.store.owners.name(of: principal.owner), secret: secret.bytes,
-            newSecret: newSecret.bytes, from: address, onlyKnown: true)
-        let isSent = shard.sendLogin(login, ticket: ticket)
-        if !isSent { replyTooManyLogins(ticket: ticket, on: &shard) }
+        defer { shard.wipeRequestScratch() }
+        var scratch = shard.requestScratch
+        let (secret, newSecret) = try AccountBody.parseSecrets(in: request.bodySpan, into: &scratch)
+        let name = Array(shard.store.owners.name(of: principal.owner))
+        let address = shard.clientAddress(of: request, on: connection)
+        let text = scratch.bytes()
+        let login = LoginRequest(
+            name: name.bytes, secret: text.extracting(secret),
+            newSecret: text.extracting(newSecret), from: address, onlyKnown: true)
+        send(login, for: call, on: &shard)
     }
 
-    /// `GET /usage` and `GET /usage/stats`
-    static func replyUsage(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        form requested: TableWork.Form, on shard: inout Shard
-    ) {
-        if shard.isLoading { return connection.replyLoading(format, on: &shard) }
-        var form = requested
-        let all = request.span
+    private static func usageForm(for request: borrowing Request) throws -> TableWork.Form {
+        var form = TableWork.Form.usageByHour
         var items = request.queryItems
-        while let item = items.next(in: all) {
-            let period = all.slice(item.value)
+        while let item = items.next(in: request.span) {
+            let period = request.slice(item.value)
             if period.equals("day") {
                 form = .usageByDay
             } else if !period.equals("hour") {
-                return connection.replyError(
-                    format, .badRequest, message: "period must be hour or day", on: &shard)
+                throw Refusal(.badRequest, "period must be hour or day")
             }
         }
-        guard
-            let (user, caller) = PrivateSpaceRoutes.requireUser(
-                connection, request: request, format: format, on: &shard)
-        else { return }
-        if let database = shard.accounts.database {
-            let owner = caller.principal.rawValue
-            shard.trySubmitToDatabase(
-                database, work: .showUsage(Shard.usageView(for: form), owner: owner), user: user,
-                for: connection, format: format)
-            return
-        }
-        var id: [UInt8] = []
-        user.append(to: &id)
-        unsafe shard.withWork(.get, form: form, as: .admin, in: ReservedTable.usage, key: id) {
-            shard, work in
-            unsafe KeyRoute.submit(work, replyingTo: connection, format, on: &shard)
-        }
+        return form
+    }
+
+    private static func replyUsage(
+        _ call: Call, request: borrowing Request, form: TableWork.Form, on shard: inout Shard
+    ) {
+        guard let connection = call.takeOver(on: &shard) else { return }
+        PrivateSpaceRoutes.serveUsage(
+            connection, request: request, format: call.format, form: form, on: &shard)
     }
 
     // MARK: Administration
 
-    static func listUsers(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        on shard: inout Shard
-    ) {
+    private static func listUsers(_ call: Call, request: borrowing Request, on shard: inout Shard)
+        throws
+    {
         var cursor = 0
         var limit = AccountService.usersPerPageMax
-        let all = request.span
         var items = request.queryItems
-        while let item = items.next(in: all) {
-            let isLimit = QueryName.isNamed(all.slice(item.name), "limit")
-            guard let number = WholeNumber.parse(all.slice(item.value)) else {
-                return connection.replyError(
-                    format, .badRequest, message: "limit and cursor must be whole numbers",
-                    on: &shard)
+        while let item = items.next(in: request.span) {
+            let isLimit = QueryName.isNamed(request.slice(item.name), "limit")
+            guard let number = WholeNumber.parse(request.slice(item.value)) else {
+                throw Refusal(.badRequest, "limit and cursor must be whole numbers")
             }
             if isLimit { limit = number } else { cursor = number }
         }
-        shard.submitAccountOperation(
-            .list(from: cursor, limit: limit), for: connection, format: format)
+        submit(.list(from: cursor, limit: limit), for: call, on: &shard)
     }
 
-    static func updateOrDeleteUser(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        on shard: inout Shard
-    ) {
+    private static func changeUser(_ call: Call, request: borrowing Request, on shard: inout Shard)
+        throws
+    {
         var state = Account.State.deleted
-        if request.method == .patch {
+        if call.method == .patch {
             guard let isActive = AccountBody.parseFlag(named: "is_active", in: request.bodySpan)
-            else {
-                return connection.replyError(
-                    format, .badRequest, message: "The body must look like {\"is_active\":false}",
-                    on: &shard)
-            }
+            else { throw Refusal(.badRequest, "The body must look like {\"is_active\":false}") }
             state = isActive ? .active : .inactive
         }
-        let prefix = "/admin/users/".utf8.count
-        guard let name = UserName(request.path, prefix..<request.path.byteCount) else {
-            return connection.replyError(
-                format, .notFound, message: "There is no user with this name", on: &shard)
+        let text = request.path(after: "/admin/users/")
+        guard let name = UserName(text.bytes) else {
+            throw Refusal(.notFound, "There is no user with this name")
         }
-        shard.submitAccountOperation(.change(name, state), for: connection, format: format)
+        submit(.change(name, state), for: call, on: &shard)
     }
 }

@@ -1,4 +1,5 @@
 import Accounts
+@_spi(Runtime) import FeatureKit
 import HTTPAPI
 import HTTPServer
 import HookDelivery
@@ -16,83 +17,85 @@ enum HookRoutes {
     private static let listLimitDefault = 100
     private static let listLimitMax = 1000
     private static let webhookSecretBytes = 32
+    private static let pushIsOff = Refusal(
+        .notImplemented, "Web Push is off: start the node with --push-contact")
 
-    static func serve(
-        _ route: Route, for connection: Connection, request: borrowing Request, format: ReplyFormat,
-        on shard: inout Shard
-    ) {
-        if shard.isLoading { return connection.replyLoading(format, on: &shard) }
-        let operation: HookOperation
-        do throws(RequestRefusal) {
-            guard
-                let parsed = try parseOperation(
-                    route, for: connection, request: request, format: format, on: &shard)
-            else {
-                return
-            }
-            operation = parsed
-        } catch {
-            return connection.replyError(format, error.status, message: error.message, on: &shard)
+    static func declare(in server: inout Declarations) {
+        server.route(
+            .get, "/hooks", summary: "List your hooks", query: ["limit", "cursor"],
+            access: .signedIn
+        ) { try list($0, request: $1, isOfAll: false, on: &$2) }
+        let methods: [(HTTPMethod, String, Route.Body)] = [
+            (.get, "Read a hook and its backlog", .none),
+            (.put, "Create a webhook or a push hook", .bytes),
+            (.post, "Mark a log's entries as seen", .bytes), (.delete, "Delete a hook", .none),
+        ]
+        for (method, summary, body) in methods {
+            server.route(
+                method, "/hooks/{name...}", summary: summary, body: body, access: .signedIn,
+                traits: .borrowsBody, handler: serveOwnHook)
         }
-        if operation.writes, let refusal = shard.writeRefusal {
-            return unsafe connection.replyOutcome(format, refusal, on: &shard)
+        server.route(
+            .get, "/admin/hooks", summary: "List the hooks of all users",
+            query: ["limit", "cursor", "owner"], access: .admin
+        ) { try list($0, request: $1, isOfAll: true, on: &$2) }
+        server.route(
+            .delete, "/admin/hooks/{id...}", summary: "Delete any user's hook", access: .admin
+        ) { call, request, shard in
+            let (_, caller) = try requireCaller(of: request, on: &shard)
+            let id = request.path(after: "/admin/hooks/")
+            let operation = HookOperation(verb: .delete, id: id, caller: caller, isOfAll: true)
+            try submit(operation, for: call, on: &shard)
         }
-        // Later requests of the connection must see the result.
-        guard
-            let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format, pauses: true)
-        else {
-            return
-        }
-        let home = shard.shardIndex
-        let author = shard.author(of: operation.caller)
-        shard.run(onShard: 0) { shard in
-            execute(operation, by: author, on: &shard) { shard, reply in
-                shard.run(onShard: home) { sendReply(reply, ticket: ticket, on: &$0) }
-            }
+        server.route(.get, "/push-key", summary: "The public key for Web Push") { call, _, shard in
+            guard shard.hooks.pushContact != nil else { throw pushIsOff }
+            let operation = HookOperation(verb: .pushKey, id: [], caller: .nobody, isOfAll: false)
+            try submit(operation, for: call, on: &shard)
         }
     }
 
-    /// nil: the request has been answered.
-    private static func parseOperation(
-        _ route: Route, for connection: Connection, request: borrowing Request, format: ReplyFormat,
+    /// A hook keeps its creator's rights, so the caller has none that come from being local.
+    private static func requireCaller(of request: borrowing Request, on shard: inout Shard) throws
+        -> (Identity.Principal, Caller)
+    {
+        let principal = try AccountRoutes.requirePrincipal(of: request, on: &shard)
+        return (principal, shard.credential(of: .user(principal)).caller(atMs: shard.turn.wallMs))
+    }
+
+    private static func list(
+        _ call: Call, request: borrowing Request, isOfAll: Bool, on shard: inout Shard
+    ) throws {
+        let (principal, caller) = try requireCaller(of: request, on: &shard)
+        let id = isOfAll ? [] : HookRecord.id(user: principal.user, name: [])
+        let verb = try parseListQuery(request)
+        let operation = HookOperation(verb: verb, id: id, caller: caller, isOfAll: isOfAll)
+        try submit(operation, for: call, on: &shard)
+    }
+
+    private static func serveOwnHook(
+        _ call: Call, request: borrowing Request, on shard: inout Shard
+    ) throws {
+        let (principal, caller) = try requireCaller(of: request, on: &shard)
+        let name = request.path(after: "/hooks/")
+        guard HookBody.isValidName(name) else {
+            throw Refusal(.badRequest, "A hook name must be 1 to 64 of A-Z a-z 0-9 . _ -")
+        }
+        let verb: HookOperation.Verb =
+            switch call.method {
+            case .put, .post: try parseBody(of: request, by: principal, as: caller, on: &shard)
+            case .delete: .delete
+            default: .get
+            }
+        let id = HookRecord.id(user: principal.user, name: name)
+        let operation = HookOperation(verb: verb, id: id, caller: caller, isOfAll: false)
+        try submit(operation, for: call, on: &shard)
+    }
+
+    private static func parseBody(
+        of request: borrowing Request, by principal: Identity.Principal, as caller: Caller,
         on shard: inout Shard
-    ) throws(RequestRefusal) -> HookOperation? {
-        let pushIsOff = RequestRefusal(
-            status: .notImplemented, message: "Web Push is off: start the node with --push-contact"
-        )
-        if route == .pushKey {
-            guard shard.hooks.pushContact != nil else { throw pushIsOff }
-            return HookOperation(verb: .pushKey, id: [], caller: .nobody, isOfAll: false)
-        }
-        let authentication = Authorization.authenticate(of: request, on: &shard)
-        guard case .user(let principal) = authentication else {
-            throw RequestRefusal(
-                status: .unauthorized, message: Authorization.tokenRefusal(request, on: &shard))
-        }
-        let caller = shard.credential(of: authentication).caller(atMs: shard.turn.wallMs)
-        let isOfAll = route == .allHooks || route == .anyHook
-        let start = isOfAll ? "/admin/hooks/".utf8.count : "/hooks/".utf8.count
-        let name = Array(request.path.extracting(droppingFirst: start))
-        let isList = route == .hooks || route == .allHooks
-        let hookName = isList ? [] : name
-        var operation = HookOperation(
-            verb: .get,
-            id: isOfAll ? hookName : HookRecord.id(user: principal.user, name: hookName),
-            caller: caller, isOfAll: isOfAll)
-        guard isList || isOfAll || HookBody.isValidName(name) else {
-            throw RequestRefusal(
-                status: .badRequest, message: "A hook name must be 1 to 64 of A-Z a-z 0-9 . _ -")
-        }
-        if isList { operation.verb = try parseListQuery(request, on: &shard) }
-        if request.method == .delete { operation.verb = .delete }
-        guard request.method == .put || request.method == .post else { return operation }
-        guard
-            let body = SignupRoutes.requireJSONBody(
-                connection, request: request, format: format, bytesMax: HookBody.bytesMax,
-                on: &shard)
-        else {
-            return nil
-        }
+    ) throws -> HookOperation.Verb {
+        let body = try request.jsonBody(bytesMax: HookBody.bytesMax)
         // For an API key, the login's identifier is the key's own.
         let isKey = principal.login == principal.credential && principal.login != principal.user
         let session = principal.credential == principal.user ? principal.login : principal.user
@@ -105,32 +108,25 @@ enum HookRoutes {
         if session != principal.user { creator.session = session }
         // Another shard may have revoked the token since it was checked. The hook would then have
         // the era after that revocation, and outlive it.
-        guard case .user = Authorization.authenticate(of: request, on: &shard) else {
-            throw RequestRefusal(
-                status: .unauthorized, message: Authorization.tokenRefusal(request, on: &shard))
-        }
+        _ = try AccountRoutes.requirePrincipal(of: request, on: &shard)
         do throws(HookFault) {
             guard request.method == .put else {
                 let (log, offset) = try HookBody.parseSeenRequest(body)
-                operation.verb = .markSeen(log, offset)
-                return operation
+                return .markSeen(log, offset)
             }
             let hook = try HookBody.parseHook(
                 body, by: creator, secret: Randomness.bytes(webhookSecretBytes))
-            operation.verb = .put(hook)
             if !hook.isPush || shard.hooks.pushContact != nil {
                 try shard.hooks.rules.validate(hook)
-                return operation
+                return .put(hook)
             }
         } catch {
-            throw RequestRefusal(status: .badRequest, message: ErrorText(error.message))
+            throw RequestRefusal.badRequest(ErrorText(error.message))
         }
         throw pushIsOff
     }
 
-    private static func parseListQuery(_ request: borrowing Request, on shard: inout Shard)
-        throws(RequestRefusal) -> HookOperation.Verb
-    {
+    private static func parseListQuery(_ request: borrowing Request) throws -> HookOperation.Verb {
         var (after, limit): ([UInt8], Int?) = ([], listLimitDefault)
         var owner: [UInt8]?
         let all = request.span
@@ -139,37 +135,42 @@ enum HookRoutes {
             if QueryName.isNamed(all.slice(item.name), "limit") {
                 limit = WholeNumber.parse(all.slice(item.value))
             } else if QueryName.isNamed(all.slice(item.name), "owner") {
-                var name = shard.requestScratch
-                guard PercentEncoding.decode(all.slice(item.value), as: .query, into: &name) != nil
-                else {
-                    throw RequestRefusal(status: .badRequest, message: .badEscape)
-                }
-                owner = Array(name.bytes())
+                owner = PercentEncoding.decoded(all.slice(item.value), as: .query)
+                if owner == nil { throw RequestRefusal.badRequest(.badEscape) }
             } else {
                 after = Array(request.slice(item.value))
             }
         }
         guard let limit, (1...listLimitMax).contains(limit), after.count < 128 else {
-            throw RequestRefusal(
-                status: .badRequest,
-                message: "limit must be 1 to 1000, and cursor a page's next field")
+            throw Refusal(.badRequest, "limit must be 1 to 1000, and cursor a page's next field")
         }
         return .list(after: after, limit: limit, owner: owner)
     }
 
-    private static func sendReply(
-        _ reply: HookOperation.HTTPReply, ticket: UInt64, on shard: inout Shard
-    ) {
-        shard.deliverReplyInOrder(ticket) { shard, connection, format in
-            guard reply.status == .noContent else {
-                let extras = ReplyExtras.uncached
-                return connection.replyBody(
-                    format, status: reply.status, extras: extras, body: reply.body, on: &shard)
-            }
-            var writer = unsafe connection.beginReply(format, .noContent, on: &shard)
-            HTTPReplyHead.writeEnd(into: &writer)
-            shard.commitOutput(connection, from: writer)
+    private static func submit(_ operation: HookOperation, for call: Call, on shard: inout Shard)
+        throws
+    {
+        if operation.writes, let reason = unsafe shard.writeRefusal?.error {
+            throw RequestRefusal(status: .serviceUnavailable, message: reason)
         }
+        let home = shard.shardIndex
+        let author = shard.author(of: operation.caller)
+        shard.run(onShard: 0) { shard in
+            execute(operation, by: author, on: &shard) { shard, reply in
+                shard.run(onShard: home) { shard in
+                    call.resume(on: &shard) { _ in try send(reply, to: call) }
+                }
+            }
+        }
+    }
+
+    private static func send(_ reply: HookOperation.HTTPReply, to call: Call) throws {
+        guard reply.status != .noContent else { return call.reply(.noContent) }
+        call.addHeader("Cache-Control", "no-store")
+        if let error = reply.body.error {
+            throw RequestRefusal(status: reply.status, message: error)
+        }
+        call.reply(reply.status, body: reply.body.bytes, as: "application/json")
     }
 
     // MARK: On shard 0

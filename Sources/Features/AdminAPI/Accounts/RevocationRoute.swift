@@ -1,4 +1,5 @@
 import Accounts
+@_spi(Runtime) import FeatureKit
 import HTTPAPI
 import HTTPServer
 import HookDelivery
@@ -11,69 +12,51 @@ import Wire
 
 /// `POST /token/revoke`. A revocation is stored and spread as a logout is.
 enum RevocationRoute {
-    static func serve(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        on shard: inout Shard
-    ) {
-        if shard.isLoading { return connection.replyLoading(format, on: &shard) }
-        let caller = shard.credential(of: Authorization.authenticate(of: request, on: &shard))
-            .caller(
-                atMs: shard.turn.wallMs)
+    static func declare(in server: inout Declarations) {
+        server.route(
+            .post, "/token/revoke", summary: "Revoke the tokens of an application's user",
+            body: .bytes, access: .backend, traits: [.borrowsBody, .servedWithoutMemory],
+            handler: serve)
+    }
+
+    private static func serve(_ call: Call, request: borrowing Request, on shard: inout Shard)
+        throws
+    {
+        let authentication = Authorization.authenticate(of: request, on: &shard)
+        let caller = shard.credential(of: authentication).caller(atMs: shard.turn.wallMs)
         guard caller.isSignedIn else {
-            return connection.replyError(
-                format, .unauthorized, message: Authorization.tokenRefusal(request, on: &shard),
-                on: &shard)
+            throw RequestRefusal(
+                status: .unauthorized, message: Authorization.tokenRefusal(request, on: &shard))
         }
         guard caller.isBackend || caller.mayAdminister else {
-            return connection.replyError(
-                format, .forbidden,
-                message:
-                    "Only a backend or the admin may revoke tokens: see needletail token --backend",
-                on: &shard)
+            throw Refusal(
+                .forbidden,
+                "Only a backend or the admin may revoke tokens: see needletail token --backend")
         }
         if !caller.mayAdminister, caller.rights.contains(.writesNothing) {
-            return connection.replyError(
-                format, .forbidden, message: "The API key has no scope write", on: &shard)
+            throw Refusal(.forbidden, "The API key has no scope write")
         }
         if let lists = shard.store.topicLists(of: caller),
             !Grants(packed: lists).hasTopic(for: .write)
         {
-            return connection.replyError(
-                format, .forbidden,
-                message: "A backend that may write nothing may not revoke tokens", on: &shard)
+            throw Refusal(.forbidden, "A backend that may write nothing may not revoke tokens")
         }
-        guard
-            let body = SignupRoutes.requireJSONBody(
-                connection, request: request, format: format, bytesMax: Token.bytesMax, on: &shard)
-        else {
-            return
-        }
+        let body = try request.jsonBody(bytesMax: Token.bytesMax)
         // The signer of the next token has the machine's clock, not the cluster's.
-        let nowS = Clock.wallMs() / 1000
-        do throws(RequestRefusal) {
-            var revocation = try AccountBody.parseRevocation(body, nowS: nowS)
-            revocation.sparesPrivileged = !caller.mayAdminister
-            let owners = shard.store.owners
-            shard.log.info(
-                "tokens revoked", ("user", owners.displayName(of: revocation.user)),
-                ("devices", revocation.session == revocation.user ? "all" : "one"),
-                ("by", owners.displayName(of: owners.identifier(of: caller.principal.rawValue))),
-                ("as", caller.mayAdminister ? "admin" : "backend"))
-            revoke(revocation, for: connection, format: format, on: &shard)
-        } catch {
-            connection.replyError(format, error.status, message: error.message, on: &shard)
-        }
+        var revocation = try AccountBody.parseRevocation(body, nowS: Clock.wallMs() / 1000)
+        revocation.sparesPrivileged = !caller.mayAdminister
+        let owners = shard.store.owners
+        shard.log.info(
+            "tokens revoked", ("user", owners.displayName(of: revocation.user)),
+            ("devices", revocation.session == revocation.user ? "all" : "one"),
+            ("by", owners.displayName(of: owners.identifier(of: caller.principal.rawValue))),
+            ("as", caller.mayAdminister ? "admin" : "backend"))
+        revoke(revocation, for: call, on: &shard)
     }
 
-    private static func revoke(
-        _ requested: Revocation, for connection: Connection, format: ReplyFormat,
-        on shard: inout Shard
-    ) {
+    private static func revoke(_ requested: Revocation, for call: Call, on shard: inout Shard) {
         let nowS = requested.issuedUpToS
         let end = EndedLogins.End.application(requested)
-        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
-            return
-        }
         shard.applyRevocation(end)
         shard.storeRevocation(key: Array(end.identifier.text.utf8), usesReserve: true) { shard in
             let merged = shard.accounts.authenticator.mergedWithExisting(requested)
@@ -83,12 +66,8 @@ enum RevocationRoute {
             shard.run(onShard: 0) {
                 $0.hooks.service.deleteRevokedHooks(of: requested.user, in: &$0.store)
             }
-            guard let failure else { return replyRevoked(requested, ticket: ticket, on: &shard) }
-            let refusal = refusal(for: failure)
-            shard.sendReply(
-                status: refusal.status,
-                extras: refusal.status == .serviceUnavailable ? .retrySoon : .none,
-                body: .error(refusal.message), ticket: ticket)
+            guard let failure else { return replyRevoked(requested, to: call, on: &shard) }
+            call.resume(on: &shard) { _ in throw refusal(for: failure) }
         }
     }
 
@@ -111,22 +90,17 @@ enum RevocationRoute {
 
     /// Answers in the next second, so that the `iat` of a token that is signed afterwards is greater.
     private static func replyRevoked(
-        _ revocation: Revocation, ticket: UInt64, on shard: inout Shard
+        _ revocation: Revocation, to call: Call, on shard: inout Shard
     ) {
         let waitMs = Int64(revocation.issuedUpToS + 1) * 1000 - Int64(Clock.wallMs())
         // More than a second means that the clock was set back.
         if (1...1000).contains(waitMs) {
             return shard.after(ms: UInt64(waitMs)) {
-                replyRevoked(revocation, ticket: ticket, on: &$0)
+                replyRevoked(revocation, to: call, on: &$0)
             }
         }
         // A wrong `sub` or a missing `iss` would otherwise go unnoticed.
-        let text = JSONText([
-            "message": "Revoked", "known": shard.store.owners.contains(revocation.user),
-        ])
-        shard.deliverReplyInOrder(ticket) { shard, connection, format in
-            connection.replyBody(
-                format, status: .ok, extras: .none, body: .json(text.bytes), on: &shard)
-        }
+        let isKnown = shard.store.owners.contains(revocation.user)
+        call.resume(on: &shard) { _ in call.reply(json: ["message": "Revoked", "known": isKnown]) }
     }
 }

@@ -1,8 +1,9 @@
-import Keyspace
 import Cluster
+@_spi(Runtime) import FeatureKit
 import Files
 import HTTPAPI
 import HTTPServer
+import Keyspace
 import Machine
 import Options
 import ShardRuntime
@@ -16,37 +17,46 @@ final class Backups {
     private var servedParts: [BackupPart] = []
     private var isWatching = false
 
-    /// `GET /admin/backup`. The reply begins when the backup's snapshot has ended, and is produced
-    /// while the client reads it.
-    func serve(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        on shard: inout Shard
-    ) {
+    static func declare(in server: inout Declarations) {
+        server.onEachShard { shard in
+            let backups = shard[.routes].state(orMake: Backups.init)
+            shard.extensions.acceptFlows(of: .backup, with: backups.servePartToPeer)
+            shard.extensions.observe(.mapChanged, with: backups.mapDidChange)
+        }
+        server.route(
+            .get, "/admin/backup", summary: "Download a backup", access: .admin,
+            traits: .servedWhileLoading
+        ) { call, request, shard in
+            let backups = shard[.routes].state(orMake: Backups.init)
+            try backups.serve(call, request: request, on: &shard)
+        }
+    }
+
+    /// The reply begins when the backup's snapshot has ended, and is produced while the client reads
+    /// it.
+    private func serve(_ call: Call, request: borrowing Request, on shard: inout Shard) throws {
+        guard let connection = call.connection else { return }
         guard BackupResponse.isConnectionConfidential(connection, request, on: &shard) else {
-            return connection.replyError(
-                format, .forbidden,
-                message:
-                    "A backup is served only over TLS, or to the node's own machine without a proxy",
-                on: &shard)
+            throw Refusal(
+                .forbidden,
+                "A backup is served only over TLS, or to the node's own machine without a proxy")
         }
         guard let snapshotter = shard.store.durability.snapshotter, shard.store.durability.isReady
-        else {
-            return connection.replyLoading(format, on: &shard)
+        else { throw Refusal.loading }
+        if let reason = shard.clusterRefusal {
+            throw RequestRefusal(status: .serviceUnavailable, message: reason)
         }
-        if let refusal = shard.clusterRefusal {
-            return connection.replyError(format, .serviceUnavailable, message: refusal, on: &shard)
-        }
+        let format = call.format
         if format.contains(.headOnly) {
+            _ = call.takeOver(on: &shard)
             return BackupResponse.writeHead(connection, format, bytes: nil, lost: 0, on: &shard)
         }
         guard !connection.hasPendingReplies else {
-            return connection.replyError(
-                format, .conflict, message: "Wait for earlier replies before a backup", on: &shard)
+            throw Refusal(.conflict, "Wait for earlier replies before a backup")
         }
         let rules = shard.configuration.sharedRules
         guard let backup = LiveBackup(snapshotter, rules: rules, waking: shard.waker) else {
-            return connection.replyError(
-                format, .conflict, message: "Another backup is in progress", on: &shard)
+            throw Refusal(.conflict, "Another backup is in progress")
         }
         let mapView = shard.store.mapView
         let gathered = mapView.flatMap {
@@ -54,10 +64,9 @@ final class Backups {
         }
         guard gathered != nil || mapView == nil else {
             backup.end()
-            return connection.replyError(
-                format, .serviceUnavailable, message: ErrorText(GatherFailure.noReplica.message),
-                on: &shard)
+            throw Refusal(.serviceUnavailable, "\(GatherFailure.noReplica.message)")
         }
+        _ = call.takeOver(on: &shard)
         let response = BackupResponse(backup, gathered: gathered, format: format) {
             self.responses[connection.number] = nil
         }
@@ -86,7 +95,7 @@ final class Backups {
     }
 
     /// The sweep may remove records before a snapshot reaches them.
-    func mapDidChange(on shard: inout Shard) {
+    private func mapDidChange(on shard: inout Shard) {
         guard let mapView = shard.store.mapView else { return }
         let own = responses.values.compactMap { $0.gathered?.parts[0] }
         for part in own + servedParts where part.totalBytes == nil {
@@ -121,7 +130,7 @@ final class Backups {
 
     // MARK: On a replica
 
-    func servePartToPeer(_ flow: Flow, request: [UInt8], on shard: inout Shard) {
+    private func servePartToPeer(_ flow: Flow, request: [UInt8], on shard: inout Shard) {
         guard let label = PartLabel(encoded: request), let mapView = shard.store.mapView,
             label.groups.isSubset(of: mapView.served), label.exceptions == mapView.map.exceptions,
             let snapshotter = shard.store.durability.snapshotter, shard.store.durability.isReady,

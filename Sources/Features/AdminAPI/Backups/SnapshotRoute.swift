@@ -1,3 +1,4 @@
+@_spi(Runtime) import FeatureKit
 import HTTPAPI
 import HTTPServer
 import Safety
@@ -8,38 +9,35 @@ import Wire
 
 /// `POST /admin/snapshot`: takes a snapshot, and replies when it has ended or waits for space.
 enum SnapshotRoute {
-    static func serve(_ connection: Connection, _ format: ReplyFormat, on shard: inout Shard) {
-        guard let snapshotter = shard.store.durability.snapshotter else {
-            return connection.replyLoading(format, on: &shard)
-        }
-        guard let slot = shard.reserveReplySlot() else {
-            return connection.replyError(format, .serviceUnavailable, message: .tooBusy, on: &shard)
-        }
+    static func declare(in server: inout Declarations) {
+        server.route(
+            .post, "/admin/snapshot", summary: "Take a snapshot now", access: .admin,
+            traits: .servedWhileLoading, handler: serve)
+    }
+
+    private static func serve(_ call: Call, request _: borrowing Request, on shard: inout Shard)
+        throws
+    {
+        guard let snapshotter = shard.store.durability.snapshotter else { throw Refusal.loading }
         guard snapshotter.requestSnapshot(at: shard.turn.nowMs) else {
-            return connection.replyError(
-                format, .conflict, message: "A snapshot is being taken, or failed a moment ago",
-                on: &shard)
+            throw Refusal(.conflict, "A snapshot is being taken, or failed a moment ago")
         }
-        let ticket = shard.enqueuePendingReply(connection, format: format, in: slot)
         let endedBefore = shard.store.durability.signals.ended.load(ordering: .relaxed)
         shard.observeWakeUps { shard in
             let hasEnded =
                 shard.store.durability.signals.ended.load(ordering: .acquiring) != endedBefore
             guard hasEnded || shard.hasDiskProblem else { return true }
             let metrics = snapshotter.metrics
-            shard.deliverReplyInOrder(ticket) { shard, connection, format in
-                if !hasEnded || metrics.lastFailed {
-                    return connection.replyError(
-                        format, .serviceUnavailable,
-                        message: "The snapshot failed: the node's log says why", on: &shard)
+            call.resume(on: &shard) { _ in
+                guard hasEnded, !metrics.lastFailed else {
+                    throw Refusal(
+                        .serviceUnavailable, "The snapshot failed: the node's log says why")
                 }
                 let body = JSONText([
                     "status": "done", "records": metrics.records, "bytes": metrics.bytes,
                     "ms": metrics.durationMs,
-                ]).bytes
-                connection.reply(
-                    format, status: .ok, contentType: "application/json", body: body.bytes,
-                    on: &shard)
+                ])
+                call.reply(body: body.bytes, as: "application/json")
             }
             return false
         }

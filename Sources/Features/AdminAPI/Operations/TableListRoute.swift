@@ -1,3 +1,4 @@
+@_spi(Runtime) import FeatureKit
 import HTTPAPI
 import HTTPServer
 import Keyspace
@@ -15,10 +16,11 @@ extension Store {
         for table in ReservedTable.count..<TableNumber(tables.count) {
             let info = tables[table]
             guard info.space == .shared else { continue }
-            let size = unsafe sizes.tables[Array(tableName(table))]
+            let nameBytes = unsafe Array(tableName(table))
+            let size = sizes.tables[nameBytes]
             let keys = size?.keys ?? 0
             guard keys > 0 || info.isConfigured else { continue }
-            let name = unsafe String(decoding: tableName(table), as: UTF8.self)
+            let name = String(decoding: nameBytes, as: UTF8.self)
             let text = JSONText([
                 "name": name, "keys": keys, "bytes": size?.bytes ?? 0,
                 "listeners": subscribers[table] ?? 0, "read": info.rules.shownRead.keyword,
@@ -34,29 +36,24 @@ extension Store {
 
 /// `GET /admin/tables`: the tables of the shared space that have records or settings.
 enum TableListRoute {
-    static func serve(_ connection: Connection, _ format: ReplyFormat, on shard: inout Shard) {
-        if shard.isLoading { return connection.replyLoading(format, on: &shard) }
-        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
-            return
-        }
+    static func declare(in server: inout Declarations) {
+        server.route(
+            .get, "/admin/tables", summary: "List the tables", access: .admin, handler: serve)
+    }
+
+    private static func serve(_ call: Call, request _: borrowing Request, on shard: inout Shard) {
         shard.runOnAllShards(SingleStep { StreamTopics.countSubscribersByTable(on: &$0) }) {
             shard, parts in
             let subscribers = parts.reduce([:]) { $1.merging($0, uniquingKeysWith: +) }
             shard.measureTables { shard, result in
-                switch result {
-                case .success(let sizes):
+                call.resume(on: &shard) { shard in
+                    let sizes = try result.getOrRefuse()
                     // Other nodes may have tables that are new to this one.
                     for name in sizes.tables.keys {
                         _ = shard.tableNumber(named: name, in: .shared, adding: true)
                     }
-                    let body = shard.store.tableListJSON(sizes: sizes, subscribers: subscribers)
-                        .bytes
-                    shard.sendReply(
-                        status: .ok, extras: .uncached, body: .json(body), ticket: ticket)
-                case .failure(let failure):
-                    unsafe shard.sendOutcomeNow(
-                        .error(.serviceUnavailable, failure.message), to: shard.shardIndex,
-                        ticket: ticket)
+                    let list = shard.store.tableListJSON(sizes: sizes, subscribers: subscribers)
+                    call.replyUncached(json: list.bytes)
                 }
             }
         }

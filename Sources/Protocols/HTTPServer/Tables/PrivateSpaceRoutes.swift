@@ -1,6 +1,7 @@
+import Accounts
 public import HTTPAPI
-public import Identity
-public import Keyspace
+import Identity
+import Keyspace
 import Safety
 public import ShardRuntime
 import Storage
@@ -10,7 +11,7 @@ import Wire
 public enum PrivateSpaceRoutes {
     /// The user who sent the request. nil: the request is not authenticated, and the error reply
     /// has been sent.
-    public static func requireUser(
+    static func requireUser(
         _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) -> (user: Identifier, caller: Caller)? {
@@ -21,6 +22,29 @@ public enum PrivateSpaceRoutes {
             return nil
         }
         return (shard.store.owners.identifier(of: caller.principal.rawValue), caller)
+    }
+
+    /// Answers with the user's usage of `/v1`, in one of the forms for that.
+    public static func serveUsage(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        form: TableWork.Form, on shard: inout Shard
+    ) {
+        guard
+            let (user, caller) = requireUser(
+                connection, request: request, format: format, on: &shard)
+        else { return }
+        if let database = shard.accounts.database {
+            let owner = caller.principal.rawValue
+            shard.trySubmitToDatabase(
+                database, work: .showUsage(Shard.usageView(for: form), owner: owner), user: user,
+                for: connection, format: format)
+            return
+        }
+        let id = Array(user.text.utf8)
+        unsafe shard.withWork(.get, form: form, as: .admin, in: ReservedTable.usage, key: id) {
+            shard, work in
+            unsafe KeyRoute.submit(work, replyingTo: connection, format, on: &shard)
+        }
     }
 
     /// `/v1/kv/{key}`

@@ -2,6 +2,7 @@ import Accounts
 import Buffers
 public import Files
 import HookDelivery
+import Identity
 import Keyspace
 public import Machine
 public import Monitoring
@@ -87,6 +88,11 @@ public import Wire
         @_lifetime(immortal) get {
             unsafe ByteWriter(requestScratchMemory, capacity: Self.requestScratchBytes)
         }
+    }
+
+    /// Overwrites that buffer after a secret was decoded into it.
+    public func wipeRequestScratch() {
+        unsafe wipe(requestScratchMemory, count: Self.requestScratchBytes)
     }
 
     /// The size of that memory. A target is never longer than a head.
