@@ -22,7 +22,7 @@ public final class Call: Client {
 
     /// The request's method. A HEAD goes to the handler of GET, and its reply loses its body.
     public let method: HTTPMethod
-    /// The request's body, which its client pays for until the reply.
+    /// The request's body. It is empty once the reply has been written, or a log's stream has begun.
     public private(set) var body: [UInt8] = []
     /// What the reply's head depends on.
     @_spi(Runtime) public var format: ReplyFormat
@@ -118,7 +118,7 @@ public final class Call: Client {
     public func stream(as type: String, next: @escaping () throws -> [UInt8]?) {
         afterOutputIsRead { [self] connection, shard in
             try sendStreamHead(of: type, to: connection, on: &shard)
-            guard !format.contains(.headOnly) else { return finish(on: &shard) }
+            guard !format.contains(.headOnly) else { return detach(on: &shard) }
             sendPieces(from: next)
         }
     }
@@ -126,7 +126,7 @@ public final class Call: Client {
     /// Leaves the reply to the feature, which writes it to the connection. nil: the call is over.
     @_spi(Runtime)
     public func takeOver(on shard: inout Shard) -> Connection? {
-        defer { finish(on: &shard) }
+        defer { detach(on: &shard) }
         return connection
     }
 
@@ -196,6 +196,18 @@ public final class Call: Client {
             on: &shard)
     }
 
+    /// The request's head stays counted for as long as the feature keeps the call.
+    override func detach(on shard: inout Shard) {
+        guard let connection else { return }
+        super.detach(on: &shard)
+        memory.shrink(by: body.count)
+        body = []
+        onOutputRead = nil
+        guard isProducing else { return }
+        shard.endResponse(on: connection)
+        if connection.isOpen, connection.subscriber == nil { shard.makeRunnable(connection) }
+    }
+
     override func didBecomeIdle(_ connection: Connection, on shard: inout Shard) {
         guard !mayReplyLater else { return }
         resume(on: &shard) { _ in throw Misuse("a handler has ended without a reply") }
@@ -213,7 +225,7 @@ public final class Call: Client {
                 format.insert(.closes)
             }
             try sendStreamHead(of: type, to: connection, on: &shard)
-            finish(on: &shard)
+            detach(on: &shard)
             Streams.startStream(connection, options: Streams.SubscriberOptions(), on: &shard)
         }
     }
@@ -237,7 +249,7 @@ public final class Call: Client {
                 bytes = Array("\(String(bytes.count, radix: 16))\r\n".utf8) + bytes + "\r\n".utf8
             }
             guard shard.appendOutput(connection, bytes.bytes) else { throw Refusal.outOfMemory }
-            if piece == nil { finish(on: &shard) } else { sendPieces(from: next) }
+            if piece == nil { detach(on: &shard) } else { sendPieces(from: next) }
         }
     }
 
@@ -277,16 +289,7 @@ public final class Call: Client {
         if connection.isOpen, !shard.appendOutput(connection, body.bytes, isNeeded: true) {
             shard.close(connection)
         }
-        finish(on: &shard)
-    }
-
-    private func finish(on shard: inout Shard) {
-        guard let connection else { return }
-        detach()
-        onOutputRead = nil
-        guard isProducing else { return }
-        shard.endResponse(on: connection)
-        if connection.isOpen, connection.subscriber == nil { shard.makeRunnable(connection) }
+        detach(on: &shard)
     }
 
     private static func headerLine(_ name: String, _ value: String) throws -> String {
@@ -312,7 +315,7 @@ public final class Call: Client {
             call.onOutputRead.take()?(&shard)
         }
 
-        func cancel(for connection: Connection, on shard: inout Shard) { call.finish(on: &shard) }
+        func cancel(for connection: Connection, on shard: inout Shard) { call.detach(on: &shard) }
     }
 }
 

@@ -87,20 +87,22 @@ public class Client {
     /// runtime. An error that `body` throws goes to the client.
     @_spi(Runtime)
     public func resume(on shard: inout Shard, _ body: (inout Shard) throws -> Void) {
-        guard let connection else { return }
+        guard let connection, connection.isOpen else { return }
         let isOutermost = !isRunning
         isRunning = true
         shard.replyMemory.tenant = shard.tenant(of: connection)
         do { try body(&shard) } catch { fail(with: error, on: &shard) }
         guard isOutermost else { return }
-        while !isWaiting, let connection = self.connection {
+        while !isWaiting, let connection = self.connection, connection.isOpen {
             actions += requested.reversed()
             requested = []
             guard let action = actions.popLast() else { break }
             do { try action(connection, &shard) } catch { fail(with: error, on: &shard) }
         }
         isRunning = false
-        guard !isWaiting, let connection = self.connection else { return }
+        guard let connection = self.connection else { return }
+        guard connection.isOpen else { return detach(on: &shard) }
+        guard !isWaiting else { return }
         hasOperated = false
         didBecomeIdle(connection, on: &shard)
     }
@@ -128,7 +130,7 @@ public class Client {
     }
 
     /// From now on the client does nothing.
-    func detach() {
+    func detach(on shard: inout Shard) {
         connection = nil
         requested = []
         actions = []

@@ -24,8 +24,10 @@ public final class Session: Client {
     private var values: [String: String] = [:]
     /// What `values` and a block take.
     private var memory: HeldBytes?
-    private var block: (bytes: [UInt8], count: Int, then: ([UInt8]) throws -> Void)?
+    private var block: (bytes: [UInt8], count: Int, then: ([UInt8], inout Shard) -> Void)?
     private var hasInput = false
+    /// An operation is in flight, so the input waits.
+    private var isBusy: Bool { isWaiting && block == nil }
 
     static func start(_ connection: Connection, speaking: LineProtocol, on shard: inout Shard) {
         let address = PeerAddress.read(ofSocket: shard.transport.fd(of: connection))
@@ -66,14 +68,16 @@ public final class Session: Client {
 
     /// Reads so many bytes instead of the next line. More than `--max-value` end the session with 413.
     public func readBytes(_ count: Int, then: @escaping ([UInt8]) throws -> Void) {
-        enqueue { [self] _, shard in
+        enqueue { [self] connection, shard in
             let bytesMax = shard.store.limits.valueBytesMax
             guard (0...bytesMax).contains(count) else {
                 let reason = ErrorText.valueTooLong(count, max: bytesMax)
                 return end(Refusal(.contentTooLarge, text: reason), on: &shard)
             }
             guard count > 0 else { return try then([]) }
-            block = ([], count, then)
+            let resume = suspend()
+            block = ([], count, { bytes, shard in resume(&shard) { _ in try then(bytes) } })
+            releaseInput(of: connection, on: &shard)
         }
     }
 
@@ -107,13 +111,13 @@ public final class Session: Client {
         -> Int
     {
         guard self.connection != nil else { return bytes.count }
-        guard !isWaiting else { return 0 }
+        guard !isBusy else { return 0 }
         if !hasInput, startsTLSOrEnds(connection, with: bytes, on: &shard) { return bytes.count }
         let start = Clock.cycleCount()
         let used = block == nil ? readLine(bytes, on: &shard) : readBlock(bytes, on: &shard)
-        guard used > 0 else { return 0 }
+        guard used > 0, self.connection != nil else { return used }
         connection.deadlineMeaning = .idle
-        connection.isInputHeld = isWaiting
+        connection.isInputHeld = isBusy
         shard.countRequest(of: connection)
         shard.chargeTimeIfLong(
             lineProtocol.name, of: connection, since: start,
@@ -166,7 +170,7 @@ public final class Session: Client {
         if block.bytes.count < block.count {
             self.block = block
         } else {
-            resume(on: &shard) { _ in try block.then(block.bytes) }
+            block.then(block.bytes, &shard)
         }
         chargeMemory(on: &shard)
         return used
@@ -195,6 +199,10 @@ public final class Session: Client {
     }
 
     override func didBecomeIdle(_ connection: Connection, on shard: inout Shard) {
+        releaseInput(of: connection, on: &shard)
+    }
+
+    private func releaseInput(of connection: Connection, on shard: inout Shard) {
         guard connection.isInputHeld else { return }
         connection.isInputHeld = false
         shard.makeRunnable(connection)
@@ -229,15 +237,15 @@ public final class Session: Client {
     private func end(_ refusal: Refusal?, on shard: inout Shard) {
         guard let connection else { return }
         if let refusal { send(refusal, to: connection, on: &shard) }
-        detach()
+        detach(on: &shard)
         guard connection.isOpen else { return }
         connection.isInputHeld = false
         connection.closeAfterReply()
         shard.makeRunnable(connection)
     }
 
-    override func detach() {
-        super.detach()
+    override func detach(on shard: inout Shard) {
+        super.detach(on: &shard)
         block = nil
         values = [:]
         memory = nil
@@ -277,7 +285,9 @@ public final class Session: Client {
             updateDeadline(of: connection, on: &shard)
         }
 
-        func didClose(_ connection: Connection, on shard: inout Shard) { session.detach() }
+        func didClose(_ connection: Connection, on shard: inout Shard) {
+            session.detach(on: &shard)
+        }
 
         func loginWasRevoked(on shard: inout Shard) {
             session.end(Refusal(.unauthorized, text: ErrorText(TokenFault.ended)), on: &shard)
