@@ -55,17 +55,22 @@ let alwaysOptimised =
     strict + [.unsafeFlags(["-O", "-assert-config", "Debug"], .when(configuration: .debug))]
 
 /// A library with its one README. `links` are the system's libraries, in the linker's order.
-///
-/// A feature sees only what is `public`. The runtime keeps `package` for the three servers and the start.
 func module(
     _ path: String, _ uses: [Target.Dependency] = [], _ settings: [SwiftSetting] = strict,
-    links: [String] = []
+    links: [String] = [], isFeature: Bool = false
 ) -> Target {
     .target(
         name: String(path.split(separator: "/").last!), dependencies: uses, path: path,
-        exclude: ["README.md"], packageAccess: !path.hasPrefix("Sources/Features/"),
+        exclude: ["README.md"], packageAccess: !isFeature,
         swiftSettings: settings,
         linkerSettings: links.map { .linkedLibrary($0) })
+}
+
+/// A module on top of FeatureKit. It sees nothing that is `package`.
+func feature(
+    _ path: String, _ uses: [Target.Dependency] = [], _ settings: [SwiftSetting] = small
+) -> Target {
+    module(path, ["FeatureKit"] + uses, settings, isFeature: true)
 }
 
 func systemLibrary(_ name: String, package: String) -> Target {
@@ -114,11 +119,11 @@ let features = [
     module("Sources/Protocols/HTTPServer", ["Live"]),
     module("Sources/Protocols/RedisServer", ["ShardRuntime", "RedisCommands"], sealed),
     module("Sources/Protocols/FeatureKit", ["HTTPServer"], small),
-    module("Sources/Features/AdminAPI", ["FeatureKit", "CConsole"], cold),
-    module("Sources/Features/DurableStreams", ["FeatureKit"]),
-    module("Sources/Features/FileServer", ["FeatureKit", "Files"]),
-    module("Sources/Features/OutboxRunner", ["FeatureKit", "Outbox"], small),
-    module("Sources/Features/Sockets", ["FeatureKit", "Pusher"]),
+    feature("Sources/Features/AdminAPI", ["CConsole"], cold),
+    feature("Sources/Features/DurableStreams", [], strict),
+    feature("Sources/Features/FileServer", ["Files"], strict),
+    feature("Sources/Features/OutboxRunner", ["Outbox"]),
+    feature("Sources/Features/Sockets", ["Pusher"], strict),
 ]
 
 let package = Package(
@@ -228,7 +233,16 @@ let package = Package(
         ),
         shipped("needletail-bench", ["Bench", "CGlibc"], path: "Sources/Tools/needletail-bench"),
 
+        // A feature that the server does not ship, and a server with it.
+        feature("Examples/readings/Readings"),
+        program(
+            "readings-server", ["Program", "ShippedFeatures", "Readings"], cold,
+            path: "Examples/readings/server"),
+
         // For tests, benchmarks and generated pages only.
+        program(
+            "mistakes-server", ["Program", "ShippedFeatures"], cold,
+            path: "Tests/Support/MistakesServer"),
         module("Tests/Support/Simulation", ["Journal", "Keyspace", "Cluster"]),
         module("Tests/Support/Reference", [], strict + [unoptimised]),
         module(
@@ -314,10 +328,13 @@ for target in package.targets where target.type != .system {
 }
 
 // SwiftPM builds either one product or everything. `./dev` names the targets that it needs, so just
-// these are built, side by side. `tests` means all test targets, and `below-runtime` what ShardRuntime uses.
+// these are built, side by side. `tests` means all that tests need, and `below-runtime` what ShardRuntime uses.
 if let names = Context.environment["NEEDLETAIL_TARGETS"]?.split(separator: " ").map(String.init) {
     var needed = Set(names)
-    if names.contains("tests") { needed.formUnion(package.targets.filter(\.isTest).map(\.name)) }
+    if names.contains("tests") {
+        needed.formUnion(package.targets.filter(\.isTest).map(\.name))
+        needed.formUnion(["readings-server", "mistakes-server"])
+    }
     if names.contains("below-runtime") { needed.formUnion(uses(of: "ShardRuntime")) }
     needed.formUnion(needed.flatMap { uses(of: $0) })
     package.targets.removeAll { !needed.contains($0.name) }

@@ -1,0 +1,5 @@
+import Program
+import Readings
+import ShippedFeatures
+
+Program.main(features: shippedFeatures + [Readings.self])

@@ -1,0 +1,4 @@
+import Program
+import ShippedFeatures
+
+Program.main(features: shippedFeatures + [Mistakes.self])
