@@ -62,6 +62,8 @@ import Testing
                 expect(refusals, try alice.get("/\(spelling)/keys"), spelling)
             }
         }
+        let refusal = try admin.request("PUT", "/%61ssets", "{}")
+        #expect(refusal.text.contains("No table can be called 'assets'"))
     }
 
     @Test(arguments: NodeConfig.allCases)

@@ -338,14 +338,13 @@ enum Router {
             return
         }
         if !PercentEncoding.isPlain(request.path, as: .path) {
-            var writer = shard.requestScratch
-            guard PercentEncoding.decode(request.path, as: .path, into: &writer) != nil else {
+            // The name of the table is still in the shard's scratch buffer.
+            guard let decoded = PercentEncoding.decoded(request.path, as: .path) else {
                 return connection.refuseRequest(
                     .badRequest, .badEscape, toHead: format.contains(.headOnly), raw: request.span,
                     on: &shard)
             }
-            let decoded = writer.bytes()
-            if let route = Route.matchFixedPath(decoded) {
+            if let route = Route.matchFixedPath(decoded.bytes) {
                 return serveFixedPath(
                     route, for: connection, request: request, format: format, on: &shard)
             }
