@@ -7,12 +7,11 @@ public import Wire
 /// read this table. A feature declares its routes itself.
 public enum Route: UInt8, CaseIterable, Sendable {
     case record, keys, records, count, table, subscribeKey, subscribeTable, subscribers
-    case subscribe, socket
+    case subscribe
     case publish, append, batchAppend, entries, mark
     case privateRecord, privateKeys, privateStream, privateStreams
-    case home, health, ready, channels
+    case home, health, ready
     case join
-    case file, filePiece
 
     /// Who may use an operation.
     public enum Access: Sendable {
@@ -80,14 +79,11 @@ public enum Route: UInt8, CaseIterable, Sendable {
         public let post: Operation?
         public let patch: Operation?
         public let delete: Operation?
-        /// The path takes GET but not HEAD, because the reply switches protocols.
-        public let isUpgrade: Bool
 
         @inlinable @inline(__always)
         init(
             path: StaticString, get: Operation? = nil, put: Operation? = nil,
-            post: Operation? = nil, patch: Operation? = nil, delete: Operation? = nil,
-            isUpgrade: Bool = false
+            post: Operation? = nil, patch: Operation? = nil, delete: Operation? = nil
         ) {
             self.path = path
             self.get = get
@@ -95,14 +91,12 @@ public enum Route: UInt8, CaseIterable, Sendable {
             self.post = post
             self.patch = patch
             self.delete = delete
-            self.isUpgrade = isUpgrade
         }
 
         @inlinable @inline(__always)
         public func operation(_ method: HTTPMethod) -> Operation? {
             switch method {
-            case .get: get
-            case .head: isUpgrade ? nil : get
+            case .get, .head: get
             case .put: put
             case .post: post
             case .patch: patch
@@ -220,12 +214,6 @@ public enum Route: UInt8, CaseIterable, Sendable {
                 path: "/{table}/publish/{key}",
                 post: Operation(
                     summary: "Send a message that is not stored", body: .value, access: .writer))
-        case .socket:
-            Row(
-                path: "/ws",
-                get: Operation(
-                    summary: "Read, write and subscribe over one WebSocket",
-                    parameters: .accessToken), isUpgrade: true)
         case .privateRecord:
             Row(
                 path: "/v1/kv/{key}",
@@ -270,53 +258,26 @@ public enum Route: UInt8, CaseIterable, Sendable {
             Row(
                 path: "/ready",
                 get: Operation(summary: "Readiness check", parameters: .any))
-        case .channels:
-            Row(
-                path: "/admin/channels",
-                get: Operation(
-                    summary: "List Pusher's channels", parameters: .prefix, access: .admin))
         case .join:
             Row(
                 path: "/cluster/join",
                 post: Operation(summary: "Join this node's cluster", body: .sealed))
-        case .file:
-            Row(
-                path: "/file/{path}",
-                get: Operation(
-                    summary: "Download a file, or list a folder",
-                    parameters: [.limit, .cursor, .accessToken],
-                    access: .reader),
-                put: Operation(
-                    summary: "Upload a file, or make a folder", parameters: .ttl, body: .bytes,
-                    access: .writer),
-                delete: Operation(summary: "Delete a file, or an empty folder", access: .writer))
-        case .filePiece:
-            Row(
-                path: "/cluster/file",
-                post: Operation(summary: "Send part of a file to another node", body: .bytes))
         }
     }
 
     /// Whether `--operations` takes the route away from the main listener.
-    public var isForOperators: Bool {
-        switch self {
-        case .ready: true
-        default: "\(row.path)".hasPrefix("/admin/")
-        }
-    }
+    public var isForOperators: Bool { self == .ready }
 
     /// Matches the most frequently requested fixed paths, which are compared first.
     @inlinable @inline(__always)
     public static func matchFrequentPath(_ path: RawSpan) -> Route? {
         if path.equals("/health") { return .health }
         if path.equals("/ready") { return .ready }
-        if path.equals("/ws") { return .socket }
         return nil
     }
 
     public static func matchFixedPath(_ path: RawSpan) -> Route? {
         if let frequent = matchFrequentPath(path) { return frequent }
-        if path.begins(with: "/file/") { return .file }
         for route in allCases where path.equals(route.row.path) { return route }
         return nil
     }

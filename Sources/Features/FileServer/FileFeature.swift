@@ -6,13 +6,12 @@ import ShardRuntime
 /// Serves files over HTTP and FTP.
 public enum FileFeature: Feature {
     public static func declare(in server: inout Declarations) {
+        FileRoutes.declare(in: &server)
         server.onEachShard { attach(to: &$0) }
         FTPSettings.declare(in: &server)
     }
 
     private static func attach(to shard: inout Shard) {
-        shard[.routes].register(.file, handler: FileRoutes.serveFile)
-        shard[.routes].register(.filePiece, handler: FileRoutes.servePieceToPeer)
         shard[.routes].acceptUploads(below: "/file/")
         shard.extensions.observe(.recordsArrived, with: FileTable.startStoreIfFilesExist)
         shard.extensions.observe(.membersChanged, with: FileTable.updateReplicas)

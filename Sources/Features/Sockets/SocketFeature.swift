@@ -10,23 +10,27 @@ import ShardRuntime
 /// WebSockets: `/ws`, subscribe URLs that ask for one, and Pusher's protocol with its HTTP API.
 public enum SocketFeature: Feature {
     public static func declare(in server: inout Declarations) {
+        // A node that can't serve opens the socket and then closes it, as in a drain.
+        server.routeWithoutCall(
+            .get, "/ws", summary: "Read, write and subscribe over one WebSocket",
+            query: ["access_token"], body: .none, access: .anyone,
+            traits: [.upgrades, .servedWhileLoading, .servedWhileNotReady]
+        ) { connection, request, format, shard in
+            WebSocketUpgrade.open(
+                connection, request: request, format: format, for: .operations, on: &shard)
+        }
+        server.routeWithoutCall(
+            .get, "/admin/channels", summary: "List Pusher's channels", query: ["prefix"],
+            body: .none, access: .admin, traits: [], handler: PusherCall.serveChannelList)
         server.onEachShard { attach(to: &$0) }
         server.publish(SocketMetrics.open, SocketMetrics.opened)
     }
 
     private static func attach(to shard: inout Shard) {
-        let pusherApp = PusherApp(shard.configuration)
-        shard[.routes].register(.socket) { connection, request, format, shard in
-            WebSocketUpgrade.open(
-                connection, request: request, format: format, for: .operations, on: &shard)
-        }
         shard[.routes].registerUpgradeHandler(WebSocketUpgrade.openEventStream)
         if shard.configuration.testRoutes { shard[.routes].registerPathHandler(EchoPath()) }
-
-        if let pusherApp { shard[.routes].registerPathHandler(PusherPaths(pusherApp)) }
-        shard[.routes].register(.channels) { connection, request, format, shard in
-            PusherCall.serveChannelList(
-                of: pusherApp, for: connection, request: request, format: format, on: &shard)
+        if let app = PusherApp(shard.configuration) {
+            shard[.routes].registerPathHandler(PusherPaths(app))
         }
         shard.extensions.acceptFlows(of: .channels, with: ChannelCensus.servePeerQuery)
     }

@@ -101,7 +101,9 @@ public final class Call: Client {
         enqueue { [self] connection, shard in
             guard status.rawValue >= 200 else { throw Misuse("a reply has the status \(status)") }
             let isSent = status.allowsBody && !format.contains(.headOnly)
-            guard !isSent || shard.hasCapacity(forCopyOf: body.count) else {
+            // A short reply may confirm a write, so it is never refused.
+            let isShort = body.count <= ShardSettings.replyReserveBytes
+            guard !isSent || isShort || shard.hasCapacity(forCopyOf: body.count) else {
                 throw Refusal.outOfMemory
             }
             var fields = ""
@@ -121,6 +123,29 @@ public final class Call: Client {
             guard !format.contains(.headOnly) else { return detach(on: &shard) }
             sendPieces(from: next)
         }
+    }
+
+    /// Sends the head of a reply, after all earlier replies. `sendBody` then writes exactly `length`
+    /// bytes, at once or with a producer. It is not called for HEAD.
+    @_spi(Runtime)
+    public func reply(
+        _ status: HTTPStatus, length: Int, as type: String,
+        sendBody: @escaping (Connection, inout Shard) -> Void
+    ) {
+        afterOutputIsRead { [self] connection, shard in
+            let fields = try Self.headerLine("Content-Type", type) + "Content-Length: \(length)\r\n"
+            finish(with: status, fields: fields, body: [], on: &shard)
+            if connection.isOpen, !format.contains(.headOnly) { sendBody(connection, &shard) }
+        }
+    }
+
+    /// Lets `receiver` read the request's body. A reply with a whole body ends it. If it is cancelled,
+    /// it must call `takeOver`.
+    @_spi(Runtime)
+    public func receiveBody(with receiver: any UploadReceiver, on shard: inout Shard) {
+        guard let connection, !isProducing else { return }
+        isProducing = true
+        shard.beginResponse(receiver, on: connection)
     }
 
     /// Leaves the reply to the feature, which writes it to the connection. nil: the call is over.
@@ -150,7 +175,7 @@ public final class Call: Client {
             if copiesBody { body = Array(request.bodySpan) }
             try handler(request, &shard)
         }
-        guard self.connection != nil else { return }
+        guard self.connection != nil, !isProducing else { return }
         isProducing = true
         shard.beginResponse(Producer(call: self), on: connection)
         if onOutputRead != nil { shard.makeRunnable(connection) }
@@ -182,7 +207,9 @@ public final class Call: Client {
     override func send(_ refusal: Refusal, to connection: Connection, on shard: inout Shard) {
         // Only a reply that breaks off can still tell the client.
         guard !hasSentHead else { return shard.close(connection) }
-        if isProducing, let activity { shard.describePendingRefusal(as: activity, on: connection) }
+        if isProducing, refusal.status.isReportable, let activity {
+            shard.describePendingRefusal(as: activity, on: connection)
+        }
         if refusal.status.isRefusal {
             shard.reportRefusal(connection, status: refusal.status, error: refusal.text)
         }

@@ -1,6 +1,6 @@
 public import Accounts
 import Buffers
-import HTTPAPI
+public import HTTPAPI
 import HTTPServer
 import Identity
 import Keyspace
@@ -28,7 +28,7 @@ public class Client {
     /// The name of the user who has signed in; nil for a client without a valid token.
     public private(set) var userName: String?
     /// Why the client counts as anonymous.
-    var tokenRefusal = ErrorText(TokenFault.missing)
+    @_spi(Runtime) public internal(set) var tokenRefusal = ErrorText(TokenFault.missing)
     var consistency = TableConsistency.inherited
     let address: IPAddress
 

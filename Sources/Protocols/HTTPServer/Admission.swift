@@ -68,7 +68,7 @@ public enum Admission {
         on shard: inout Shard
     ) -> Bool {
         switch route {
-        case .health, .join, .filePiece: return false
+        case .health, .join: return false
         default: if route.isForOperators { return false }
         }
         return refuseIfOverMemory(connection, request: request, format: format, on: &shard)
@@ -86,11 +86,7 @@ public enum Admission {
                 connection, format: format, status: .serviceUnavailable,
                 reason: ErrorText(outOfMemory), on: &shard)
         } else {
-            var writer = unsafe connection.beginReply(format, .serviceUnavailable, on: &shard)
-            HTTPReplyHead.writeField("Retry-After", "1", into: &writer)
-            connection.finishErrorReply(
-                format, .serviceUnavailable, message: ErrorText(outOfMemory), writer: writer,
-                on: &shard)
+            connection.replyUnavailable(format, ErrorText(outOfMemory), on: &shard)
         }
         return true
     }

@@ -18,11 +18,7 @@ extension Connection {
     /// Refuses a connection that is over its `ConnectionLimit`, and closes it.
     public func refuseOverConnectionLimit(_ format: ReplyFormat, on shard: inout Shard) {
         flags.insert(.closeAfterReply)
-        var reply = unsafe beginReply(format.union(.closes), .serviceUnavailable, on: &shard)
-        HTTPReplyHead.writeField("Retry-After", "1", into: &reply)
-        finishErrorReply(
-            format, .serviceUnavailable, message: Requests.noCapacityForConnection, writer: reply,
-            on: &shard)
+        replyUnavailable(format.union(.closes), Requests.noCapacityForConnection, on: &shard)
     }
 
     /// Answers with 503 if there is no memory for a copy of a body. Once the head of a reply is
@@ -31,11 +27,7 @@ extension Connection {
         -> Bool
     {
         if format.contains(.headOnly) || shard.hasCapacity(forCopyOf: bytes) { return false }
-        var reply = unsafe beginReply(format, .serviceUnavailable, on: &shard)
-        HTTPReplyHead.writeField("Retry-After", "1", into: &reply)
-        finishErrorReply(
-            format, .serviceUnavailable, message: "Clients have filled --client-memory",
-            writer: reply, on: &shard)
+        replyUnavailable(format, "Clients have filled --client-memory", on: &shard)
         return true
     }
 
@@ -72,6 +64,23 @@ extension Connection {
     ) {
         let writer = unsafe beginReply(format, status, on: &shard)
         finishErrorReply(format, status, message: message, writer: writer, on: &shard)
+    }
+
+    /// The same with further header fields.
+    public func replyError(
+        _ format: ReplyFormat, _ status: HTTPStatus, message: ErrorText,
+        fields: [(name: StaticString, value: StaticString)], on shard: inout Shard
+    ) {
+        var writer = unsafe beginReply(format, status, on: &shard)
+        for field in fields { HTTPReplyHead.writeField(field.name, field.value, into: &writer) }
+        finishErrorReply(format, status, message: message, writer: writer, on: &shard)
+    }
+
+    /// Sends 503, and asks the client to try again in a second.
+    func replyUnavailable(_ format: ReplyFormat, _ message: ErrorText, on shard: inout Shard) {
+        replyError(
+            format, .serviceUnavailable, message: message, fields: [("Retry-After", "1")],
+            on: &shard)
     }
 
     /// Writes the status line and the fields that every reply has. The caller adds its own.
@@ -142,11 +151,7 @@ extension Connection {
     /// While the node loads, a record that is not there yet may still appear. So the reply is 503
     /// and not 404.
     public func replyLoading(_ format: ReplyFormat, on shard: inout Shard) {
-        var writer = unsafe beginReply(format, .serviceUnavailable, on: &shard)
-        HTTPReplyHead.writeField("Retry-After", "1", into: &writer)
-        finishErrorReply(
-            format, .serviceUnavailable, message: "The node is still loading", writer: writer,
-            on: &shard)
+        replyUnavailable(format, "The node is still loading", on: &shard)
     }
 
     /// Writes an outcome of this shard as a reply.

@@ -19,9 +19,10 @@ enum InsecureRequests {
         if request.method == .post, request.rawTarget.equals("/cluster/join") {
             return JoinRoute.serve(connection, request: request, format: format, on: &shard)
         }
-        if request.method == .post, request.rawTarget.equals("/cluster/file") {
-            return Router.serveByFeature(
-                .filePiece, for: connection, request: request, format: format, on: &shard)
+        if request.method == .post, request.rawTarget.equals("/cluster/file"),
+            FeatureRouter.serve(connection, request: request, format: format, on: &shard)
+        {
+            return
         }
         let reads = request.method == .get || request.method == .head
         var hasSecret =

@@ -15,9 +15,9 @@ public enum ReadinessGate {
         guard let reason = shard.notReadyReason else { return false }
         switch route {
         case .publish: break
-        // A WebSocket is opened and then closed, as in a drain.
-        case .health, .join, .socket: return false
+        case .health, .join: return false
         case .subscribe, .subscribeKey, .subscribeTable, .privateStream, .privateStreams:
+            // A WebSocket is opened and then closed, as in a drain.
             guard request.webSocketHandshake == .none else { return false }
             Interruptions.disconnectParentConnection(of: connection, on: &shard)
             SubscribeRoutes.refuseStreamForNow(
@@ -37,11 +37,6 @@ public enum ReadinessGate {
     ) {
         Interruptions.disconnectParentConnection(of: connection, on: &shard)
         connection.flags.insert(.closeAfterReply)
-        let format = format.union(.closes)
-        var writer = unsafe connection.beginReply(format, .serviceUnavailable, on: &shard)
-        HTTPReplyHead.writeField("Retry-After", "1", into: &writer)
-        connection.finishErrorReply(
-            format, .serviceUnavailable, message: ErrorText(reason.message), writer: writer,
-            on: &shard)
+        connection.replyUnavailable(format.union(.closes), ErrorText(reason.message), on: &shard)
     }
 }

@@ -252,23 +252,7 @@ enum Router {
         case .health: replyHealth(connection, format, on: &shard)
         case .ready: replyReady(connection, format, on: &shard)
         case .join: JoinRoute.serve(connection, request: request, format: format, on: &shard)
-        default:
-            serveByFeature(route, for: connection, request: request, format: format, on: &shard)
         }
-    }
-
-    @inline(never)
-    static func serveByFeature(
-        _ route: Route, for connection: Connection, request: borrowing Request, format: ReplyFormat,
-        on shard: inout Shard
-    ) {
-        guard let handler = shard[.routes].handlers[route] else {
-            if FeatureRouter.serve(connection, request: request, format: format, on: &shard) {
-                return
-            }
-            return connection.replyError(format, .notFound, message: notInThisVersion, on: &shard)
-        }
-        handler(connection, request, format, &shard)
     }
 
     /// A feature may add methods to the path `/`, as the console does.

@@ -5,8 +5,6 @@ public import ShardRuntime
 
 /// The handlers of requests that features have registered with one shard.
 public struct Routes {
-    /// Serves a request that has passed the checks of its row in the route table.
-    public typealias Handler = (Connection, borrowing Request, ReplyFormat, inout Shard) -> Void
     package typealias DeclaredHandler =
         @Sendable (Connection, borrowing Request, ReplyFormat, inout Shard) -> Void
     /// Answers the handshake of a subscribe URL that asks for a WebSocket, even a malformed one. The topics
@@ -16,19 +14,12 @@ public struct Routes {
         Streams.SubscriberOptions, inout Shard
     ) -> Void
 
-    private(set) var handlers: [Route: Handler] = [:]
     private(set) var declared = DeclaredRoutes()
     private(set) var pathHandlers: [any PathHandler] = []
     package var pages: [(exists: ([UInt8]) -> Bool, route: DeclaredRoute)] = []
     private var states: [ObjectIdentifier: AnyObject] = [:]
     private(set) var upgrade: UpgradeHandler?
     private(set) var uploadPrefix: StaticString?
-
-    /// Serves a row of the route table, other than the node's own. Without a handler it gets 404.
-    public mutating func register(_ route: Route, handler: @escaping Handler) {
-        invariant(handlers[route] == nil, "two features serve the route \(route)")
-        handlers[route] = handler
-    }
 
     package mutating func add(_ route: DeclaredRoute) { declared.add(route) }
 

@@ -193,8 +193,18 @@ extension Store {
     public mutating func maySubscribe(
         to name: RawSpan, isKey: Bool, in table: TableNumber, as caller: Caller
     ) -> Bool {
-        let access = readAccess(to: table, for: caller)
-        return unsafe isKey ? access.mayDiscover(name) : access.mayList(prefix: name)
+        hasAccess(.read, to: name, isPrefix: !isKey, in: table, as: caller)
+    }
+
+    /// Whether the client may use a key or, with `isPrefix`, some key that begins with it. The owner
+    /// of a record may still stand in the way.
+    public mutating func hasAccess(
+        _ use: Grants.Use, to name: RawSpan, isPrefix: Bool = false, in table: TableNumber,
+        as caller: Caller
+    ) -> Bool {
+        let access =
+            use == .read ? readAccess(to: table, for: caller) : writeAccess(to: table, for: caller)
+        return unsafe isPrefix ? access.mayList(prefix: name) : access.mayDiscover(name)
     }
 
     /// Whether the client could write any key of a table that does not exist yet.

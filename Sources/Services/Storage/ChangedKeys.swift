@@ -99,9 +99,11 @@ extension Store {
 
     var isWatched: Bool { notifies || !watchers.isEmpty || hasTrackers }
 
-    /// Passes every change of the table `files` to `handler`. Its records are not evicted: their
-    /// bytes are not a cache.
-    public mutating func watchFiles(in table: TableNumber, _ handler: @escaping (Change) -> Void) {
+    /// Passes every change of the table `files` to `handler`; a record that is gone has no value.
+    /// Its records are not evicted: their bytes are not a cache.
+    public mutating func watchFiles(
+        in table: TableNumber, _ handler: @escaping (RecordCopy) -> Void
+    ) {
         fileWatcher = (table, handler)
         watchers.insert(.files)
         keyspace.setEvictionExempt(table, to: true)
@@ -143,7 +145,10 @@ extension Store {
         let owner = unsafe change.record.owner
         if table == ReservedTable.logs { return }
         if watchers.contains(.hooks) { unsafe enqueueForHooks(change) }
-        if table == fileWatcher?.table { fileWatcher?.handler(change) }
+        if table == fileWatcher?.table {
+            unsafe fileWatcher?.handler(
+                RecordCopy(change.record, withValue: change.kind == .updated))
+        }
         if notifies { unsafe enqueueKeyEvents(of: change) }
         if hasBlockedClients, unsafe mayUnblockClients(change) {
             unsafe changedKeys.append(.filled, for: key.bytes, in: table, of: owner)

@@ -6,12 +6,14 @@ import Safety
 public struct PrefixWalk: Sendable {
     public let table: TableNumber
     public let prefix: [UInt8]
-    private var after: [UInt8] = []
+    /// The last key that was examined.
+    public private(set) var after: [UInt8]
     public private(set) var isAtEnd = false
 
-    public init(_ table: TableNumber, prefix: [UInt8] = []) {
+    public init(_ table: TableNumber, prefix: [UInt8] = [], after: [UInt8] = []) {
         self.table = table
         self.prefix = prefix
+        self.after = after
     }
 
     /// Examines the next `steps` records, and visits those that have not expired. `visit` must not

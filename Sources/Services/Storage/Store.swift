@@ -100,7 +100,7 @@ public struct Store: ~Copyable {
     public var commandClient = Store.noCommand
     var watchers: Watchers = []
     /// Gets the changes of the table `files`, once the node has any.
-    var fileWatcher: (table: TableNumber, handler: (Change) -> Void)? = nil
+    var fileWatcher: (table: TableNumber, handler: (RecordCopy) -> Void)? = nil
     /// Some of the blocked clients may be in XREADGROUP, which fails when its stream is gone.
     public var hasBlockedConsumers = false
     /// The owner of the record that changed last, while keyspace notifications are on.

@@ -1,6 +1,7 @@
 import Accounts
 import Buffers
 import Files
+import Keyspace
 import Safety
 import ShardRuntime
 import Storage
@@ -93,10 +94,9 @@ final class Download {
     private func isStillAuthorized(on shard: inout Shard) -> Bool {
         client.endCredentialIfRevoked(on: &shard)
         guard let table = FileTable.openTable(on: &shard) else { return false }
-        let access = shard.store.readAccess(
-            to: table, for: client.credential.caller(atMs: shard.turn.wallMs))
+        let caller = client.credential.caller(atMs: shard.turn.wallMs)
         let key = path.bytes
-        return unsafe access.mayDiscover(key.bytes)
+        return shard.store.hasAccess(.read, to: key.bytes, in: table, as: caller)
     }
 
     /// Adds the next piece to a connection's output. Call it again when output has left, and from `onReady`.

@@ -87,11 +87,7 @@ extension FileCall {
     )
         -> Bool
     {
-        let access =
-            use == .read
-            ? shard.store.readAccess(to: table, for: caller)
-            : shard.store.writeAccess(to: table, for: caller)
-        return unsafe isPrefix ? access.mayList(prefix: key.bytes) : access.mayDiscover(key.bytes)
+        shard.store.hasAccess(use, to: key.bytes, isPrefix: isPrefix, in: table, as: caller)
     }
 
     /// Like `hasAccess`, but also fails the call if access is denied.
@@ -134,8 +130,8 @@ extension FileCall {
         then: @escaping FileCompletion<(UInt64, Stamp)?>
     ) {
         let reply = shard.inbox.makeCallback(then)
-        if let reason = unsafe shard.writeRefusal?.error {
-            return reply(.failure(.unavailable(reason.string)))
+        if let block = shard.writeBlock {
+            return reply(.failure(.unavailable("\(block.message)")))
         }
         let needsMajority = shard.store.writesNeedMajority(in: table)
         guard !needsMajority, change.ifMatch != nil || change.ifNoneMatch != nil else {
@@ -154,36 +150,23 @@ extension FileCall {
     ) {
         let busy = FileFailure.unavailable("The node is too busy: try again")
         guard shard.mayWaitForCluster else { return reply(.failure(busy)) }
-        let then = { (_: inout Shard, result: WorkReply?) in
-            guard let result else { return reply(.failure(busy)) }
-            unsafe reply(Self.failure(from: result).map { .failure($0) } ?? .success(result.tag))
+        var operation = KeyOperation(
+            change.entry == nil ? .delete : .put, as: caller, table: Array(Tables.filesName),
+            key: change.key, value: change.entry?.json ?? [])
+        operation.ifMatch = change.ifMatch
+        operation.ifNoneMatch = change.ifNoneMatch
+        operation.needsSync = change.needsSync
+        operation.needsMajority = needsMajority
+        if change.expiresAtMs > 0 {
+            operation.ttlMs = max(1, change.expiresAtMs - shard.turn.wallMs)
         }
-        let parts = [
-            change.key, change.entry?.json ?? [], change.ifMatch ?? [], change.ifNoneMatch ?? [],
-        ]
-        unsafe Array(parts.joined()).withUnsafeBytes { all in
-            func part(_ index: Int) -> UnsafeRawBufferPointer {
-                let start = parts[..<index].reduce(0) { $0 + $1.count }
-                return unsafe UnsafeRawBufferPointer(
-                    rebasing: all[start..<start + parts[index].count])
-            }
-            var work = unsafe TableWork(
-                change.entry == nil ? .delete : .put, as: caller, key: part(0).bytes)
-            unsafe work.setTable(table, on: shard)
-            unsafe work.value = part(1)
-            if change.ifMatch != nil { unsafe work.ifMatch = part(2) }
-            if change.ifNoneMatch != nil { unsafe work.ifNoneMatch = part(3) }
-            if change.expiresAtMs > 0 {
-                work.ttlMs = max(1, change.expiresAtMs - shard.turn.wallMs)
-            }
-            work.needsSync = change.needsSync
-            if needsMajority { return unsafe shard.proposeWork(work, then: then) }
-            unsafe shard.submitWork(work, then: then)
+        shard.submit(operation, from: nil) { _, result in
+            reply(Self.failure(from: result).map { .failure($0) } ?? .success(result.tag))
         }
     }
 
-    @unsafe private static func failure(from result: WorkReply) -> FileFailure? {
-        let message = unsafe result.error?.string ?? ""
+    private static func failure(from result: WorkResult) -> FileFailure? {
+        let message = result.error?.string ?? ""
         return switch result.status {
         case .ok, .created: nil
         case .notFound: .notFound

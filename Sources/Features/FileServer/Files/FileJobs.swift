@@ -20,15 +20,12 @@ struct FileRecord: Sendable {
         self.entry = entry
     }
 
-    init?(_ record: Record) {
-        guard unsafe record.kind == .json, let entry = unsafe FileEntry(json: record.value.bytes)
-        else {
-            return nil
-        }
-        unsafe self.init(key: Array(record.key), entry)
-        version = unsafe record.version
-        stamp = unsafe record.stamp
-        expiresAtMs = unsafe record.expiresAt
+    init?(_ record: RecordCopy) {
+        guard let json = record.json, let entry = FileEntry(json: json.bytes) else { return nil }
+        self.init(key: record.key, entry)
+        version = record.version
+        stamp = record.stamp
+        expiresAtMs = record.expiresAtMs
     }
 
     /// Its ETag.
@@ -77,23 +74,14 @@ struct FileLookup: ShardJob {
     mutating func step(on shard: inout Shard) -> JobStep<PathInfo> {
         var info = PathInfo()
         let folderKey = path.folderKey
-        unsafe walk.advance(in: &shard.store, steps: 16) {
-            if unsafe $0.keyCount > folderKey.count { info.hasContents = true }
-        }
+        let records = walk.copyRecords(in: &shard.store, steps: 16, withValues: false)
+        info.hasContents = records.contains { $0.key.count > folderKey.count }
         guard info.hasContents || walk.isAtEnd else { return .more }
         var isSafe = true
         func find(_ key: ArraySlice<UInt8>) -> FileRecord? {
-            unsafe key.withUnsafeBytes { bytes in
-                let key = unsafe Key(table, bytes, hasher: shard.store.keyspace.hasher)
-                guard let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs)
-                else {
-                    return nil
-                }
-                if unsafe shard.store.commitPoint.mustDelayReply(revealing: record) {
-                    isSafe = false
-                }
-                return unsafe FileRecord(record)
-            }
+            guard let found = shard.store.copyRecord(at: Array(key), in: table) else { return nil }
+            if !found.isSafe { isSafe = false }
+            return FileRecord(found.record)
         }
         guard !path.isRoot else { return .done(info) }
         info.file = find(path.bytes[...])
@@ -128,24 +116,18 @@ struct FolderScan: ShardJob {
     let after: [UInt8]
 
     func step(on shard: inout Shard) -> JobStep<Found> {
-        let access = shard.store.readAccess(to: table, for: caller)
         var found = Found(end: after)
         for _ in 0..<Self.stepsMax {
             guard var last = found.end else { break }
             // No key has the byte 0xFF, so this is behind all that the folder contains.
             if !isDeep, last.count > prefix.count, last.last == FilePath.slash { last.append(0xFF) }
-            let (record, examined) = unsafe prefix.withUnsafeBytes { prefix in
-                var page = unsafe shard.store.keyspace.beginListing(
-                    table, prefix: prefix.bytes, after: last.bytes, steps: 1)
-                return unsafe (
-                    shard.store.keyspace.nextRecord(&page, at: shard.turn.wallMs), page.last
-                )
-            }
-            found.end = unsafe examined.map { unsafe Array($0.key) }
-            guard let record = unsafe record, let key = found.end else { continue }
+            var walk = PrefixWalk(table, prefix: prefix, after: last)
+            let record = walk.copyRecords(in: &shard.store, steps: 1).first
+            found.end = walk.after == last ? nil : walk.after
+            guard let record, let key = found.end else { continue }
             guard !isDeep, let slash = key[prefix.count...].firstIndex(of: FilePath.slash) else {
-                if isDeep || key != prefix, unsafe access.permits(record),
-                    let copy = unsafe FileRecord(record)
+                if isDeep || key != prefix, shard.store.mayRead(record, in: table, as: caller),
+                    let copy = FileRecord(record)
                 {
                     found.records.append(copy)
                 }
@@ -153,12 +135,15 @@ struct FolderScan: ShardJob {
             }
             let folderKey = Array(key[...slash])
             found.end = folderKey
-            guard unsafe access.mayList(prefix: folderKey.bytes) else {
+            guard
+                shard.store.hasAccess(
+                    .read, to: folderKey.bytes, isPrefix: true, in: table, as: caller)
+            else {
                 continue
             }
             let bare = FileRecord(
                 key: folderKey, FileEntry(folder: Array(key[prefix.count..<slash])))
-            unsafe found.records.append(key == folderKey ? FileRecord(record) ?? bare : bare)
+            found.records.append(key == folderKey ? FileRecord(record) ?? bare : bare)
         }
         return .done(found)
     }

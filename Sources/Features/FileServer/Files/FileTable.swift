@@ -81,14 +81,12 @@ private struct FileScan: ShardJob {
     mutating func step(on shard: inout Shard) -> JobStep<Bool> {
         guard !shard.isLoading else { return .waits }
         let files = shard.fileStore
-        let report = { (record: Record, isThere: Bool) in
-            unsafe files.applyRecordChange(
-                key: Array(record.key),
-                value: isThere && record.kind == .json ? Array(record.value) : nil,
-                origin: record.stamp.origin)
+        let report = { (record: RecordCopy) in
+            files.applyRecordChange(
+                key: record.key, value: record.json, origin: record.stamp.origin)
         }
-        shard.store.watchFiles(in: walk.table) { unsafe report($0.record, $0.kind == .updated) }
-        unsafe walk.advance(in: &shard.store, steps: 128) { unsafe report($0, true) }
+        shard.store.watchFiles(in: walk.table, report)
+        walk.copyRecords(in: &shard.store, steps: 128).forEach(report)
         return walk.isAtEnd ? .done(true) : .more
     }
 }

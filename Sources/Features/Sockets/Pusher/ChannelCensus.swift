@@ -26,10 +26,9 @@ struct ChannelCensus: ShardJob {
         if var walk = walks.popLast() {
             // The records of a group that has left are no longer kept up to date.
             let groups = shard.store.isSpread(walk.table) ? shard.store.mapView?.served : nil
-            let isServed = unsafe shard.store.recordFilter(for: groups, in: walk.table)
-            unsafe walk.advance(in: &shard.store, steps: Self.stepsMax) {
-                if unsafe isServed($0) { census.addMember(unsafe ChannelKey(Array($0.key))) }
-            }
+            let records = walk.copyRecords(
+                in: &shard.store, steps: Self.stepsMax, groups: groups, withValues: false)
+            for record in records { census.addMember(ChannelKey(record.key)) }
             if !walk.isAtEnd { walks.append(walk) }
             return .more
         }

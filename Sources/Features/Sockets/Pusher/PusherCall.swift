@@ -1,6 +1,7 @@
 import Cluster
 import HTTPAPI
 import HTTPServer
+import Options
 import Pusher
 import Safety
 import ShardRuntime
@@ -34,15 +35,12 @@ struct PusherCall {
 
     /// `GET /admin/channels`
     static func serveChannelList(
-        of app: PusherApp?, for connection: Connection, request: borrowing Request,
-        format: ReplyFormat, on shard: inout Shard
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        on shard: inout Shard
     ) {
-        if shard.isLoading { return connection.replyLoading(format, on: &shard) }
-        let scratch = shard.requestScratch
-        let prefix = request.parameter("prefix", scratch: scratch) ?? ""
-        execute(
-            APICall(overviewOf: app, prefix: Array(prefix.utf8)), for: connection, format: format,
-            on: &shard)
+        let prefix = request.parameter("prefix", scratch: shard.requestScratch) ?? ""
+        let call = APICall(overviewOf: PusherApp(shard.configuration), prefix: Array(prefix.utf8))
+        execute(call, for: connection, format: format, on: &shard)
     }
 
     private static func execute(
@@ -96,7 +94,7 @@ struct PusherCall {
             PusherTable.submit(kind, write.key, value: write.value, ttlMs: ttlMs, on: &shard) {
                 shard, result in
                 let status = result?.status ?? .serviceUnavailable
-                if status.rawValue >= 300 { refusal = unsafe (status, result?.error ?? .tooBusy) }
+                if status.rawValue >= 300 { refusal = (status, result?.error ?? .tooBusy) }
                 left -= 1
                 guard left == 0 else { return }
                 if let refusal { return refuse(refusal.status, refusal.message, on: &shard) }

@@ -185,7 +185,7 @@ final class PusherConnection: StreamTranslator {
                     guard let result, result.status == .ok || result.status == .notFound else {
                         return [.close(.overCapacity)]
                     }
-                    let record = result.status == .ok ? unsafe Array(result.body) : nil
+                    let record = result.status == .ok ? result.body : nil
                     return client.didReadCache(channel, record: record)
                 }
             }

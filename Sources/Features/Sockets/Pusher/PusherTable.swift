@@ -13,17 +13,16 @@ enum PusherTable {
         return shard.store.table(name.bytes, adding: true)
     }
 
-    /// Executes work on a key, wherever it lives. `then` gets nil if there is no capacity for it.
+    /// Executes work on a key, wherever it lives. `then` gets nil if there is no table.
     static func submit(
         _ kind: TableWork.Kind, _ key: ChannelKey, value: [UInt8] = [], ttlMs: Int64 = 0,
         as caller: Caller = .nodeComponent(.pusher), on shard: inout Shard,
-        then: @escaping (inout Shard, WorkReply?) -> Void
+        then: @escaping (inout Shard, WorkResult?) -> Void
     ) {
-        guard let table = tableNumber(on: &shard) else { return then(&shard, nil) }
-        unsafe shard.withWork(kind, as: caller, in: table, key: key.bytes, value: value.bytes) {
-            shard, work in
-            work.ttlMs = ttlMs
-            _ = unsafe shard.submitWork(work, then: then)
-        }
+        guard tableNumber(on: &shard) != nil else { return then(&shard, nil) }
+        var operation = KeyOperation(
+            kind, as: caller, table: ChannelKey.table, key: key.bytes, value: value)
+        operation.ttlMs = ttlMs
+        shard.submit(operation, from: nil, then: then)
     }
 }

@@ -64,7 +64,8 @@ extension WebSocketSession {
         case .hold: return holdPresence(request, as: caller, on: &shard)
         case .release: return releasePresence(request, on: &shard)
         case .get: kind = .get
-        case .put, .publish: kind = .put
+        case .put: kind = .put
+        case .publish: kind = .publish
         case .delete: kind = .delete
         case .append: kind = .append
         }
@@ -99,93 +100,18 @@ extension WebSocketSession {
     private func submit(
         _ request: SocketRequest, as kind: TableWork.Kind, by caller: Caller, on shard: inout Shard
     ) {
+        var operation = KeyOperation(
+            kind, as: caller, table: Array(request.table), key: Array(request.key),
+            value: Array(request.value))
+        operation.ttlMs = request.ttlMs
+        operation.appendOptions = request.appendOptions
+        if let tag = request.ifMatch { operation.ifMatch = Array(tag) }
+        if let tag = request.ifNoneMatch { operation.ifNoneMatch = Array(tag) }
         let id = request.id
-        var work = unsafe TableWork(kind, as: caller, key: request.key)
-        unsafe work.value = request.value.unsafeBuffer
-        work.ttlMs = request.ttlMs
-        unsafe work.ifMatch = request.ifMatch?.unsafeBuffer
-        unsafe work.ifNoneMatch = request.ifNoneMatch?.unsafeBuffer
-        guard let table = shard.store.resolveTable(request.table, for: caller, writes: work.grows)
-        else {
-            return unsafe handleUnknownTable(request, work: work, on: &shard)
+        let orderedTable = shard.submit(operation, id: id, of: self, on: connection) {
+            makeTicket(for: id, in: $1, on: &$0)
         }
-        unsafe work.setTable(table, on: shard)
-        // A message is checked like a put, but it needs no consensus.
-        let isMessage = request.operation == .publish
-        if isMessage { work.kind = .publish }
-        let submitted =
-            unsafe work.kind == .append
-            ? work.with(request.appendOptions) { work in
-                unsafe shard.submitOperation(work, from: connection) {
-                    makeTicket(for: id, in: $1, on: &$0)
-                }
-            }
-            : unsafe shard.submitOperation(work, from: isMessage ? nil : connection) {
-                makeTicket(for: id, in: $1, on: &$0)
-            }
-        if case .pending = submitted, shard.store.isInCluster, unsafe shard.isOrderedWrite(work) {
-            orderedTables.insert(table)
-        }
-        unsafe replyUnlessPending(id: id, submitted: submitted, on: &shard)
-    }
-
-    private func handleUnknownTable(
-        _ request: SocketRequest, work: TableWork, on shard: inout Shard
-    ) {
-        let id = request.id
-        let name = Array(request.table)
-        if work.grows {
-            return unsafe send(shard.tableCreationRefusal(name, work: work), id: id, on: &shard)
-        }
-        if shard.isTableSpread(named: name) {
-            let submitted = unsafe shard.forwardWork(work, inUnknownTable: name, from: connection) {
-                makeTicket(for: id, in: $1, on: &$0)
-            }
-            return unsafe replyUnlessPending(id: id, submitted: submitted, on: &shard)
-        }
-        if !handleIfTableMayExist(for: request, on: &shard) {
-            unsafe send(.keyNotFound, id: id, on: &shard)
-        }
-    }
-
-    @unsafe private func replyUnlessPending(
-        id: RawSpan, submitted: Submitted, on shard: inout Shard
-    ) {
-        switch submitted {
-        case .done(let outcome):
-            shard.markUncommittedReply(revealing: outcome, to: connection)
-            unsafe send(outcome, id: id, on: &shard)
-        case .pending: break
-        case .busy: sendError(id: id, .serviceUnavailable, .tooBusy, on: &shard)
-        }
-    }
-
-    /// Confirms with the cluster that a table does not exist: with `--consistency strong`, another
-    /// node may just have created it. True: this function answers the operation, now or later.
-    private func handleIfTableMayExist(for request: SocketRequest, on shard: inout Shard) -> Bool {
-        guard shard.needsConsensus(table: nil, requested: .inherited, isRead: true) else {
-            return false
-        }
-        guard let slot = shard.reserveReplySlot(waitsForCluster: true) else {
-            sendError(id: request.id, .serviceUnavailable, .tooBusy, on: &shard)
-            return true
-        }
-        let name = Array(request.table)
-        let ticket = makeTicket(for: request.id, in: slot, on: &shard)
-        let absent: Outcome =
-            request.operation == .keys
-            ? .error(.notFound, ErrorText.noSuchTableMessage) : .keyNotFound
-        let complete = { (shard: inout Shard, isCommitted: Bool) in
-            let table = shard.store.table(name.bytes, adding: false)
-            let reason: StaticString =
-                isCommitted
-                ? "The table is new, and nothing was changed: try again" : Shard.noMajority
-            unsafe shard.sendOutcomeNow(
-                isCommitted && table == nil ? absent : .error(.serviceUnavailable, reason),
-                to: shard.shardIndex, ticket: ticket)
-        }
-        if !shard.afterReadBarrier(complete) { complete(&shard, false) }
-        return true
+        if let orderedTable { orderedTables.insert(orderedTable) }
     }
 
     // MARK: Lists and tokens
@@ -195,11 +121,10 @@ extension WebSocketSession {
         let name =
             table == nil && shard.mayTableExistElsewhere(request.table) ? Array(request.table) : nil
         guard table != nil || name != nil else {
-            if handleIfTableMayExist(for: request, on: &shard) { return }
-            return sendError(id: request.id, .notFound, .noSuchTable, on: &shard)
+            return refuseMissingTable(of: request, on: &shard)
         }
         if let table,
-            unsafe !shard.store.readAccess(to: table, for: caller).mayList(prefix: request.prefix)
+            !shard.store.hasAccess(.read, to: request.prefix, isPrefix: true, in: table, as: caller)
         {
             let topic = Streams.RequestedTopic(
                 table: table, isKey: false, key: Array(request.prefix))
@@ -221,6 +146,18 @@ extension WebSocketSession {
                 self.sendError(id: id.bytes, refusal.status, refusal.message, on: &shard)
             }
         }
+    }
+
+    private func refuseMissingTable(of request: SocketRequest, on shard: inout Shard) {
+        guard shard.needsConsensus(table: nil, requested: .inherited, isRead: true) else {
+            return sendError(id: request.id, .notFound, .noSuchTable, on: &shard)
+        }
+        guard let slot = shard.reserveReplySlot(waitsForCluster: true) else {
+            return sendError(id: request.id, .serviceUnavailable, .tooBusy, on: &shard)
+        }
+        let name = Array(request.table)
+        let ticket = makeTicket(for: request.id, in: slot, on: &shard)
+        shard.confirmAbsence(ofTable: name, saying: ErrorText.noSuchTableMessage, ticket: ticket)
     }
 
     /// Replaces the connection's token, before or after the old one expires. From now on the client
@@ -266,15 +203,12 @@ extension WebSocketSession {
     }
 
     func operationDidComplete(
-        _ id: [UInt8], with result: WorkReply, long: SharedBytes?, on shard: inout Shard
+        with reply: SocketReply, error: ErrorText?, long: SharedBytes?, on shard: inout Shard
     ) {
         pendingCount -= 1
         guard isActive else { return }
         switchTenantIfIdle(on: &shard)
-        let reply = unsafe SocketReply(
-            id: id.bytes, status: result.status, body: result.body.bytes,
-            isRecord: result.tag != nil)
-        unsafe send(reply, error: result.error, sharedBody: long, on: &shard)
+        send(reply, error: error, long: long, on: &shard)
         if pendingCount == 0 { resumePostponedMessage(on: &shard) }
         // Other operations may have waited for this one.
         shard.makeRunnable(connection)

@@ -131,10 +131,10 @@ final class WebSocketSession: StreamHandler {
             return part.consumed
         case .ping(let payload, let consumed):
             if !isEnding {
-                var writer = unsafe shard.outputWriter(for: connection)
                 let echo = unmasked.slice(payload)
-                WebSocketFrame.writeControl(.pong, payload: echo, into: &writer)
-                shard.commitOutput(connection, from: writer)
+                shard.writeOutput(to: connection) {
+                    WebSocketFrame.writeControl(.pong, payload: echo, into: &$0)
+                }
             }
             return consumed
         case .pong(_, let consumed): return consumed
@@ -196,7 +196,7 @@ final class WebSocketSession: StreamHandler {
         switch purpose {
         case .events: break
         case .pusher: pusher?.receive(message, on: &shard)
-        case .echo: echo(message, as: isText ? .text : .bytes, on: &shard)
+        case .echo: sendFrame(message, as: isText ? .text : .bytes, on: &shard)
         case .operations where isText: handleOperationMessage(message, on: &shard)
         case .operations:
             failConnection(
@@ -204,13 +204,11 @@ final class WebSocketSession: StreamHandler {
         }
     }
 
-    private func echo(_ message: RawSpan, as kind: WebSocketFrame.Kind, on shard: inout Shard) {
-        var writer = unsafe shard.outputWriter(for: connection)
-        WebSocketFrame.writeHead(kind, payloadCount: message.count, into: &writer)
-        let fits = writer.hasCapacity(message.count)
-        if fits { writer.write(message) }
-        shard.commitOutput(connection, from: writer)
-        if !fits, !shard.appendOutput(connection, message) { shard.close(connection) }
+    func sendFrame(_ payload: RawSpan, as kind: WebSocketFrame.Kind, on shard: inout Shard) {
+        shard.writeOutput(to: connection) {
+            WebSocketFrame.writeHead(kind, payloadCount: payload.count, into: &$0)
+        }
+        if !shard.appendOutput(connection, payload) { shard.close(connection) }
     }
 
     /// Records since when a frame or message has been incomplete, and how many bytes have arrived
@@ -285,9 +283,9 @@ final class WebSocketSession: StreamHandler {
                 shard.recordForcedClose(of: connection, because: "The client did not answer pings")
                 return shard.abortConnection(connection)
             }
-            var writer = unsafe shard.outputWriter(for: connection)
-            WebSocketFrame.writeControl(.ping, payload: RawSpan(), into: &writer)
-            shard.commitOutput(connection, from: writer)
+            shard.writeOutput(to: connection) {
+                WebSocketFrame.writeControl(.ping, payload: RawSpan(), into: &$0)
+            }
             heartbeatDueMs = nowMs + shard.settings.heartbeatMs
         }
         shard.updateState(of: connection)
@@ -336,9 +334,9 @@ final class WebSocketSession: StreamHandler {
                 WebSocketFrame.writeClose(code, reason: reason, into: &$0)
             }
         }
-        var writer = unsafe shard.outputWriter(for: connection)
-        WebSocketFrame.writeClose(code, reason: reason, into: &writer)
-        shard.commitOutput(connection, from: writer)
+        shard.writeOutput(to: connection) {
+            WebSocketFrame.writeClose(code, reason: reason, into: &$0)
+        }
     }
 
     func didClose(_ connection: Connection, on shard: inout Shard) {

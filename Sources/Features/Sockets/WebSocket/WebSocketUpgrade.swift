@@ -84,13 +84,14 @@ enum WebSocketUpgrade {
             connection.refuseOverConnectionLimit(format, on: &shard)
             return nil
         }
-        var writer = unsafe shard.outputWriter(for: connection)
         shard.counters.countReply(.switchingProtocols)
-        HTTPReplyHead.writeStatusAndCommonFields(
-            .switchingProtocols, keepAlive: true, date: shard.turn.date, into: &writer)
-        WebSocketHandshake.writeAcceptFields(key: request.span.slice(key), into: &writer)
-        HTTPReplyHead.writeEnd(into: &writer)
-        shard.commitOutput(connection, from: writer)
+        let date = shard.turn.date
+        shard.writeOutput(to: connection) { writer in
+            HTTPReplyHead.writeStatusAndCommonFields(
+                .switchingProtocols, keepAlive: true, date: date, into: &writer)
+            WebSocketHandshake.writeAcceptFields(key: request.span.slice(key), into: &writer)
+            HTTPReplyHead.writeEnd(into: &writer)
+        }
 
         let session = WebSocketSession(
             connection, for: purpose, as: credential, at: address, on: shard)
@@ -115,14 +116,13 @@ enum WebSocketUpgrade {
             status = refusal.status
             message = ErrorText(refusal.message)
         }
-        var writer = unsafe connection.beginReply(format, status, on: &shard)
         // RFC 9110 15.5.22 and RFC 6455 4.4 require these fields.
-        if status == .upgradeRequired {
-            HTTPReplyHead.writeField("Upgrade", "websocket", into: &writer)
-            HTTPReplyHead.writeField("Connection", "Upgrade", into: &writer)
-            HTTPReplyHead.writeField(
-                "Sec-WebSocket-Version", WebSocketHandshake.version, into: &writer)
-        }
-        connection.finishErrorReply(format, status, message: message, writer: writer, on: &shard)
+        let fields: [(name: StaticString, value: StaticString)] = [
+            ("Upgrade", "websocket"), ("Connection", "Upgrade"),
+            ("Sec-WebSocket-Version", WebSocketHandshake.version),
+        ]
+        connection.replyError(
+            format, status, message: message, fields: status == .upgradeRequired ? fields : [],
+            on: &shard)
     }
 }

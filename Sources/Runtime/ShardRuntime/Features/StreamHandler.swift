@@ -1,5 +1,9 @@
 public import Buffers
+public import HTTPAPI
+public import Keyspace
 import Safety
+import Storage
+import Wire
 
 /// A handler whose connection may carry a stream of events, and operations whose replies come in
 /// any order. The shard writes the events itself, and leaves the end of the stream to the handler.
@@ -13,7 +17,10 @@ public protocol StreamHandler: ConnectionHandler {
     /// The reply for a ticket of `Shard.makeTicket(in:forOperation:of:on:)` has come, perhaps after
     /// the connection was closed. `long` contains its body, if that is in shared memory.
     func operationDidComplete(
-        _ id: [UInt8], with reply: WorkReply, long: SharedBytes?, on shard: inout Shard)
+        with reply: SocketReply, error: ErrorText?, long: SharedBytes?, on shard: inout Shard)
+
+    /// Sends the reply to an operation that has needed no ticket.
+    func send(_ reply: SocketReply, error: ErrorText?, long: SharedBytes?, on shard: inout Shard)
 }
 
 /// Speaks another protocol on a WebSocket's stream. Its client gets no ids, no control messages and
@@ -63,7 +70,37 @@ extension Shard {
         _ id: SlotID<PendingOperation>, with reply: WorkReply, long: SharedBytes?
     ) {
         let operation = mail.operations.remove(id)
-        operation.handler.operationDidComplete(operation.id, with: reply, long: long, on: &self)
+        let text = unsafe SocketReply(
+            id: operation.id.bytes, status: reply.status, body: reply.body.bytes,
+            isRecord: reply.tag != nil)
+        unsafe operation.handler.operationDidComplete(
+            with: text, error: reply.error, long: long, on: &self)
+    }
+
+    /// Carries out an operation of a handler's client. The handler sends the reply at once, unless
+    /// `ticket` is called. Returns the table if a write to it is now waiting for a majority.
+    public mutating func submit(
+        _ operation: KeyOperation, id: RawSpan, of handler: any StreamHandler,
+        on connection: Connection, ticket: (inout Shard, consuming SlotReservation) -> UInt64
+    ) -> TableNumber? {
+        var orderedTable: TableNumber?
+        let submitted = unsafe withWork(of: operation) { shard, work, isKnown in
+            let submitted = unsafe shard.submit(
+                work, inUnknownTable: isKnown ? nil : operation.table, from: connection,
+                ticket: ticket)
+            if isKnown, shard.store.isInCluster, unsafe shard.isOrderedWrite(work) {
+                orderedTable = work.table
+            }
+            return submitted
+        }
+        guard let outcome = immediateOutcome(of: submitted) else { return orderedTable }
+        markUncommittedReply(revealing: outcome, to: connection)
+        unsafe withBody(of: outcome) { shard, body, long in
+            let reply = SocketReply(
+                id: id, status: outcome.status, body: body, isRecord: outcome.tag != nil)
+            unsafe handler.send(reply, error: outcome.error, long: long, on: &shard)
+        }
+        return nil
     }
 
     @inline(never)

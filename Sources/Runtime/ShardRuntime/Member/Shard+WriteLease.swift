@@ -105,11 +105,14 @@ extension Shard {
         requestLease(unsafe leaseGroup(of: work.key.bytes, in: work.table))
     }
 
-    /// The reply to a client's write while this node takes none at all.
-    public var writeRefusal: Outcome? {
+    /// Why this node takes no writes of clients at all, if that is so.
+    public var writeBlock: WriteBlock? {
         guard let block = peers.leaseWaiters.block, block.refusesAll else { return nil }
-        return .refused(block)
+        return block
     }
+
+    /// The reply to a client's write then.
+    public var writeRefusal: Outcome? { writeBlock.map { .refused($0) } }
 
     /// Calls `then` once this node has the write lease, perhaps at once. Otherwise `then` learns why
     /// it can't have it.

@@ -1,6 +1,6 @@
-public import Cluster
-public import Keyspace
-public import Storage
+package import Cluster
+package import Keyspace
+package import Storage
 
 /// A job about many groups. One replica of each group runs it, and the results are joined.
 package protocol GatherJob: ShardJob where Output: GatherResult {
@@ -63,15 +63,5 @@ extension Store {
     /// Whether this node lacks some of a table's records, or may.
     package mutating func isMissingGroups(of table: TableNumber) -> Bool {
         isSpread(table) && mapView?.served != .all
-    }
-
-    /// Whether a record is in one of the groups. nil stands for all.
-    public mutating func recordFilter(for groups: GroupSet?, in table: TableNumber) -> (Record) ->
-        Bool
-    {
-        guard let groups else { return { _ in true } }
-        ensureTableIsKnown(table)
-        let offset = tables[table].slotOffset
-        return { unsafe groups.has(slot: Slot.forKey($0.key.bytes, offset: offset)) }
     }
 }

@@ -251,7 +251,7 @@ extension Shard {
 
     /// Lends the text of an outcome to `use`, with the shared memory that holds it if it is a long
     /// record. It overwrites `requestScratch`.
-    @unsafe public mutating func withBody(
+    @unsafe mutating func withBody(
         of outcome: Outcome, _ use: (inout Shard, _ body: RawSpan, _ long: SharedBytes?) -> Void
     ) {
         let count = unsafe outcome.bodyByteCount(store.owners)

@@ -100,6 +100,14 @@ extension Shard {
         return unsafe ByteWriter(mail.deferBuffer, capacity: capacity)
     }
 
+    /// Adds what `write` writes to the output. It has at least `ShardSettings.replyReserveBytes`.
+    public mutating func writeOutput(to connection: Connection, _ write: (inout ByteWriter) -> Void)
+    {
+        var writer = unsafe outputWriter(for: connection)
+        write(&writer)
+        commitOutput(connection, from: writer)
+    }
+
     @inline(__always)
     @unsafe @_lifetime(immortal)
     package mutating func lastBlockWriter(for connection: Connection) -> ByteWriter {

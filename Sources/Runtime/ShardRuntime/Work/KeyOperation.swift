@@ -17,6 +17,15 @@ public struct KeyOperation {
     public var ttlMs: Int64 = 0
     /// What `X-Consistency` asks for.
     public var consistency = TableConsistency.inherited
+    /// The write is on the disk before its result is passed on, whatever `--fsync` says.
+    public var needsSync = false
+    /// Without a connection, a write waits for a majority only if this says so, or if its table is
+    /// ordered.
+    public var needsMajority = false
+    /// The conditions, as the header fields of these names have them.
+    public var ifMatch: [UInt8]?
+    /// Not for an append.
+    public var ifNoneMatch: [UInt8]?
     /// For an append.
     public var appendOptions = AppendOptions()
     /// For a get: the text of a `LogStart`. The reply then has the offset at which a reader begins.
@@ -41,70 +50,101 @@ extension Shard {
         _ operation: KeyOperation, from connection: Connection?,
         then: @escaping (inout Shard, WorkResult) -> Void
     ) {
-        guard !isLoading, let slot = replySlots.reserveOrSpare(for: .request) else {
-            let reason: ErrorText = isLoading ? "The node is still loading" : .tooBusy
-            return then(&self, WorkResult(status: .serviceUnavailable, error: reason, body: []))
+        let refuse = { (shard: inout Shard, reason: ErrorText) in
+            then(&shard, WorkResult(status: .serviceUnavailable, error: reason, body: []))
         }
-        let ticket = mail.pending.makeTicket(in: slot) { shard, reply in
+        guard !isLoading else { return refuse(&self, "The node is still loading") }
+        let receive = { (shard: inout Shard, reply: WorkReply?) in
+            guard let reply else { return refuse(&shard, .tooBusy) }
             then(&shard, unsafe WorkResult(copying: reply))
         }
+        unsafe withWork(of: operation) { shard, work, isKnown in
+            // The node's own work goes by mail, so that it never runs in the middle of a delivery.
+            if isKnown, connection == nil {
+                if operation.needsMajority { return unsafe shard.proposeWork(work, then: receive) }
+                unsafe shard.submitWork(work, then: receive)
+                return
+            }
+            guard let slot = shard.replySlots.reserveOrSpare(for: .request) else {
+                return refuse(&shard, .tooBusy)
+            }
+            let ticket = shard.mail.pending.makeTicket(in: slot, then: receive)
+            let submitted = unsafe shard.submit(
+                work, inUnknownTable: isKnown ? nil : operation.table, from: connection
+            ) { _, _ in ticket }
+            guard let outcome = shard.immediateOutcome(of: submitted) else { return }
+            unsafe shard.postOutcome(outcome, to: shard.shardIndex, ticket: ticket)
+        }
+    }
+
+    /// Lends an operation as work. `isKnown`: this node has its table, perhaps since this call.
+    @unsafe mutating func withWork<Value>(
+        of operation: KeyOperation, _ body: (inout Shard, TableWork, _ isKnown: Bool) -> Value
+    ) -> Value {
+        defer { extendLifetime(operation) }
         var work = unsafe TableWork(
-            kind: operation.kind, needsSync: operation.consistency == .strong,
+            kind: operation.kind,
+            needsSync: operation.needsSync || operation.consistency == .strong,
             consistency: operation.consistency, caller: operation.caller, ttlMs: operation.ttlMs,
             key: operation.key.bytes.unsafeBuffer, value: operation.value.bytes.unsafeBuffer)
-        defer { extendLifetime(operation) }
+        if let tag = operation.ifMatch { unsafe work.ifMatch = tag.bytes.unsafeBuffer }
+        if let tag = operation.ifNoneMatch { unsafe work.ifNoneMatch = tag.bytes.unsafeBuffer }
         if !operation.from.isEmpty {
             work.form = .position
             unsafe work.from = operation.from.bytes.unsafeBuffer
         }
-        switch unsafe submit(work, of: operation, from: connection, ticket: ticket) {
-        case .pending: break
-        case .done(let outcome): unsafe postOutcome(outcome, to: shardIndex, ticket: ticket)
-        case .busy:
-            let busy = Outcome(status: .serviceUnavailable, body: mail.makeErrorBody(.tooBusy))
-            unsafe postOutcome(busy, to: shardIndex, ticket: ticket)
-        }
-    }
-
-    private mutating func submit(
-        _ work: TableWork, of operation: KeyOperation, from connection: Connection?, ticket: UInt64
-    ) -> Submitted {
-        let name = operation.table
         let addsTable = work.grows || work.kind == .publish
-        guard let table = store.resolveTable(name.bytes, for: work.caller, writes: addsTable) else {
-            if addsTable { return unsafe .done(tableCreationRefusal(name, work: work)) }
-            return unsafe submit(work, inUnknownTable: name, from: connection, ticket: ticket)
-        }
-        var work = unsafe work
+        guard
+            let table = store.resolveTable(
+                operation.table.bytes, for: work.caller, writes: addsTable)
+        else { return unsafe body(&self, work, false) }
         unsafe work.setTable(table, hashing: store.keyspace.hasher)
-        // A message needs no consensus.
-        let client = work.kind == .publish ? nil : connection
-        func send(_ work: TableWork) -> Submitted {
-            if client == nil, store.isInCluster, unsafe !mustForward(work) && isOrderedWrite(work) {
-                unsafe proposeWork(work, ticket: ticket)
-                return .pending
-            }
-            return unsafe submitWork(work, from: client) { _, _ in ticket }
-        }
-        return unsafe work.kind == .append ? work.with(operation.appendOptions, send) : send(work)
+        guard work.kind == .append else { return unsafe body(&self, work, true) }
+        return unsafe work.with(operation.appendOptions) { unsafe body(&self, $0, true) }
     }
 
-    private mutating func submit(
-        _ work: TableWork, inUnknownTable name: [UInt8], from connection: Connection?,
-        ticket: UInt64
+    /// `name` is that of a table which this node lacks.
+    mutating func submit(
+        _ work: TableWork, inUnknownTable name: [UInt8]?, from connection: Connection?,
+        ticket: (inout Shard, consuming SlotReservation) -> UInt64
     ) -> Submitted {
+        guard let name else {
+            // A message needs no consensus.
+            let client = work.kind == .publish ? nil : connection
+            return unsafe submitWork(work, from: client, ticket: ticket)
+        }
+        if work.grows || work.kind == .publish {
+            return unsafe .done(tableCreationRefusal(name, work: work))
+        }
         if isTableSpread(named: name) {
-            return unsafe forwardWork(work, inUnknownTable: name, from: connection) { _, _ in ticket
-            }
+            return unsafe forwardWork(work, inUnknownTable: name, from: connection, ticket: ticket)
         }
         if work.kind.failsWithoutRecord, let refusal = refusalOfBlindDeletion {
             return .done(refusal)
         }
         guard needsConsensus(table: nil, requested: work.consistency, isRead: work.kind == .get)
         else { return .done(.keyNotFound) }
-        // A strong write on another node may have just created the table.
-        let isWaiting = afterReadBarrier { shard, isCommitted in
-            var outcome = Outcome.keyNotFound
+        guard let slot = replySlots.reserve(for: .clusterRequest) else { return .busy }
+        confirmAbsence(ofTable: name, saying: "Key not found", ticket: ticket(&self, slot))
+        return .pending
+    }
+
+    /// nil: the outcome comes later.
+    mutating func immediateOutcome(of submitted: Submitted) -> Outcome? {
+        switch submitted {
+        case .pending: nil
+        case .done(let outcome): outcome
+        case .busy: Outcome(status: .serviceUnavailable, body: mail.makeErrorBody(.tooBusy))
+        }
+    }
+
+    /// Answers a ticket with 404 once a majority has confirmed that a table does not exist. A strong
+    /// write on another node may have just created it.
+    public mutating func confirmAbsence(
+        ofTable name: [UInt8], saying message: StaticString, ticket: UInt64
+    ) {
+        let complete = { (shard: inout Shard, isCommitted: Bool) in
+            var outcome = Outcome.error(.notFound, message)
             if !isCommitted {
                 outcome = .error(.serviceUnavailable, Shard.noMajority)
             } else if shard.store.table(name.bytes, adding: false) != nil {
@@ -113,6 +153,6 @@ extension Shard {
             }
             unsafe shard.sendOutcomeNow(outcome, to: shard.shardIndex, ticket: ticket)
         }
-        return isWaiting ? .pending : .busy
+        if !afterReadBarrier(complete) { complete(&self, false) }
     }
 }

@@ -1,4 +1,5 @@
 public import HTTPAPI
+public import Keyspace
 import Storage
 public import Wire
 
@@ -20,10 +21,13 @@ public struct WorkResult {
     public let error: ErrorText?
     /// Empty unless the work has succeeded.
     public let body: [UInt8]
+    /// The version of the record, if the result is about one.
+    public private(set) var tag: (version: UInt64, stamp: Stamp)?
 
     @unsafe init(copying reply: WorkReply) {
         let body = reply.status.rawValue < 300 ? unsafe Array(reply.body) : []
         unsafe self.init(status: reply.status, error: reply.error, body: body)
+        tag = reply.tag
     }
 
     package init(status: HTTPStatus, error: ErrorText?, body: [UInt8]) {
@@ -98,7 +102,7 @@ extension Shard {
     }
 
     /// The same for work that needs the cluster's consensus.
-    public mutating func proposeWork(
+    mutating func proposeWork(
         _ work: TableWork, then: @escaping (inout Shard, WorkReply?) -> Void
     ) {
         guard let slot = replySlots.reserve(for: .clusterRequest) else { return then(&self, nil) }
