@@ -7,11 +7,9 @@ public import Wire
 /// read this table. A feature declares its routes itself.
 public enum Route: UInt8, CaseIterable, Sendable {
     case record, keys, records, count, table, subscribeKey, subscribeTable, subscribers
-    case subscribe
-    case publish, append, batchAppend, entries, mark
+    case subscribe, publish, append, batchAppend, entries, mark
     case privateRecord, privateKeys, privateStream, privateStreams
-    case home, health, ready
-    case join
+    case home, health, ready, join
 
     /// Who may use an operation.
     public enum Access: Sendable {
@@ -265,9 +263,6 @@ public enum Route: UInt8, CaseIterable, Sendable {
         }
     }
 
-    /// Whether `--operations` takes the route away from the main listener.
-    public var isForOperators: Bool { self == .ready }
-
     /// Matches the most frequently requested fixed paths, which are compared first.
     @inlinable @inline(__always)
     public static func matchFrequentPath(_ path: RawSpan) -> Route? {
@@ -277,8 +272,6 @@ public enum Route: UInt8, CaseIterable, Sendable {
     }
 
     public static func matchFixedPath(_ path: RawSpan) -> Route? {
-        if let frequent = matchFrequentPath(path) { return frequent }
-        for route in allCases where path.equals(route.row.path) { return route }
-        return nil
+        allCases.first { path.equals($0.row.path) }
     }
 }

@@ -61,16 +61,13 @@ public enum Admission {
         "The node is about to run out of memory: try again soon"
     }
 
-    /// True: the request is answered. Operators, other nodes and logins are still served.
+    /// True: the request is answered. Probes and other nodes are still served.
     @inline(never)
     static func refuseIfOverMemory(
         _ route: Route, for connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) -> Bool {
-        switch route {
-        case .health, .join: return false
-        default: if route.isForOperators { return false }
-        }
+        if route == .health || route == .ready || route == .join { return false }
         return refuseIfOverMemory(connection, request: request, format: format, on: &shard)
     }
 

@@ -1,4 +1,4 @@
-public import Buffers
+import Buffers
 import Glibc
 public import HTTPAPI
 import Monitoring
@@ -19,16 +19,6 @@ extension Connection {
     public func refuseOverConnectionLimit(_ format: ReplyFormat, on shard: inout Shard) {
         flags.insert(.closeAfterReply)
         replyUnavailable(format.union(.closes), Requests.noCapacityForConnection, on: &shard)
-    }
-
-    /// Answers with 503 if there is no memory for a copy of a body. Once the head of a reply is
-    /// written, only closing the connection is left. True: the request is answered.
-    public func refuseIfBodyExceedsMemory(_ format: ReplyFormat, bytes: Int, on shard: inout Shard)
-        -> Bool
-    {
-        if format.contains(.headOnly) || shard.hasCapacity(forCopyOf: bytes) { return false }
-        replyUnavailable(format, "Clients have filled --client-memory", on: &shard)
-        return true
     }
 
     /// Sends a complete JSON reply with status 200. Head and body must fit `replyReserveBytes`.
@@ -155,7 +145,7 @@ extension Connection {
     }
 
     /// Writes an outcome of this shard as a reply.
-    @unsafe public func replyOutcome(
+    @unsafe func replyOutcome(
         _ format: ReplyFormat, _ outcome: Outcome, on shard: inout Shard
     ) {
         if outcome.position > 0 {
@@ -211,7 +201,7 @@ extension Connection {
     }
 
     /// Sends a complete reply of any length.
-    public func replyBody(
+    func replyBody(
         _ format: ReplyFormat, status: HTTPStatus, extras: ReplyExtras, body: ReplyBody,
         on shard: inout Shard
     ) {
@@ -226,7 +216,7 @@ extension Connection {
     }
 
     /// Writes a reply whose text was put together here.
-    public func replyText(
+    func replyText(
         _ format: ReplyFormat, status: HTTPStatus, text: LongText, on shard: inout Shard
     ) {
         let writer = unsafe KeyRoute.writeReplyHead(

@@ -1,7 +1,7 @@
 public import HTTPAPI
 public import ShardRuntime
 
-/// Serves paths that have no row in the route table, such as those of another product's API.
+/// Serves paths that no route declares, such as those of another product's API.
 ///
 /// The handler checks the method, the query and `isLoading` itself. A path such as `/NAME/count` goes to a
 /// table, unless `TableName` reserves the name.

@@ -15,7 +15,7 @@ public enum ReadinessGate {
         guard let reason = shard.notReadyReason else { return false }
         switch route {
         case .publish: break
-        case .health, .join: return false
+        case .health, .ready, .join: return false
         case .subscribe, .subscribeKey, .subscribeTable, .privateStream, .privateStreams:
             // A WebSocket is opened and then closed, as in a drain.
             guard request.webSocketHandshake == .none else { return false }
@@ -24,7 +24,7 @@ public enum ReadinessGate {
                 connection, format: format, status: .serviceUnavailable,
                 reason: ErrorText(reason.message), on: &shard)
             return true
-        default: if reason != .wrongData || route.isForOperators { return false }
+        default: if reason != .wrongData { return false }
         }
         replyNotReady(reason, to: connection, format: format, on: &shard)
         return true

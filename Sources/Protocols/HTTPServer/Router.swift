@@ -8,7 +8,7 @@ import Storage
 import Synchronization
 import Wire
 
-/// Sends each request to its handler, after checking it against the `Route` table.
+/// Sends each request to its handler, after checking it against the `Route` table, or to `FeatureRouter`.
 enum Router {
     static func route(
         _ connection: Connection, request: borrowing Request, format: ReplyFormat,
@@ -144,9 +144,7 @@ enum Router {
         _ route: Route, for connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
-        if shard.settings.hasOperationsListener, route.isForOperators,
-            refuseOnMainListener(connection, format: format, on: &shard)
-        {
+        if route == .ready, refuseOnMainListener(connection, format: format, on: &shard) {
             return
         }
         serve(route, for: connection, request: request, format: format, on: &shard)

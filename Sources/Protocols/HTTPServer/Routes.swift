@@ -3,7 +3,7 @@ public import Live
 import Safety
 public import ShardRuntime
 
-/// The handlers of requests that features have registered with one shard.
+/// What features have added to one shard's router.
 public struct Routes {
     package typealias DeclaredHandler =
         @Sendable (Connection, borrowing Request, ReplyFormat, inout Shard) -> Void

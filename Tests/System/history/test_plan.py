@@ -54,7 +54,7 @@ def sample_steps():
 
 
 def test_each_route_that_writes_is_in_a_plan_or_named_as_left_out():
-    """openapi.json is made from the route table."""
+    """openapi.json is made from the route table and from what features declare."""
     with open(TOP + "/docs/reference/openapi.json") as file:
         paths = json.load(file)["paths"]
     methods = ["put", "post", "patch", "delete"]

@@ -225,7 +225,7 @@ public enum KeyRoute {
 
     /// Executes work of the node's own, and sends its outcome as the reply to an HTTP request.
     /// It waits for no lease and no majority, so a client's key needs `submitOperation`.
-    public static func submit(
+    static func submit(
         _ work: TableWork, replyingTo connection: Connection, _ format: ReplyFormat,
         on shard: inout Shard
     ) {

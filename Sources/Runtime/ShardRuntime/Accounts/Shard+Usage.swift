@@ -1,5 +1,5 @@
 import Accounts
-public import Identity
+package import Identity
 package import Keyspace
 import Safety
 import Storage
@@ -165,7 +165,7 @@ extension Shard {
     }
 
     /// The view of a usage history that a form of work asks for.
-    public static func usageView(for form: TableWork.Form) -> UsageHistory.View {
+    package static func usageView(for form: TableWork.Form) -> UsageHistory.View {
         switch form {
         case .usageByDay: .days
         case .usageTotals: .totals

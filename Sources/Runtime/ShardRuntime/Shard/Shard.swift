@@ -51,8 +51,8 @@ public import Wire
     public package(set) var accounts: ShardAccounts
     /// The state of the modules above this one.
     @usableFromInline var states = ModuleStates()
-    /// The memory of `requestScratch`, for secrets that must be erased after their use.
-    public let requestScratchMemory = UnsafeMutablePointer<UInt8>.allocate(
+    /// The memory of `requestScratch`.
+    let requestScratchMemory = UnsafeMutablePointer<UInt8>.allocate(
         capacity: requestScratchBytes)
     /// The hashes of the keys whose records are being prefetched.
     @usableFromInline package let prefetchHashes = ImmortalArray<UInt64>(count: prefetchedKeysMax) {
@@ -96,7 +96,7 @@ public import Wire
     }
 
     /// The size of that memory. A target is never longer than a head.
-    public static var requestScratchBytes: Int { HTTPLimits.headBytesCeiling }
+    static var requestScratchBytes: Int { HTTPLimits.headBytesCeiling }
 
     /// The node's log.
     public var log: Logger { store.log }
