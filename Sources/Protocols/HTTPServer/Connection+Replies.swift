@@ -93,7 +93,7 @@ extension Connection {
     }
 
     /// Completes a reply that `beginReply` has begun, with an error as JSON.
-    public func finishErrorReply(
+    func finishErrorReply(
         _ format: ReplyFormat, _ status: HTTPStatus, message: ErrorText, writer begun: ByteWriter,
         on shard: inout Shard
     ) {

@@ -224,7 +224,7 @@ public enum KeyRoute {
     }
 
     /// Executes work of the node's own, and sends its outcome as the reply to an HTTP request.
-    /// It waits for no lease and no majority, so a client's key needs `submitOperation`.
+    /// It waits for no lease and no majority, so a client's key needs a `KeyOperation`.
     static func submit(
         _ work: TableWork, replyingTo connection: Connection, _ format: ReplyFormat,
         on shard: inout Shard

@@ -32,7 +32,7 @@ extension Shard {
     /// Whether it is a write that needs a majority, in a table whose reads don't. Its client's later
     /// reads have to wait for it.
     @inline(never)
-    public mutating func isOrderedWrite(_ work: TableWork) -> Bool {
+    package mutating func isOrderedWrite(_ work: TableWork) -> Bool {
         guard work.changesRecord, !store.isStrong(work.table) else { return false }
         return unsafe work.writesLog
             ? store.logsNeedMajority(in: work.table) : store.writesNeedMajority(in: work.table)

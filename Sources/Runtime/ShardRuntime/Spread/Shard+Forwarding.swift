@@ -69,13 +69,13 @@ extension Shard {
     }
 
     /// Whether a table may have records on other nodes alone. This node need not know it.
-    public func isTableSpread(named table: [UInt8]) -> Bool {
+    package func isTableSpread(named table: [UInt8]) -> Bool {
         store.mapView?.map.isSpread(.shared, table: table) == true
     }
 
-    /// Like `submitOperation`, for a spread table that this node does not know.
+    /// Like `submitWork`, for a spread table that this node does not know.
     @inline(never)
-    public mutating func forwardWork(
+    package mutating func forwardWork(
         _ work: TableWork, inUnknownTable table: [UInt8]? = nil, from connection: Connection?,
         ticket: (inout Shard, consuming SlotReservation) -> UInt64
     ) -> Submitted {

@@ -90,7 +90,7 @@ extension Shard {
     /// Usually it writes into the last block. If no block is free, or earlier requests still wait
     /// for their replies, it uses a buffer of the shard, and `commitOutput` makes a copy.
     @unsafe @_lifetime(immortal)
-    public mutating func outputWriter(for connection: Connection) -> ByteWriter {
+    package mutating func outputWriter(for connection: Connection) -> ByteWriter {
         let isDeferred = connection.flags.contains(.defersReplies)
         if !isDeferred, ensureOutputBlock(connection) {
             return unsafe lastBlockWriter(for: connection)

@@ -69,7 +69,7 @@ extension Shard {
     ///
     /// Work on a key of this node that has no `then` is never refused, because nobody would notice.
     @discardableResult
-    public mutating func submitWork(_ work: TableWork, then: ((inout Shard, WorkReply?) -> Void)?)
+    package mutating func submitWork(_ work: TableWork, then: ((inout Shard, WorkReply?) -> Void)?)
         -> Bool
     {
         var ticket = PendingReplies.noTicket
@@ -110,15 +110,6 @@ extension Shard {
         unsafe proposeWork(work, ticket: ticket)
     }
 
-    /// Carries out a client's work wherever its key lives. `ticket` is called only if the outcome comes
-    /// later. The caller passes an outcome that it sends at once to `markUncommittedReply`.
-    public mutating func submitOperation(
-        _ work: TableWork, from connection: Connection?,
-        ticket: (inout Shard, consuming SlotReservation) -> UInt64
-    ) -> Submitted {
-        unsafe submitWork(work, from: connection, ticket: ticket)
-    }
-
     /// A ticket whose reply goes to `then`, once, even if its client has left.
     public mutating func makeTicket(
         in slot: consuming SlotReservation, then: @escaping (inout Shard, WorkReply) -> Void
@@ -128,7 +119,7 @@ extension Shard {
 
     /// Records that a reply of this turn shows the outcome. If the journal then fails, it is
     /// withheld.
-    public func markUncommittedReply(revealing outcome: Outcome, to connection: Connection) {
+    package func markUncommittedReply(revealing outcome: Outcome, to connection: Connection) {
         if outcome.position > 0 { connection.revealedTurn = turn.number }
     }
 
