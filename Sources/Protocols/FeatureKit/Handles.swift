@@ -77,7 +77,7 @@ public struct LogHandle {
     let key: KeyHandle
 
     /// Appends an entry, and passes on its offset once it is safe. With `keep`, the log keeps so many
-    /// entries from now on.
+    /// entries from now on. Otherwise its table's retention applies, and the writer's quota.
     public func append(
         _ value: JSON, keep: Int? = nil, then: @escaping (_ offset: String) throws -> Void
     ) {
@@ -100,7 +100,7 @@ public struct LogHandle {
     /// reply to a call, with `type` as its content type, or the last thing that a session gets.
     ///
     /// If it `follows`, the stream waits for new entries, also of a log that does not exist yet, and
-    /// sends `heartbeat` while there are none. Otherwise it ends after the last stored entry. It also
+    /// sends `heartbeat` at the pace of `--heartbeat`. Otherwise it ends after the last stored entry. It also
     /// ends when the client's token expires or is revoked, or a new rule denies it the log. The
     /// connection closes with it.
     public func stream(
@@ -109,7 +109,7 @@ public struct LogHandle {
     ) {
         let format = EntryFormat(follows: follows, heartbeat: Array(heartbeat.utf8)) {
             offset, value in
-            (try? render(Entry(offset: offset, value: JSON(valid: value)))).map { Array($0.utf8) }
+            Array(try render(Entry(offset: offset, value: JSON(valid: value))).utf8)
         }
         // The log's shard checks the client's rights, and says where the log ends now.
         key.submit(.get) { operation in

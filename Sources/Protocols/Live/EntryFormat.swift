@@ -1,5 +1,6 @@
 import Buffers
 import Keyspace
+import Machine
 import Pools
 import Safety
 import ShardRuntime
@@ -15,8 +16,8 @@ extension Subscriber {
 
 /// Writes the entries of one log for one stream, in a feature's words.
 package final class EntryFormat {
-    /// Gets an entry's offset, and its value as JSON. nil ends the stream as a failure.
-    package typealias Render = (_ offset: String, _ value: [UInt8]) -> [UInt8]?
+    /// Gets an entry's offset, and its value as JSON. An error breaks the stream off.
+    package typealias Render = (_ offset: String, _ value: [UInt8]) throws -> [UInt8]
 
     private let render: Render
     private let follows: Bool
@@ -41,9 +42,12 @@ package final class EntryFormat {
             guard let head = LogEventHead(in: entry.text.bytes) else { continue }
             if head.kind == .closed || (head.kind == .following && !follows) { isAtEnd = true }
             guard head.kind == .appended else { continue }
-            let rendered = render(head.after.text, Self.value(of: entry))
-            hasFailed = rendered == nil
-            text += rendered ?? []
+            do {
+                text += try render(head.after.text, Self.value(of: entry))
+            } catch {
+                shard.log.error("feature failed", ("error", "\(error)"))
+                hasFailed = true
+            }
         }
         guard Self.send(text, to: stream, on: &shard), !hasFailed else {
             mayEnd = false

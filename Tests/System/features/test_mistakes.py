@@ -205,6 +205,7 @@ def test_a_stream_that_fails_breaks_off(node):
     for path in "/wrong/count/fail", "/wrong/log/a":
         with pytest.raises(ConnectionError):
             expect(node, 200, "GET", path)
+    assert node.log().count("feature failed") == 2
 
 
 def test_an_endless_reply_ends_with_its_token(node):
