@@ -56,10 +56,28 @@ import Testing
         #expect(slots.sorted() == ["http", "live", "redis", "routes", "sessions", "subscribers"])
     }
 
+    /// What the marked import adds counts too.
+    @Test func `the interface for features is small, and has no unsafe type`() {
+        let lines = Tree.files(below: "Sources/Protocols/FeatureKit", endingIn: [".swift"])
+            .flatMap { Tree.lines($0) }.map(Self.code)
+        let declared = lines.count { imported($0) == nil && Tree.has($0, "public ") }
+        #expect((1...120).contains(declared))
+        #expect(lines.filter { Tree.has($0, "Unsafe") || Tree.has($0, "@unsafe") } == [])
+    }
+
+    @Test func `the features that have the marked import are listed with their reasons`() {
+        let page = Tree.text("Sources/Features/README.md")
+        for name in Tree.names(in: "Sources/Features") where name != "README.md" {
+            let isMarked = Tree.files(below: "Sources/Features/\(name)", endingIn: [".swift"])
+                .contains { Tree.has(Tree.text($0), "@_spi(Runtime)") }
+            #expect(isMarked == Tree.has(page, "| `\(name)` |"), "\(name)")
+        }
+    }
+
     /// They are all that the author of a feature can use.
     @Test func `each public member of the runtime and the servers has a comment`() {
-        let folders = ["Runtime", "Protocols/HTTPServer", "Protocols/Live"].map { "Sources/\($0)" }
-        for path in folders.flatMap({ Tree.files(below: $0, endingIn: [".swift"]) }) {
+        let folders = ["Runtime", "Protocols/HTTPServer", "Protocols/Live", "Protocols/FeatureKit"]
+        for path in folders.flatMap({ Tree.files(below: "Sources/\($0)", endingIn: [".swift"]) }) {
             #expect(Self.undocumented(in: Tree.lines(path)) == [], "\(path)")
         }
         let planted = "/// A.\n@inline(never)\npublic func a()\n@safe public var b\npublic import C"
