@@ -54,6 +54,19 @@ import Testing
         #expect(error?.message == "needletail: \(message)")
     }
 
+    @Test(arguments: [
+        ("notes", "must begin with a slash"), ("/{name}/notes", "must begin with a slash"),
+        ("/notes/{rest...}/more", "only its end"), ("/admin/notes", "the access admin"),
+        ("/health", "served already"), ("/notes/{other}", "served already"),
+    ])
+    func `a route that can't work fails the start`(_ path: String, _ message: String) throws {
+        var server = try Declarations(of: [])
+        server.route(.get, "/notes/{topic}", summary: "") { $0.reply() }
+        #expect(server.findMistakeInRoutes() == nil)
+        server.route(.get, path, summary: "") { $0.reply() }
+        #expect(server.findMistakeInRoutes()?.contains(message) == true)
+    }
+
     @Test func `the long help and the reference list the options`() throws {
         let notes = try Notes()
         guard case .print(let help) = try notes.parse("--help-all") else {

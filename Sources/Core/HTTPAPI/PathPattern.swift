@@ -36,6 +36,14 @@ public struct PathPattern: Sendable {
         if case .literal(let bytes) = segments.first { bytes } else { nil }
     }
 
+    /// The same for all patterns that differ only in the names of their parameters.
+    public var shape: String {
+        text.split(separator: "/").map {
+            $0.hasPrefix("{") ? $0.filter("{.}".contains) : String($0)
+        }
+        .joined(separator: "/")
+    }
+
     public var parameterCount: Int {
         segments.count { if case .literal = $0 { false } else { true } }
     }

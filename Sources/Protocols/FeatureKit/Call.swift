@@ -54,10 +54,9 @@ public final class Call: Client {
         super.init(connection, at: shard.clientAddress(of: request, on: connection), on: shard)
         var items = request.queryItems
         while let item = items.next(in: request.span) {
-            let name = Self.decodedQuery(request.slice(item.name)) ?? ""
-            let value = Self.decodedQuery(request.slice(item.value))
-            if value == nil { hasBrokenQuery = true }
-            if queryValues[name] == nil { queryValues[name] = value ?? "" }
+            let name = decodeQuery(request.slice(item.name))
+            let value = decodeQuery(request.slice(item.value))
+            if queryValues[name] == nil { queryValues[name] = value }
         }
     }
 
@@ -158,7 +157,7 @@ public final class Call: Client {
     // MARK: Serving
 
     func serve(
-        _ request: borrowing Request, traits: DeclaredRoute.Traits, on shard: inout Shard,
+        _ request: borrowing Request, on shard: inout Shard,
         handler: (borrowing Request, inout Shard) throws -> Void
     ) {
         guard let connection else { return }
@@ -166,13 +165,7 @@ public final class Call: Client {
         consistency = request.consistency ?? .inherited
         activity = RefusedRequests.activityEvent(for: connection, request: request, on: &shard)
         resume(on: &shard) { shard in
-            let copiesBody = !traits.contains(.borrowsBody)
-            let count = request.headBytes.count + (copiesBody ? request.bodySpan.count : 0)
-            // A short request is part of what each connection costs, so logins work without memory.
-            guard memory.tryGrow(by: count, isNeeded: count <= ReplyMemory.copiedBytesMax) else {
-                throw Refusal.outOfMemory
-            }
-            if copiesBody { body = Array(request.bodySpan) }
+            try chargeMemory(request.headBytes.count)
             try handler(request, &shard)
         }
         guard self.connection != nil, !isProducing else { return }
@@ -181,13 +174,22 @@ public final class Call: Client {
         if onOutputRead != nil { shard.makeRunnable(connection) }
     }
 
-    /// The checks of a route that a feature declares without the marked import.
-    func validate(_ request: borrowing Request, needsToken: Bool, bodyMax: Int) throws(Refusal) {
+    /// For a route without the marked import: checks the request, and copies its body.
+    func accept(_ request: borrowing Request, needsToken: Bool, bodyMax: Int) throws(Refusal) {
         if needsToken, !credential.hasSignedIn { throw Refusal(.unauthorized, text: tokenRefusal) }
         if parameters == nil || hasBrokenQuery { throw Refusal(.badRequest, text: .badEscape) }
         if request.consistency == nil { throw Refusal(.badRequest, text: .badConsistency) }
-        guard body.count <= bodyMax else {
+        guard request.bodySpan.count <= bodyMax else {
             throw Refusal(.contentTooLarge, "The request body may have at most \(bodyMax) bytes")
+        }
+        try chargeMemory(request.bodySpan.count)
+        body = Array(request.bodySpan)
+    }
+
+    /// A short request is part of what each connection costs, so logins work without memory.
+    private func chargeMemory(_ count: Int) throws(Refusal) {
+        guard memory.tryGrow(by: count, isNeeded: count <= ReplyMemory.copiedBytesMax) else {
+            throw .outOfMemory
         }
     }
 
@@ -327,8 +329,10 @@ public final class Call: Client {
         return name + ": " + value + "\r\n"
     }
 
-    private static func decodedQuery(_ raw: RawSpan) -> String? {
-        PercentEncoding.decoded(raw, as: .query).flatMap { String(validating: $0, as: UTF8.self) }
+    private func decodeQuery(_ raw: RawSpan) -> String {
+        let bytes = PercentEncoding.decoded(raw, as: .query)
+        if bytes.flatMap({ String(validating: $0, as: UTF8.self) }) == nil { hasBrokenQuery = true }
+        return String(decoding: bytes ?? [], as: UTF8.self)
     }
 
     /// Keeps the call while it waits, and tells it of its connection.

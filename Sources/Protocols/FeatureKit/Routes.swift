@@ -1,5 +1,6 @@
 public import HTTPAPI
 public import HTTPServer
+import Safety
 public import ShardRuntime
 public import Wire
 
@@ -9,7 +10,7 @@ public enum RouteAccess: Sendable {
     case anyone
     /// A client with a valid token or API key. Others get 401.
     case signedIn
-    /// Only the admin.
+    /// Only the admin, with a token in a header. Each path below `/admin/` needs this.
     case admin
 }
 
@@ -17,7 +18,7 @@ extension Declarations {
     /// Serves a method at a path such as `/notes/{topic}`. A last parameter `{path...}` takes the rest.
     ///
     /// The path's first segment is reserved: no request below `/notes/` goes to the table API. But
-    /// `PUT /notes` still sets the rules of the table `notes`.
+    /// `PUT /notes` still sets the rules of the table `notes`, and `/ws` still reaches its keys.
     ///
     /// The node answers OPTIONS, other methods, and parameters that `query` does not name. Name
     /// `access_token` to let browsers send a token there. A body longer than `bodyMax` gets 413. While
@@ -41,13 +42,13 @@ extension Declarations {
             access: enforced
         ) { call, request, _ in
             call.mayReplyLater = false
-            try call.validate(request, needsToken: access != .anyone, bodyMax: bodyMax)
+            try call.accept(request, needsToken: access != .anyone, bodyMax: bodyMax)
             try handler(call)
         }
     }
 
     /// A route whose handler gets the request and the shard too. It may reply in any later callback of
-    /// that shard, and must do so. Of `access`, the node enforces only `admin`.
+    /// that shard, and must do so. Only the request has the body. Of `access`, the node enforces `admin`.
     @_spi(Runtime)
     public mutating func route(
         _ method: HTTPMethod, _ path: String, summary: String, query: [String] = [],
@@ -61,7 +62,7 @@ extension Declarations {
         ) { connection, request, format, shard in
             let call = Call(connection, request: request, format: format, path: pattern, on: &shard)
             call.mayReplyLater = true
-            call.serve(request, traits: traits, on: &shard) { try handler(call, $0, &$1) }
+            call.serve(request, on: &shard) { try handler(call, $0, &$1) }
         }
     }
 
@@ -103,7 +104,18 @@ extension Declarations {
             guard [.get, .put, .post, .patch, .delete].contains(route.method) else {
                 return "the route \(name) must have GET, PUT, POST, PATCH or DELETE"
             }
-            guard seen.insert(name).inserted else { return "two features declare \(name)" }
+            let isAdmins = route.access == .admin
+            guard isAdmins || !route.path.text.hasPrefix("/admin/") else {
+                return "the route \(name) must have the access admin"
+            }
+            guard !isAdmins || !route.query.contains("access_token") else {
+                return "the route \(name) is the admin's, so it can't take access_token"
+            }
+            let own = route.path.text.withBytes(Route.matchFixedPath)?.row.operation(route.method)
+            guard own == nil, seen.insert("\(route.method.name) \(route.path.shape)").inserted
+            else {
+                return "the route \(name) is served already"
+            }
         }
         return nil
     }

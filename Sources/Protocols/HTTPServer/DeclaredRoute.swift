@@ -24,8 +24,6 @@ public struct DeclaredRoute: Sendable {
         public static let upgrades = Traits(rawValue: 1 << 4)
         /// It accepts any query parameter.
         public static let anyQuery = Traits(rawValue: 1 << 5)
-        /// Its handler reads the body from the request, so the call gets no copy.
-        public static let borrowsBody = Traits(rawValue: 1 << 6)
     }
 
     package let method: HTTPMethod
@@ -63,7 +61,7 @@ struct DeclaredRoutes {
     /// Those that begin with a table are apart, because each append to a log searches them.
     private var routesBelowTable: [DeclaredRoute] = []
     /// The first segments that would otherwise name a table, such as `notes`.
-    private var reservedNames: [ArraySlice<UInt8>] = []
+    private var reservedNames: Set<[UInt8]> = []
     /// Every request asks this, and reading it counts no reference.
     private(set) var reservesNames = false
 
@@ -71,10 +69,8 @@ struct DeclaredRoutes {
         guard let name = route.path.firstLiteral else { return routesBelowTable.append(route) }
         routes[name, default: []].append(route)
         routes[name]?.sort { $0.path.parameterCount < $1.path.parameterCount }
-        guard TableName.validate(name.bytes) == .valid, !reservedNames.contains(name[...]) else {
-            return
-        }
-        reservedNames.append(name[...])
+        guard TableName.validate(name.bytes) == .valid else { return }
+        reservedNames.insert(name)
         reservesNames = true
     }
 
@@ -83,9 +79,9 @@ struct DeclaredRoutes {
     func matching(_ path: RawSpan, isBelowTable: Bool = false) -> [DeclaredRoute] {
         let segments = PathPattern.segments(of: path)
         if isBelowTable { return routesBelowTable.filter { $0.path.matches(segments) } }
-        let first = Array(segments.first ?? [])
-        let name = PercentEncoding.decoded(first.bytes, as: .path) ?? first
-        return routes[name, default: []].filter { $0.path.matches(segments) }
+        return routes[Self.firstName(in: segments), default: []].filter {
+            $0.path.matches(segments)
+        }
     }
 
     /// Whether a path is below a reserved name. The name alone stays with the settings of its table,
@@ -93,7 +89,12 @@ struct DeclaredRoutes {
     @inline(never)
     func reserves(_ path: RawSpan, for method: HTTPMethod) -> Bool {
         let segments = PathPattern.segments(of: path)
-        guard let first = segments.first, reservedNames.contains(first) else { return false }
+        guard reservedNames.contains(Self.firstName(in: segments)) else { return false }
         return segments.count > 1 || matching(path).contains { $0.takes(method) }
+    }
+
+    private static func firstName(in segments: [ArraySlice<UInt8>]) -> [UInt8] {
+        let first = Array(segments.first ?? [])
+        return PercentEncoding.decoded(first.bytes, as: .path) ?? first
     }
 }

@@ -61,7 +61,9 @@ enum Mistakes: Feature {
         }
         server.route(.put, "/wrong/admin/{key}", summary: "Write for anyone") { call in
             call.record("things", call["key"]).asAdmin.put(call.text.json)
-            call.reply(.noContent)
+            call.log("things", "audit").appendAsAdmin(call["key"].json) { _ in
+                call.reply(.noContent)
+            }
         }
         server.route(.post, "/wrong/chain/{count}", summary: "Many operations") { call in
             let record = call.record("things", "chain")

@@ -55,8 +55,9 @@ def compile_feature(source, folder):
         (PLAIN, "kept.append(call.body)", "mutation of captured var 'kept'"),
         (PLAIN, "Task { call.reply() }", "risks causing data races"),
         (PLAIN, 'call.log("t", "k").append(call.body) { _ in }', "to expected argument type 'JSON'"),
-        (CURIOUS, "_ = call.connection", "inaccessible due to 'internal'"),
+        (CURIOUS, "_ = call.connection", "'connection' is inaccessible due to '@_spi'"),
         (CURIOUS, "call.resume(on: &shard) { _ in }", "'resume' is inaccessible due to '@_spi'"),
+        (MARKED, "_ = LogStep.self", "cannot find 'LogStep'"),
         (MARKED, "shard.store.journal = nil", "'journal' is inaccessible"),
         (MARKED, "_ = shard.store.keyspace.execute(command, at: 0)", "'keyspace' setter is inaccessible"),
         (MARKED, "shard.store.keyspace = other", "'keyspace' setter is inaccessible"),
@@ -69,6 +70,7 @@ def compile_feature(source, folder):
         "append bytes that may not be JSON",
         "keep a connection",
         "reach the shard",
+        "run a step that checks no rule",
         "drop the journal",
         "run a command on the keyspace",
         "replace the keyspace",
@@ -174,6 +176,7 @@ def test_only_the_call_that_says_so_acts_as_the_admin(node):
     expect(node, 403, "POST", "/wrong/log/a", 1, ALICE)
     expect(node, 204, "PUT", "/wrong/admin/a", b"text")
     assert expect(node, 200, "GET", "/things/key/a", token=ROOT).json["value"] == "text"
+    assert expect(node, 200, "GET", "/wrong/log/audit", token=ROOT).body == b'"a"\n'
     expect(node, 409, "GET", "/wrong/log/a", token=ROOT)
 
 
@@ -214,3 +217,8 @@ def test_an_endless_reply_ends_with_its_token(node):
         revoke(node, "alice")
         with pytest.raises(ConnectionError):
             sum(1 for _ in endless.rows)
+
+
+def test_a_filter_that_is_not_utf8_matches_nobody(node):
+    assert expect(node, 200, "GET", "/admin/connections", token=ROOT).json["count"] > 0
+    assert expect(node, 200, "GET", "/admin/connections?user=%ff", token=ROOT).json["count"] == 0

@@ -168,7 +168,8 @@ def test_the_node_answers_for_the_routes_and_keeps_the_path_from_the_tables(site
     expect(site.node, 400, "GET", "/readings/%ff", token=token)
     expect(site.node, 400, "GET", "/readings/" + "k" * 1025, token=token)
     expect(site.node, 413, "POST", "/readings/a", b"1" * 65, token)
-    expect(site.node, 404, "GET", "/readings/key/a", token=token)
+    for table in "readings", "%72eadings":
+        expect(site.node, 404, "PUT", f"/{table}/key/a", {"value": "junk"}, ROOT)
     site.report("count", 7, ROOT)
 
 

@@ -19,7 +19,7 @@ enum APIKeyRoutes {
             .get, "/apikeys", summary: "List your API keys", access: .person, handler: list)
         server.route(
             .post, "/apikeys", summary: "Create an API key", body: .bytes, access: .person,
-            traits: .borrowsBody, handler: create)
+            handler: create)
         server.route(
             .delete, "/apikeys/{id...}", summary: "Delete an API key", access: .person,
             handler: revoke)

@@ -18,13 +18,13 @@ enum AccountRoutes {
     static func declare(in server: inout Declarations) {
         server.route(
             .post, "/auth/{user...}", summary: "Log in, or create an account", body: .bytes,
-            traits: [.borrowsBody, .servedWithoutMemory], handler: logIn)
+            traits: .servedWithoutMemory, handler: logIn)
         server.route(
             .post, "/logout", summary: "Log out of this session, or of all", body: .bytes,
-            access: .person, traits: [.borrowsBody, .servedWithoutMemory], handler: logOut)
+            access: .person, traits: .servedWithoutMemory, handler: logOut)
         server.route(
             .post, "/password", summary: "Change your secret", body: .bytes, access: .person,
-            traits: .borrowsBody, handler: changePassword)
+            handler: changePassword)
         server.route(
             .get, "/usage", summary: "Read your usage of /v1 over time", query: ["period"],
             access: .person
@@ -37,7 +37,7 @@ enum AccountRoutes {
             access: .admin, traits: .servedWhileLoading, handler: listUsers)
         server.route(
             .patch, "/admin/users/{user...}", summary: "Enable or disable a user", body: .bytes,
-            access: .admin, traits: [.borrowsBody, .servedWhileLoading], handler: changeUser)
+            access: .admin, traits: .servedWhileLoading, handler: changeUser)
         server.route(
             .delete, "/admin/users/{user...}", summary: "Delete a user", access: .admin,
             traits: .servedWhileLoading, handler: changeUser)

@@ -33,7 +33,7 @@ enum HookRoutes {
         for (method, summary, body) in methods {
             server.route(
                 method, "/hooks/{name...}", summary: summary, body: body, access: .signedIn,
-                traits: .borrowsBody, handler: serveOwnHook)
+                handler: serveOwnHook)
         }
         server.route(
             .get, "/admin/hooks", summary: "List the hooks of all users",

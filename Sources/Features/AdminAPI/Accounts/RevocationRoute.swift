@@ -15,7 +15,7 @@ enum RevocationRoute {
     static func declare(in server: inout Declarations) {
         server.route(
             .post, "/token/revoke", summary: "Revoke the tokens of an application's user",
-            body: .bytes, access: .backend, traits: [.borrowsBody, .servedWithoutMemory],
+            body: .bytes, access: .backend, traits: .servedWithoutMemory,
             handler: serve)
     }
 

@@ -16,14 +16,14 @@ enum SignupRoutes {
     static func declare(in server: inout Declarations) {
         server.route(
             .post, "/signup", summary: "Create an account with an e-mail address", body: .bytes,
-            traits: [.borrowsBody, .servedWhileLoading], handler: signUp)
+            traits: .servedWhileLoading, handler: signUp)
         server.route(
             .post, "/login", summary: "Log in and get an access token and a refresh token",
-            body: .bytes, traits: [.borrowsBody, .servedWithoutMemory]
+            body: .bytes, traits: .servedWithoutMemory
         ) { try logIn($0, request: $1, route: .session, on: &$2) }
         server.route(
             .post, "/token/refresh", summary: "Refresh the tokens of a login", body: .bytes,
-            traits: .borrowsBody, handler: refreshTokens)
+            handler: refreshTokens)
     }
 
     private static func signUp(_ call: Call, request: borrowing Request, on shard: inout Shard)

@@ -15,7 +15,7 @@ enum RestoreRoute {
     static func declare(in server: inout Declarations) {
         server.route(
             .post, "/admin/restore", summary: "Restore records from a backup", body: .bytes,
-            access: .admin, traits: .borrowsBody, handler: serve)
+            access: .admin, handler: serve)
     }
 
     private static func serve(_ call: Call, request: borrowing Request, on shard: inout Shard)

@@ -22,13 +22,13 @@ enum FileRoutes {
             query: ["limit", "cursor", "access_token"], access: .reader, handler: serveFile)
         server.route(
             .put, "/file/{path...}", summary: "Upload a file, or make a folder", query: ["ttl"],
-            body: .bytes, access: .writer, traits: .borrowsBody, handler: serveFile)
+            body: .bytes, access: .writer, handler: serveFile)
         server.route(
             .delete, "/file/{path...}", summary: "Delete a file, or an empty folder",
             access: .writer, handler: serveFile)
         server.route(
             .post, "/cluster/file", summary: "Send part of a file to another node", body: .bytes,
-            traits: [.borrowsBody, .servedWhileLoading, .servedWithoutMemory],
+            traits: [.servedWhileLoading, .servedWithoutMemory],
             handler: servePieceToPeer)
     }
 
