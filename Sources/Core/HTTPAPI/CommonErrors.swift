@@ -31,6 +31,8 @@ extension ErrorText {
     public static var keyNotStorable: ErrorText {
         "The database can't store this name or these topics"
     }
+    public static var loading: ErrorText { ErrorText(loadingMessage) }
+    public static var loadingMessage: StaticString { "The node is still loading" }
     public static var tooBusy: ErrorText { "The node is too busy just now: try again" }
     public static var badConsistency: ErrorText { "X-Consistency must be eventual or strong" }
     public static var noSuchAPIKey: ErrorText { "You have no API key with this id" }

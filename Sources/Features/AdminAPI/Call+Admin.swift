@@ -14,7 +14,7 @@ extension Call {
 
 extension Refusal {
     /// For a route that is served while the node loads, because another refusal comes first.
-    static var loading: Refusal { Refusal(.serviceUnavailable, "The node is still loading") }
+    static var loading: Refusal { Refusal(.serviceUnavailable, ErrorText.loading.string) }
 }
 
 extension Result where Failure == GatherFailure {

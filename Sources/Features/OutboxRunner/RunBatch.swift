@@ -48,8 +48,8 @@ final class RunBatch {
         if shard.turn.nowMs >= deadlineMs {
             return postponeRemainingRuns(because: "The node is too busy", on: &shard)
         }
-        if let reason = unsafe shard.writeRefusal?.error {
-            return postponeRemainingRuns(because: reason.string, on: &shard)
+        if let block = shard.writeBlock {
+            return postponeRemainingRuns(because: "\(block.message)", on: &shard)
         }
         guard route.isStored, !route.usesStrongLog else { return startRuns(on: &shard) }
         shard.withLease(of: route.group) { shard, block in

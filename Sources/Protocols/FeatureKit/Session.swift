@@ -209,7 +209,7 @@ public final class Session: Client {
     }
 
     override func admitOperation(of caller: Caller, on shard: inout Shard) throws(Refusal) {
-        if shard.isLoading { throw Refusal(.serviceUnavailable, "The node is still loading") }
+        if shard.isLoading { throw Refusal(.serviceUnavailable, text: .loading) }
         if let reason = shard.notReadyReason, reason == .wrongData {
             throw Refusal(.serviceUnavailable, text: ErrorText(reason.message))
         }

@@ -36,7 +36,7 @@ extension Connection {
     }
 
     /// Sends a complete reply. Head and body must fit `replyReserveBytes`.
-    public func reply(
+    func reply(
         _ format: ReplyFormat, status: HTTPStatus, contentType: StaticString, body: RawSpan,
         on shard: inout Shard
     ) {
@@ -141,7 +141,7 @@ extension Connection {
     /// While the node loads, a record that is not there yet may still appear. So the reply is 503
     /// and not 404.
     public func replyLoading(_ format: ReplyFormat, on shard: inout Shard) {
-        replyUnavailable(format, "The node is still loading", on: &shard)
+        replyUnavailable(format, .loading, on: &shard)
     }
 
     /// Writes an outcome of this shard as a reply.

@@ -1,13 +1,13 @@
 import Machine
 import Monitoring
-public import ShardRuntime
+package import ShardRuntime
 
 /// HTTP/1.1 with the routes of tables. It must come before the features that add routes.
-public struct HTTPFeature: ShardModule {
+package struct HTTPFeature: ShardModule {
     package init() {}
 
     /// Makes this the shard's `RequestServer`.
-    public func attach(to shard: inout Shard) {
+    package func attach(to shard: inout Shard) {
         let health = shard.nodeState.info.healthJSON(queueSize: 0)
         shard.installState(HTTPState(health: health, date: shard.turn.date), as: .http)
         shard.installState(Routes(), as: .routes)

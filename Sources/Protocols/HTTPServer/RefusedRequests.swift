@@ -1,6 +1,6 @@
 public import HTTPAPI
 import Machine
-public import Monitoring
+package import Monitoring
 import Safety
 public import ShardRuntime
 import Synchronization
@@ -34,7 +34,7 @@ public enum RefusedRequests {
     }
 
     /// Who sent a request and what it is about, for the record of its refusal.
-    public static func activityEvent(
+    package static func activityEvent(
         for connection: Connection, request: borrowing Request, on shard: inout Shard
     ) -> ActivityEvent {
         var event = ActivityEvent(from: shard.clientAddress(of: request, on: connection))

@@ -69,7 +69,7 @@ public enum EntryPages {
                 return markMissingWrites(for: logRequest, in: &page)
             }
             floor = unsafe shard.store.recoveryOffset(forMissing: cursor.offset, in: log)
-            cursor = unsafe shard.store.seek(log, to: .beyond(floor))
+            cursor = unsafe shard.store.keyspace.seek(log, to: .beyond(floor))
             guard cursor.state == .ready else {
                 return markMissingWrites(for: logRequest, in: &page)
             }
@@ -103,7 +103,7 @@ public enum EntryPages {
         while cursor.state == .ready {
             page.head.logEnd = max(floor, cursor.offset)
             guard page.hasCapacity(reserving: idBytes) else { break }
-            guard let entry = unsafe shard.store.nextEntry(&cursor) else {
+            guard let entry = unsafe shard.store.keyspace.nextEntry(&cursor) else {
                 guard cursor.state == .ready else { break }
                 let end = unsafe max(floor, log.end)
                 page.head.logEnd = end

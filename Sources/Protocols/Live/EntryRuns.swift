@@ -55,7 +55,7 @@ enum EntryRuns {
     private static func nextRunEntry(
         at cursor: inout LogCursor, of log: Log, framing: EntryRun.Framing, on shard: inout Shard
     ) -> LogEntry? {
-        guard let entry = unsafe shard.store.nextEntry(&cursor) else { return nil }
+        guard let entry = unsafe shard.store.keyspace.nextEntry(&cursor) else { return nil }
         return unsafe framing.logName == nil && entry.offset == log.end ? nil : entry
     }
 
@@ -70,7 +70,8 @@ enum EntryRuns {
         else { return nil }
         var ahead = cursor
         for mark in run.marks[first...] {
-            guard let entry = unsafe shard.store.nextEntry(&ahead), entry.offset == mark.offset,
+            guard let entry = unsafe shard.store.keyspace.nextEntry(&ahead),
+                entry.offset == mark.offset,
                 unsafe entry.bytes.count == mark.entryBytes
             else { return nil }
         }

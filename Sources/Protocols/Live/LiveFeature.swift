@@ -1,8 +1,8 @@
 import Machine
-public import ShardRuntime
+package import ShardRuntime
 
 /// Live updates: streams of events, presence, and messages that are not stored.
-public struct LiveFeature: ShardModule {
+package struct LiveFeature: ShardModule {
     private let shared: SharedLiveState
     /// Identifies the node and this run of it in event ids.
     private let origin = UInt64.random(in: .min ... .max)
@@ -13,7 +13,7 @@ public struct LiveFeature: ShardModule {
     }
 
     /// Makes this the shard's `StreamServer`.
-    public func attach(to shard: inout Shard) {
+    package func attach(to shard: inout Shard) {
         shard.installState(LiveState(shared, for: shard), as: .live)
         shard.installState(Subscribers(origin: origin, for: shard), as: .subscribers)
         shard.streamServer = LiveStreams.self

@@ -1,23 +1,23 @@
-public import Buffers
-public import Machine
+package import Buffers
+package import Machine
 import RedisCommands
 import Safety
-public import ShardRuntime
-public import Storage
+package import ShardRuntime
+package import Storage
 
 /// Redis' protocol: its sessions, transactions, scripts and channels.
-public struct RedisFeature: ShardModule, @unchecked Sendable {
+package struct RedisFeature: ShardModule, @unchecked Sendable {
     private let shared = Immortal(SharedRedisState())
     private let log: Logger
 
-    public init(log: Logger) {
+    package init(log: Logger) {
         self.log = log
         if let refusal = ScriptMachine.timerRefusal {
             log.warn("only the admin may run scripts", ("why", "\(refusal)"))
         }
     }
 
-    public func attach(to shard: inout Shard) {
+    package func attach(to shard: inout Shard) {
         shard.installState(RESPState(shared, for: shard), as: .redis)
         shard.installState(Slab(countMax: Int(Int32.max)), as: .sessions)
         shard.commandServer = RESPConversation.self
@@ -26,7 +26,7 @@ public struct RedisFeature: ShardModule, @unchecked Sendable {
         RESPConversation.membershipDidChange(on: &shard)
     }
 
-    public func didLoad(_ stored: StoredValues, memory: ClientMemory) {
+    package func didLoad(_ stored: StoredValues, memory: ClientMemory) {
         FunctionLibraries.activate(
             stored.libraries, in: shared.value.scripts, countedIn: memory, log: log)
     }

@@ -75,9 +75,4 @@ public import Wire
     public static func takeRetained(_ reference: UnsafeMutableRawPointer) -> SharedBytes {
         unsafe Unmanaged<SharedBytes>.fromOpaque(reference).takeRetainedValue()
     }
-
-    /// The object behind a reference, without consuming the reference.
-    public static func fromUnretained(_ reference: UnsafeMutableRawPointer) -> SharedBytes {
-        unsafe Unmanaged<SharedBytes>.fromOpaque(reference).takeUnretainedValue()
-    }
 }

@@ -109,12 +109,14 @@ public struct DeliveryRead: Sendable {
     {
         let log = unsafe Log(record)
         let after = max(entries.after, floor)
-        var cursor = unsafe store.seek(log, to: hook.isPush ? .end : .after(after))
+        var cursor = unsafe store.keyspace.seek(log, to: hook.isPush ? .end : .after(after))
         var found: LogEntry?
         if hook.isPush {
             // Only the newest entries are pending.
             var left = entries.count
-            while left > 0, let entry = unsafe store.previousEntry(&cursor), entry.offset > after {
+            while left > 0, let entry = unsafe store.keyspace.previousEntry(&cursor),
+                entry.offset > after
+            {
                 if entry.offset <= entries.end {
                     found = entry
                     left -= 1
@@ -123,10 +125,10 @@ public struct DeliveryRead: Sendable {
         } else if after < entries.end {
             // Retention has dropped the entry at `after`, or the cluster has lost it.
             if cursor.state == .gone {
-                cursor = unsafe store.seek(log, to: .since(ms: after.stamp.milliseconds))
+                cursor = unsafe store.keyspace.seek(log, to: .since(ms: after.stamp.milliseconds))
             }
             repeat {
-                found = unsafe store.nextEntry(&cursor)
+                found = unsafe store.keyspace.nextEntry(&cursor)
             } while found.map({ $0.offset <= after }) == true
         }
         if cursor.state == .missing { return retryLater(nowMs: store.wallMs) }
@@ -186,10 +188,10 @@ public struct DeliveryRead: Sendable {
     ) -> [(offset: LogOffset, since: LogOffset)] {
         guard unsafe log.hasGaps else { return [] }
         var found: [(offset: LogOffset, since: LogOffset)] = []
-        var cursor = unsafe store.seek(log, to: .beyond(offset))
+        var cursor = unsafe store.keyspace.seek(log, to: .beyond(offset))
         cursor.holesLeft = LogCursor.holesPerStep
         for _ in 0..<LogRetention.inboxEntriesMax {
-            guard let entry = unsafe store.nextEntry(&cursor) else { break }
+            guard let entry = unsafe store.keyspace.nextEntry(&cursor) else { break }
             if let since = entry.quietSince, since <= offset, wasPending(since, entries) {
                 found.append((entry.offset, since))
             }

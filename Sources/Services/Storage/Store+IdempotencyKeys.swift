@@ -89,7 +89,7 @@ extension Store {
             unsafe head.created == first.logCreated
         else { return nil }
         if unsafe first.offset <= Log(head).start { return first }
-        let state = unsafe seek(Log(head), to: .after(first.offset)).state
+        let state = unsafe keyspace.seek(Log(head), to: .after(first.offset)).state
         return state == .gone || state == .ahead ? nil : first
     }
 

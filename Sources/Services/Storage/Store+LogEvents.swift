@@ -30,9 +30,9 @@ extension Store {
         var explainedCount = before.changeCount
         var offset = before.end
         if unsafe offset != log.end, events.recent.bytes <= DeferredEvents.backlogBytesMax {
-            var cursor = unsafe seek(log, to: .after(offset))
+            var cursor = unsafe keyspace.seek(log, to: .after(offset))
             for _ in 0..<Self.eventsPerChangeMax {
-                guard let entry = unsafe nextEntry(&cursor),
+                guard let entry = unsafe keyspace.nextEntry(&cursor),
                     unsafe entry.bytes.count <= Self.eventEntryBytesMax
                 else { break }
                 let text = unsafe LogEventText(

@@ -37,18 +37,6 @@ extension Store {
 
     // MARK: Reading
 
-    public mutating func seek(_ log: Log, to position: LogSeekTarget) -> LogCursor {
-        unsafe keyspace.seek(log, to: position)
-    }
-
-    @unsafe public mutating func nextEntry(_ cursor: inout LogCursor) -> LogEntry? {
-        unsafe keyspace.nextEntry(&cursor)
-    }
-
-    @unsafe public mutating func previousEntry(_ cursor: inout LogCursor) -> LogEntry? {
-        unsafe keyspace.previousEntry(&cursor)
-    }
-
     @unsafe public mutating func copyLog(
         _ cursor: inout LogCursor, through last: LogOffset, bytesMax: Int
     ) -> [UInt8] {

@@ -1,4 +1,5 @@
 import Accounts
+import Cluster
 @_spi(Runtime) import FeatureKit
 import HTTPAPI
 import HTTPServer
@@ -150,8 +151,8 @@ enum HookRoutes {
     private static func submit(_ operation: HookOperation, for call: Call, on shard: inout Shard)
         throws
     {
-        if operation.writes, let reason = unsafe shard.writeRefusal?.error {
-            throw RequestRefusal(status: .serviceUnavailable, message: reason)
+        if operation.writes, let block = shard.writeBlock {
+            throw Refusal(.serviceUnavailable, "\(block.message)")
         }
         let home = shard.shardIndex
         let author = shard.author(of: operation.caller)
@@ -184,7 +185,7 @@ enum HookRoutes {
     ) {
         if shard.isLoading {
             return then(
-                &shard, HookOperation.errorReply(.serviceUnavailable, "The node is still loading"))
+                &shard, HookOperation.errorReply(.serviceUnavailable, ErrorText.loadingMessage))
         }
         if operation.needsMissingPushKey(in: &shard.store) {
             let decide: Shard.GuardDecision<Void> = { _, stored in

@@ -22,12 +22,8 @@ enum RevocationRoute {
     private static func serve(_ call: Call, request: borrowing Request, on shard: inout Shard)
         throws
     {
-        let authentication = Authorization.authenticate(of: request, on: &shard)
-        let caller = shard.credential(of: authentication).caller(atMs: shard.turn.wallMs)
-        guard caller.isSignedIn else {
-            throw RequestRefusal(
-                status: .unauthorized, message: Authorization.tokenRefusal(request, on: &shard))
-        }
+        let caller = call.credential.caller(atMs: shard.turn.wallMs)
+        guard caller.isSignedIn else { throw Refusal(.unauthorized, call.tokenRefusal.string) }
         guard caller.isBackend || caller.mayAdminister else {
             throw Refusal(
                 .forbidden,
@@ -71,19 +67,17 @@ enum RevocationRoute {
         }
     }
 
-    private static func refusal(for failure: GuardFailure) -> RequestRefusal {
+    private static func refusal(for failure: GuardFailure) -> any Error {
         switch failure {
         case .unconfirmed:
-            RequestRefusal(
-                status: .serviceUnavailable,
-                message:
-                    "No majority of the nodes confirmed the revocation, so it may hold only on this node: repeat it until you get 200"
+            Refusal(
+                .serviceUnavailable,
+                "No majority of the nodes confirmed the revocation, so it may hold only on this node: repeat it until you get 200"
             )
         case .refused(let refusal) where refusal.status == .insufficientStorage:
-            RequestRefusal(
-                status: .insufficientStorage,
-                message:
-                    "The node is full, so the revocation is not stored: free memory and repeat it")
+            Refusal(
+                .insufficientStorage,
+                "The node is full, so the revocation is not stored: free memory and repeat it")
         default: failure.refusal
         }
     }

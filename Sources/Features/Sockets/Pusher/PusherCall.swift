@@ -93,8 +93,9 @@ struct PusherCall {
         for write in first {
             PusherTable.submit(kind, write.key, value: write.value, ttlMs: ttlMs, on: &shard) {
                 shard, result in
-                let status = result?.status ?? .serviceUnavailable
-                if status.rawValue >= 300 { refusal = (status, result?.error ?? .tooBusy) }
+                if result.status.rawValue >= 300 {
+                    refusal = (result.status, result.error ?? .tooBusy)
+                }
                 left -= 1
                 guard left == 0 else { return }
                 if let refusal { return refuse(refusal.status, refusal.message, on: &shard) }

@@ -182,7 +182,7 @@ final class PusherConnection: StreamTranslator {
         case .readCache(let channel):
             PusherTable.submit(.get, .cache(channel), on: &shard) { shard, result in
                 self.applyInput(on: &shard) { client in
-                    guard let result, result.status == .ok || result.status == .notFound else {
+                    guard result.status == .ok || result.status == .notFound else {
                         return [.close(.overCapacity)]
                     }
                     let record = result.status == .ok ? result.body : nil
@@ -193,7 +193,7 @@ final class PusherConnection: StreamTranslator {
             PusherTable.submit(
                 .publish, .events(channel), value: event.value, as: .pusherClient, on: &shard
             ) { shard, result in
-                guard result?.status == .accepted else {
+                guard result.status == .accepted else {
                     return self.applyInput(on: &shard) { [$0.eventRefusal] }
                 }
                 shard.hooks.postPusherWebhook(.clientEvent(channel, event), for: self.client.tenant)

@@ -13,13 +13,13 @@ enum PusherTable {
         return shard.store.table(name.bytes, adding: true)
     }
 
-    /// Executes work on a key, wherever it lives. `then` gets nil if there is no table.
+    /// Executes work on a key, wherever it lives. Without a table, the result is 503.
     static func submit(
         _ kind: TableWork.Kind, _ key: ChannelKey, value: [UInt8] = [], ttlMs: Int64 = 0,
         as caller: Caller = .nodeComponent(.pusher), on shard: inout Shard,
-        then: @escaping (inout Shard, WorkResult?) -> Void
+        then: @escaping (inout Shard, WorkResult) -> Void
     ) {
-        guard tableNumber(on: &shard) != nil else { return then(&shard, nil) }
+        guard tableNumber(on: &shard) != nil else { return then(&shard, .tooBusy) }
         var operation = KeyOperation(
             kind, as: caller, table: ChannelKey.table, key: key.bytes, value: value)
         operation.ttlMs = ttlMs

@@ -72,7 +72,7 @@ extension Call {
         var cursor = unsafe makeCursor(log, at: .from(first), bound: last)
         var found = 0
         cursor.holesLeft = min(cursor.holesLeft, LogCursor.holesPerStep)
-        while let entry = unsafe store.nextEntry(&cursor), entry.id <= last {
+        while let entry = unsafe store.keyspace.nextEntry(&cursor), entry.id <= last {
             found += 1
             if found > Self.probedEntriesMax { return limit }
         }

@@ -193,7 +193,7 @@ extension Call {
         let start = out.count
         var cursor = unsafe makeCursor(log, at: .start)
         var written = 0
-        while written < count, !out.isFull, let entry = unsafe store.nextEntry(&cursor) {
+        while written < count, !out.isFull, let entry = unsafe store.keyspace.nextEntry(&cursor) {
             unsafe out.writeStreamEntry(entry)
             written += 1
         }

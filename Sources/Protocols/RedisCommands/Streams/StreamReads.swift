@@ -56,7 +56,8 @@ extension Call {
         if walk.streamID == nil { walk.replyStart = out.count }
         let end = out.count + MembersWalk.stepBytesMax
         while walk.found < count,
-            let entry = unsafe isReversed ? store.previousEntry(&cursor) : store.nextEntry(&cursor),
+            let entry = unsafe isReversed
+                ? store.keyspace.previousEntry(&cursor) : store.keyspace.nextEntry(&cursor),
             entry.id >= ids.first, entry.id <= ids.last
         {
             guard walk.steps > 0, out.count < end, !out.isFull else {
@@ -284,7 +285,7 @@ extension Call {
         var cursor = unsafe makeCursor(log, at: .through(id))
         var left = budget
         var count = 0
-        while left.hasRemaining, let entry = unsafe store.nextEntry(&cursor) {
+        while left.hasRemaining, let entry = unsafe store.keyspace.nextEntry(&cursor) {
             unsafe out.writeStreamEntry(entry)
             left.spend(unsafe entry.bytes.count)
             each(entry.id)

@@ -47,7 +47,7 @@ extension Call {
 
     /// A cursor for a reader that wants no entry beyond `bound`.
     func makeCursor(_ log: Log, at position: LogSeekTarget, bound: LogID? = nil) -> LogCursor {
-        var cursor = unsafe store.seek(log, to: position)
+        var cursor = unsafe store.keyspace.seek(log, to: position)
         cursor.boundID = bound
         if context.caller.isOrdinaryUser {
             cursor.holesLeft =
@@ -72,7 +72,9 @@ extension Call {
     /// The first or the last entry, if any. nil: the error has been written.
     func firstOrLastEntry(of log: Log, isLast: Bool) -> LogEntry?? {
         var cursor = unsafe makeCursor(log, at: isLast ? .end : .start)
-        let entry = unsafe isLast ? store.previousEntry(&cursor) : store.nextEntry(&cursor)
+        let entry =
+            unsafe isLast
+            ? store.keyspace.previousEntry(&cursor) : store.keyspace.nextEntry(&cursor)
         return checkCursorComplete(cursor) ? .some(entry) : .none
     }
 
@@ -85,7 +87,7 @@ extension Call {
         var cursor = unsafe lastSearch?.advancedWithinPage(to: id) ?? makeCursor(log, at: .from(id))
         cursor.boundID = id
         lastSearch = cursor
-        let entry = unsafe store.nextEntry(&cursor)
+        let entry = unsafe store.keyspace.nextEntry(&cursor)
         return checkCursorComplete(cursor) ? .some(entry?.id == id ? entry : nil) : .none
     }
 
@@ -244,7 +246,7 @@ extension Call {
         guard case .log(let log) = found else { return }
         // If the last entry is deleted, the write itself compares the ids.
         var cursor = unsafe makeCursor(log, at: .end, bound: .max)
-        let last = unsafe store.previousEntry(&cursor)
+        let last = unsafe store.keyspace.previousEntry(&cursor)
         if unsafe lastID < log.deletedIDMax {
             return refuseSetID("smaller than current max_deleted_entry_id")
         }
@@ -394,7 +396,7 @@ extension Call {
             var cursor = unsafe makeCursor(log, at: .start, bound: firstID)
             cursor.holesLeft = LogCursor.holesPerStep
             while excess < min(limit, Self.countedEntriesMax),
-                let entry = unsafe store.nextEntry(&cursor),
+                let entry = unsafe store.keyspace.nextEntry(&cursor),
                 entry.id < firstID
             {
                 excess += 1

@@ -144,7 +144,9 @@ extension Shard {
         needsSync: Bool, then: @escaping (inout Shard, GuardFailure?) -> Void
     ) {
         guard let slot = replySlots.reserveOrSpare(for: .request) else { return then(&self, .busy) }
-        let ticket = makeTicket(in: slot) { then(&$0, $1.status == .ok ? nil : .diskFailed) }
+        let ticket = mail.pending.makeTicket(in: slot) {
+            then(&$0, $1.status == .ok ? nil : .diskFailed)
+        }
         let outcome = Outcome(
             status: .ok, body: .none, position: store.keyspace.position, needsSync: needsSync)
         unsafe postOutcome(outcome, to: shardIndex, ticket: ticket)

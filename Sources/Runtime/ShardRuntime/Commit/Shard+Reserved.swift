@@ -1,5 +1,5 @@
 package import Identity
-public import Keyspace
+package import Keyspace
 import Machine
 import Options
 import Safety
@@ -34,7 +34,7 @@ extension Shard {
     ///
     /// Writes from different shards arrive in any order. If several shards build a value from
     /// earlier ones, use `updateInternalRecord`.
-    public mutating func putInternalRecord(
+    package mutating func putInternalRecord(
         key: [UInt8], value: [UInt8], in table: TableNumber, onlyNew: Bool = false,
         onlyOld: Bool = false, ttlMs: Int64 = 0, usesReserve: Bool = false,
         then: ((inout Shard, WorkReply?) -> Void)? = nil
@@ -71,7 +71,7 @@ extension Shard {
     /// Writes what `update` makes of a record's value. It runs on the record's shard, in one step
     /// with the write, so changes that arrive together can't undo each other. `then` runs on this
     /// shard; see `submitWork(_:then:)`. The record may take the memory that is kept for the admin.
-    public mutating func updateInternalRecord(
+    package mutating func updateInternalRecord(
         key: [UInt8], in table: TableNumber,
         update: @escaping (inout Shard, [UInt8]?) -> (value: [UInt8], ttlMs: Int64),
         then: ((inout Shard, WorkReply?) -> Void)? = nil
@@ -81,7 +81,7 @@ extension Shard {
             guard let slot = replySlots.reserveOrSpare(for: .request) else {
                 return then(&self, nil)
             }
-            ticket = makeTicket(in: slot, then: then)
+            ticket = mail.pending.makeTicket(in: slot, then: then)
         }
         readInternalRecord(key: key, in: table) { [home = shardIndex, ticket] shard, stored in
             let (value, ttlMs) = update(&shard, stored)

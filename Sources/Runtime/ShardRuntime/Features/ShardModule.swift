@@ -1,11 +1,11 @@
-public import Buffers
-public import Storage
+package import Buffers
+package import Storage
 
 /// A part of the server that lives in a module above this one. A node has one instance of it.
 ///
 /// State that one shard keeps for the feature belongs to the handlers that `attach` registers. Where a
 /// request can't pay for a reference count, it has a `StateKey` instead.
-public protocol ShardModule: Sendable {
+package protocol ShardModule: Sendable {
     /// Registers the feature's handlers. Each shard calls this once, on its own thread.
     func attach(to shard: inout Shard)
 
@@ -15,7 +15,7 @@ public protocol ShardModule: Sendable {
 
 extension ShardModule {
     /// Does nothing.
-    public func didLoad(_ stored: StoredValues, memory: ClientMemory) {}
+    package func didLoad(_ stored: StoredValues, memory: ClientMemory) {}
 }
 
 /// What a feature's own thread may know of the node.

@@ -35,7 +35,7 @@ public struct StateKey<State: ~Copyable> {
 
 extension Shard {
     /// Gives the shard a module's state, before anything uses it.
-    public mutating func installState<State: ~Copyable>(
+    package mutating func installState<State: ~Copyable>(
         _ state: consuming State, as key: StateKey<State>
     ) {
         states.insert(state, at: key.slot)

@@ -1,9 +1,9 @@
 import Buffers
-public import HTTPAPI
-public import Keyspace
+package import HTTPAPI
+package import Keyspace
 import Machine
 public import Safety
-public import Wire
+package import Wire
 
 /// A slot in the order of a connection's replies. It is reserved for a reply that has not arrived
 /// yet, or that arrived before its turn.
@@ -78,20 +78,20 @@ public import Wire
 /// The reply to work on a key. Its body is valid only during the call that it is passed to.
 ///
 /// It is safe because only code marked `unsafe` can read the bytes that it borrows.
-@safe public struct WorkReply {
+@safe package struct WorkReply {
     /// 200 to 299 if the work has succeeded.
-    public let status: HTTPStatus
+    package let status: HTTPStatus
     /// The version of the record, if the reply is about one.
-    public let tag: (version: UInt64, stamp: Stamp)?
+    package let tag: (version: UInt64, stamp: Stamp)?
     let reason: Outcome.Reason
     package let extras: ReplyExtras
     /// The text of the reply.
-    public internal(set) var body: UnsafeRawBufferPointer
+    package internal(set) var body: UnsafeRawBufferPointer
     /// For an error: what the body says.
     var message: UnsafeRawBufferPointer? = nil
 
     /// A copy of what the body says, if it is an error.
-    @unsafe public var error: ErrorText? {
+    @unsafe package var error: ErrorText? {
         unsafe message.map { unsafe ErrorText(copying: $0.bytes) }
     }
 }

@@ -23,7 +23,7 @@ extension Shard {
 
     /// Whether this work has to go through the strong log.
     @inline(never)
-    public mutating func needsConsensus(_ work: TableWork) -> Bool {
+    package mutating func needsConsensus(_ work: TableWork) -> Bool {
         unsafe isOrderedWrite(work)
             || needsConsensus(
                 table: work.table, requested: work.consistency, isRead: work.kind == .get)

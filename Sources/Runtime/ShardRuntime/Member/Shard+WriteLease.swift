@@ -2,7 +2,7 @@ public import Cluster
 import HTTPAPI
 import Keyspace
 import Machine
-public import Replication
+package import Replication
 import Safety
 import Storage
 import Synchronization
@@ -112,7 +112,7 @@ extension Shard {
     }
 
     /// The reply to a client's write then.
-    public var writeRefusal: Outcome? { writeBlock.map { .refused($0) } }
+    package var writeRefusal: Outcome? { writeBlock.map { .refused($0) } }
 
     /// Calls `then` once this node has the write lease, perhaps at once. Otherwise `then` learns why
     /// it can't have it.
@@ -211,7 +211,7 @@ extension Shard {
 
     /// Calls `step` once all living members, or `count` members, have applied the changes that this
     /// node has made so far, or when the time is over. With `groups`, only their replicas count.
-    public mutating func afterReplicaAcks(
+    package mutating func afterReplicaAcks(
         count: Int? = nil, of groups: GroupSet = [], timeoutMs: Int64? = nil,
         _ step: @escaping (inout Shard, Receipts) -> Void
     ) {

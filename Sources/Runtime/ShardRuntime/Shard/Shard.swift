@@ -26,7 +26,7 @@ public import Wire
     /// Its index among the node's shards.
     public let shardIndex: Int
     /// How many shards the node has.
-    public let shardCount: Int
+    @usableFromInline package let shardCount: Int
     /// The limits and timeouts that were fixed at the start.
     public let settings: ShardSettings
     /// The state that all shards share.
@@ -115,9 +115,6 @@ public import Wire
 
     /// Lets another thread wake this shard: see `observeWakeUps`.
     public var waker: Waker { nodeState.wakers[shardIndex] }
-
-    /// Makes every shard begin a turn, in which it notices revocations and new rules.
-    public func wakeAllShards() { nodeState.wakeAllShards() }
 
     /// An idle shard pauses for this long before it goes on with postponed work.
     private static let postponedMs: UInt64 = 1

@@ -27,7 +27,7 @@ extension Shard {
     }
 
     /// Adds a caller in a form that another node reads with `unpackCaller`.
-    public mutating func packCaller(_ caller: Caller, into packer: inout Packer) {
+    package mutating func packCaller(_ caller: Caller, into packer: inout Packer) {
         packOwner(caller.principal, into: &packer)
         packer.put(caller.rights.rawValue)
         packer.put(caller.grants != 0)
@@ -38,7 +38,7 @@ extension Shard {
     }
 
     /// nil: the bytes are malformed, or this node has too many users or topic lists.
-    public mutating func unpackCaller(from unpacker: inout Unpacker, for flow: Flow) -> Caller? {
+    package mutating func unpackCaller(from unpacker: inout Unpacker, for flow: Flow) -> Caller? {
         let principal = unpackOwner(from: &unpacker)
         let rights = Caller.Rights(rawValue: unpacker.read(UInt32.self))
         let topics = unpacker.readFlag() ? Grants(packed: unpacker.readBytes()) : nil

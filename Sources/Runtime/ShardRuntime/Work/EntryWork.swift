@@ -40,9 +40,9 @@ enum EntryWork {
         let query = unsafe work.entryQuery
         var write = unsafe changingWrite(to: key, by: work.caller)
         if query.name == nil {
-            var cursor = unsafe shard.store.seek(log, to: .after(query.offset))
+            var cursor = unsafe shard.store.keyspace.seek(log, to: .after(query.offset))
             cursor.holesLeft = 1
-            guard let entry = unsafe shard.store.previousEntry(&cursor),
+            guard let entry = unsafe shard.store.keyspace.previousEntry(&cursor),
                 entry.offset == query.offset
             else {
                 return cursor.state == .missing ? Shard.incompleteLog : entryNotFound(on: &shard)

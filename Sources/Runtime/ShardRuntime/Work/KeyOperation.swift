@@ -50,23 +50,21 @@ extension Shard {
         _ operation: KeyOperation, from connection: Connection?,
         then: @escaping (inout Shard, WorkResult) -> Void
     ) {
-        let refuse = { (shard: inout Shard, reason: ErrorText) in
-            then(&shard, WorkResult(status: .serviceUnavailable, error: reason, body: []))
+        guard !isLoading else {
+            return then(&self, WorkResult(status: .serviceUnavailable, error: .loading, body: []))
         }
-        guard !isLoading else { return refuse(&self, "The node is still loading") }
         let receive = { (shard: inout Shard, reply: WorkReply?) in
-            guard let reply else { return refuse(&shard, .tooBusy) }
+            guard let reply else { return then(&shard, .tooBusy) }
             then(&shard, unsafe WorkResult(copying: reply))
         }
         unsafe withWork(of: operation) { shard, work, isKnown in
             // The node's own work goes by mail, so that it never runs in the middle of a delivery.
             if isKnown, connection == nil {
-                if operation.needsMajority { return unsafe shard.proposeWork(work, then: receive) }
-                unsafe shard.submitWork(work, then: receive)
-                return
+                let needsMajority = operation.needsMajority
+                return unsafe shard.submitWork(work, needsMajority: needsMajority, then: receive)
             }
             guard let slot = shard.replySlots.reserveOrSpare(for: .request) else {
-                return refuse(&shard, .tooBusy)
+                return then(&shard, .tooBusy)
             }
             let ticket = shard.mail.pending.makeTicket(in: slot, then: receive)
             let submitted = unsafe shard.submit(

@@ -96,12 +96,8 @@ extension Shard {
             work.needsSync = isStrong && step.kind != .read && connection != nil
             unsafe work.with(logStep) { work in
                 guard let connection else {
-                    if isStrong, shard.store.isInCluster {
-                        unsafe shard.proposeWork(work, then: receive)
-                    } else {
-                        unsafe shard.submitWork(work, then: receive)
-                    }
-                    return
+                    return unsafe shard.submitWork(
+                        work, needsMajority: isStrong && shard.store.isInCluster, then: receive)
                 }
                 let submitted = unsafe shard.submitWork(work, from: connection) { shard, slot in
                     willWait(&shard)

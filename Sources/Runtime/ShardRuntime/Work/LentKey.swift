@@ -63,7 +63,7 @@ public import Storage
     ) -> (offset: LogOffset, state: LogCursor.State) {
         guard var cursor = cursor(after: offset, on: &shard) else { return (offset, .gone) }
         cursor.holesLeft = LogCursor.holesPerStep
-        while let entry = unsafe shard.store.nextEntry(&cursor) {
+        while let entry = unsafe shard.store.keyspace.nextEntry(&cursor) {
             guard unsafe visit(entry.offset, entry.kind, entry.bytes.bytes) else { break }
         }
         return (cursor.offset, cursor.state)
@@ -117,7 +117,7 @@ public import Storage
 
     private func cursor(after offset: LogOffset, on shard: inout Shard) -> LogCursor? {
         guard let log = unsafe storedLog(on: &shard) else { return nil }
-        return unsafe shard.store.seek(log, to: .after(offset))
+        return unsafe shard.store.keyspace.seek(log, to: .after(offset))
     }
 }
 

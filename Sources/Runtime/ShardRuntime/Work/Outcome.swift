@@ -99,7 +99,9 @@ public import Wire
     }
 
     /// An outcome that is an error.
-    public static func error(_ status: HTTPStatus, _ message: StaticString) -> Outcome {
+    @usableFromInline package static func error(_ status: HTTPStatus, _ message: StaticString)
+        -> Outcome
+    {
         Outcome(status: status, body: .error(message))
     }
 
@@ -135,9 +137,11 @@ public import Wire
     public static var ok: Outcome { Outcome(status: .ok, body: .none) }
 
     /// Success, with a fixed body.
-    public static func ok(json: StaticString) -> Outcome { Outcome(status: .ok, body: .text(json)) }
+    package static func ok(json: StaticString) -> Outcome {
+        Outcome(status: .ok, body: .text(json))
+    }
     /// The outcome for a key without a record.
-    public static var keyNotFound: Outcome { .error(.notFound, "Key not found") }
+    package static var keyNotFound: Outcome { .error(.notFound, "Key not found") }
 
     /// What a user gets from a full node. See `Shard.memoryRefusal(for:)`.
     package static var outOfMemory: Outcome {
@@ -284,7 +288,7 @@ extension Store {
     var journalRefusal: Outcome {
         mutating get {
             guard hasJournal else {
-                return .error(.serviceUnavailable, "The node is still loading")
+                return .error(.serviceUnavailable, ErrorText.loadingMessage)
             }
             let problem = diskProblem ?? .full
             return .error(.serviceUnavailable, problem.message)

@@ -151,12 +151,12 @@ extension Store {
         return unsafe isFromFuture ? log.end : max(offset, log.start)
     }
 
-    package mutating func seek(_ log: Log, from: LogStart) -> LogCursor {
+    package func seek(_ log: Log, from: LogStart) -> LogCursor {
         switch from {
-        case .start: unsafe seek(log, to: .start)
-        case .end: unsafe seek(log, to: .end)
-        case .last(let count): unsafe seek(log, to: .last(count))
-        case .after(let offset): unsafe seek(log, to: .after(offset))
+        case .start: unsafe keyspace.seek(log, to: .start)
+        case .end: unsafe keyspace.seek(log, to: .end)
+        case .last(let count): unsafe keyspace.seek(log, to: .last(count))
+        case .after(let offset): unsafe keyspace.seek(log, to: .after(offset))
         }
     }
 }

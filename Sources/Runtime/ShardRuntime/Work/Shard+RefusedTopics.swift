@@ -19,7 +19,7 @@ extension Shard {
 
     /// The error for a write whose table could not be created.
     @inline(never)
-    public mutating func tableCreationRefusal(_ name: [UInt8], work: TableWork) -> Outcome {
+    package mutating func tableCreationRefusal(_ name: [UInt8], work: TableWork) -> Outcome {
         let outcome = store.tableCreationRefusal(name.bytes, caller: work.caller)
         return unsafe addingTopicToRefusal(
             unsafe TopicText.make(table: name, key: Array(work.key), isKey: true), outcome: outcome)

@@ -4,7 +4,7 @@ import Storage
 public import Wire
 
 /// The result of `submitWork`.
-public enum Submitted {
+@usableFromInline package enum Submitted {
     /// It was carried out on this shard, and the outcome may be sent now.
     case done(Outcome)
     /// The outcome will be delivered later, under the ticket.
@@ -23,6 +23,11 @@ public struct WorkResult {
     public let body: [UInt8]
     /// The version of the record, if the result is about one.
     public private(set) var tag: (version: UInt64, stamp: Stamp)?
+
+    /// There was no capacity for the work, and nothing has run.
+    public static var tooBusy: WorkResult {
+        WorkResult(status: .serviceUnavailable, error: .tooBusy, body: [])
+    }
 
     @unsafe init(copying reply: WorkReply) {
         let body = reply.status.rawValue < 300 ? unsafe Array(reply.body) : []
@@ -101,20 +106,17 @@ extension Shard {
         return true
     }
 
-    /// The same for work that needs the cluster's consensus.
-    mutating func proposeWork(
-        _ work: TableWork, then: @escaping (inout Shard, WorkReply?) -> Void
+    /// The same for the node's own work, which may ask for the cluster's consensus.
+    mutating func submitWork(
+        _ work: TableWork, needsMajority: Bool, then: @escaping (inout Shard, WorkReply?) -> Void
     ) {
+        guard needsMajority else {
+            unsafe submitWork(work, then: then)
+            return
+        }
         guard let slot = replySlots.reserve(for: .clusterRequest) else { return then(&self, nil) }
         let ticket = mail.pending.makeTicket(in: slot, then: then)
         unsafe proposeWork(work, ticket: ticket)
-    }
-
-    /// A ticket whose reply goes to `then`, once, even if its client has left.
-    public mutating func makeTicket(
-        in slot: consuming SlotReservation, then: @escaping (inout Shard, WorkReply) -> Void
-    ) -> UInt64 {
-        mail.pending.makeTicket(in: slot, then: then)
     }
 
     /// Records that a reply of this turn shows the outcome. If the journal then fails, it is

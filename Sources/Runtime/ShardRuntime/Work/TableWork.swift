@@ -1,5 +1,5 @@
 package import Compression
-public import HTTPAPI
+package import HTTPAPI
 public import Keyspace
 import Safety
 public import Storage
@@ -70,32 +70,32 @@ public import Storage
     }
 
     /// What the work does.
-    @safe public var kind: Kind
+    @usableFromInline @safe package var kind: Kind
     @usableFromInline @safe package var form = Form.record
     /// The content type of the value, if the value is raw bytes.
     @usableFromInline @safe package var contentType = ContentTypes.unknown
     /// The write is on the disk before the reply leaves, whatever `--fsync` says.
-    @safe public var needsSync = false
+    @usableFromInline @safe package var needsSync = false
     /// What `X-Consistency` asks for.
-    @safe public var consistency = TableConsistency.inherited
+    @usableFromInline @safe package var consistency = TableConsistency.inherited
     /// The work is a draft of a strong operation and may run again. So its usage is counted only
     /// when it is answered.
-    @safe public var isDraft = false
+    @usableFromInline @safe package var isDraft = false
     /// The reply gives the length of its body, but no body.
     @usableFromInline @safe package var isHead = false
     /// Whose rights the key's shard checks.
-    @safe public var caller = Caller.nobody
+    @usableFromInline @safe package var caller = Caller.nobody
     /// A route checks its request before it may create a table. It then sets both with `setTable`.
-    @safe public var table: TableNumber = 0
+    @usableFromInline @safe package var table: TableNumber = 0
     @usableFromInline @safe package var hash: UInt64 = 0
     /// 0: the record does not expire.
-    @safe public var ttlMs: Int64 = 0
+    @usableFromInline @safe package var ttlMs: Int64 = 0
     /// The key that the work is about.
-    public var key = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    @usableFromInline package var key = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     /// What the work writes, adds or sends.
-    public var value = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    @usableFromInline package var value = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     /// The header field as it was sent; nil if it is absent.
-    public var ifMatch: UnsafeRawBufferPointer? = nil
+    @usableFromInline package var ifMatch: UnsafeRawBufferPointer? = nil
     var argument = Argument()
 
     @inlinable package init(
@@ -123,10 +123,10 @@ public import Storage
     }
 
     /// It is safe because it reads no bytes.
-    @safe public var valueCount: Int { unsafe value.count }
+    @usableFromInline @safe package var valueCount: Int { unsafe value.count }
 
     /// Whether the work may need more memory. It is safe because it reads no bytes.
-    @safe public var grows: Bool {
+    @usableFromInline @safe package var grows: Bool {
         kind == .put || kind == .patch || kind == .append
             || (kind == .logStep && valueCount > 0)
     }
@@ -158,16 +158,6 @@ public import Storage
 }
 
 extension TableWork {
-    /// Work that has no table yet. It borrows the key's bytes.
-    public init(_ kind: Kind, as caller: Caller, key: RawSpan) {
-        unsafe self.init(kind: kind, caller: caller, key: key.unsafeBuffer)
-    }
-
-    /// Sets the table, and the hash by which the shards find the key.
-    public mutating func setTable(_ table: TableNumber, on shard: borrowing Shard) {
-        unsafe setTable(table, hashing: shard.store.keyspace.hasher)
-    }
-
     /// Sets the table, and the hash that depends on it.
     @inlinable @inline(__always)
     package mutating func setTable(_ table: TableNumber, hashing: KeyHash) {
@@ -178,7 +168,7 @@ extension TableWork {
 
 extension Shard {
     /// Lends complete work on a key to `body`.
-    public mutating func withWork<Value>(
+    package mutating func withWork<Value>(
         _ kind: TableWork.Kind, form: TableWork.Form = .record, as caller: Caller,
         in table: TableNumber,
         key: [UInt8], value: RawSpan = RawSpan(), _ body: (inout Shard, inout TableWork) -> Value
@@ -197,7 +187,7 @@ extension Shard {
 /// The arguments by their names. Work refers to its argument, so a value is lent for one call.
 extension TableWork {
     /// The header field as it was sent; nil if it is absent.
-    public var ifNoneMatch: UnsafeRawBufferPointer? {
+    @usableFromInline package var ifNoneMatch: UnsafeRawBufferPointer? {
         get { unsafe argumentBytes(of: .ifNoneMatch) }
         set { unsafe setArgument(.ifNoneMatch, to: newValue) }
     }
@@ -241,7 +231,7 @@ extension TableWork {
     var subscribersCounted: Int { unsafe loadArgument(.subscribers) ?? 0 }
 
     /// Lends an append with its options.
-    public func with<Value>(_ options: AppendOptions, _ body: (TableWork) -> Value) -> Value {
+    package func with<Value>(_ options: AppendOptions, _ body: (TableWork) -> Value) -> Value {
         unsafe withArgument(options, as: .appendOptions, body)
     }
 

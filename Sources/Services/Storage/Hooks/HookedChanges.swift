@@ -187,9 +187,9 @@ extension Store {
     ) -> HookedChange.Entries? {
         var found = unsafe HookedChange.Entries(
             after: after, end: log.end, count: 0, closes: log.isClosed && !wasClosed)
-        var cursor = unsafe seek(log, to: .end)
+        var cursor = unsafe keyspace.seek(log, to: .end)
         cursor.holesLeft = LogCursor.holesPerStep
-        while let entry = unsafe previousEntry(&cursor) {
+        while let entry = unsafe keyspace.previousEntry(&cursor) {
             guard isNew(entry.offset) else {
                 found.after = max(found.after, entry.offset)
                 break
