@@ -19,6 +19,8 @@ public import Wire
 public final class Call: Client {
     /// The node writes these itself. A second one could split the reply.
     private static let framingHeaders = ["connection", "content-length", "transfer-encoding"]
+    /// Proxies commonly refuse more.
+    private static let replyHeadersBytesMax = 8 << 10
 
     /// The request's method. A HEAD goes to the handler of GET, and its reply loses its body.
     public let method: HTTPMethod
@@ -76,11 +78,16 @@ public final class Call: Client {
 
     // MARK: The reply
 
-    /// Adds a header to the reply, also to an error or a stream. A malformed one gives 500.
+    /// Adds a header to the reply, also to an error or a stream. A malformed one, or more than 8 KiB,
+    /// gives 500.
     public func addHeader(_ name: String, _ value: String) {
         // An error that is thrown next drops what is enqueued, but must have the header.
         do {
-            replyHeaders += try Self.headerLine(name, value)
+            let line = try Self.headerLine(name, value)
+            guard replyHeaders.utf8.count + line.utf8.count <= Self.replyHeadersBytesMax else {
+                throw Misuse("a reply has too many bytes of headers")
+            }
+            replyHeaders += line
         } catch {
             enqueue { _, _ in throw error }
         }
@@ -98,6 +105,7 @@ public final class Call: Client {
     ) {
         let body = Array(body)
         enqueue { [self] connection, shard in
+            try requireNoReplyYet()
             guard status.rawValue >= 200 else { throw Misuse("a reply has the status \(status)") }
             let isSent = status.allowsBody && !format.contains(.headOnly)
             // A short reply may confirm a write, so it is never refused.
@@ -115,9 +123,10 @@ public final class Call: Client {
     }
 
     /// Replies with the pieces that `next` returns, until that is nil. It is called only as fast as the
-    /// client reads. If it throws, or the client's token ends, the reply breaks off.
+    /// client reads. If it throws or returns no bytes, or the client's token ends, the reply breaks off.
     public func stream(as type: String, next: @escaping () throws -> [UInt8]?) {
         afterOutputIsRead { [self] connection, shard in
+            try requireNoReplyYet()
             try sendStreamHead(of: type, to: connection, on: &shard)
             guard !format.contains(.headOnly) else { return detach(on: &shard) }
             sendPieces(from: next)
@@ -246,6 +255,7 @@ public final class Call: Client {
         toStreamOf type: String, open: @escaping (Subscriber.Format, inout Shard) throws -> Void
     ) {
         afterOutputIsRead { [self] connection, shard in
+            try requireNoReplyYet()
             _ = try Self.headerLine("Content-Type", type)
             let isHead = format.contains(.headOnly)
             shard.endResponse(on: connection)
@@ -255,11 +265,15 @@ public final class Call: Client {
             }
             try sendStreamHead(of: type, to: connection, on: &shard)
             detach(on: &shard)
-            Streams.startStream(connection, options: Streams.SubscriberOptions(), on: &shard)
+            if !isHead { EntryFormat.startStream(connection, on: &shard) }
         }
     }
 
     // MARK: Writing
+
+    private func requireNoReplyYet() throws {
+        if hasSentHead { throw Misuse("a stream has tried to begin a second reply") }
+    }
 
     private func afterOutputIsRead(_ action: @escaping Action) {
         enqueue { [self] connection, shard in
@@ -273,8 +287,10 @@ public final class Call: Client {
         afterOutputIsRead { [self] connection, shard in
             _ = try currentCaller(on: &shard)
             let piece = try next()
+            // It would be asked again at once, and never notice that the client has left.
+            if piece?.isEmpty == true { throw Misuse("a stream has returned an empty piece") }
             var bytes = piece ?? []
-            if !format.contains(.version10), piece?.isEmpty != true {
+            if !format.contains(.version10) {
                 bytes = Array("\(String(bytes.count, radix: 16))\r\n".utf8) + bytes + "\r\n".utf8
             }
             guard shard.appendOutput(connection, bytes.bytes) else { throw Refusal.outOfMemory }

@@ -100,8 +100,9 @@ public struct LogHandle {
     /// reply to a call, with `type` as its content type, or the last thing that a session gets.
     ///
     /// If it `follows`, the stream waits for new entries, also of a log that does not exist yet, and
-    /// sends `heartbeat` at the pace of `--heartbeat`. Otherwise it ends after the last stored entry. It also
-    /// ends when the client's token expires or is revoked, or a new rule denies it the log. The
+    /// sends `heartbeat` at the pace of `--heartbeat`. Otherwise it ends after the last stored entry, and
+    /// breaks off if the log drops entries that it has yet to send. It also ends when
+    /// the client's token expires or is revoked, or a new rule denies it the log. The
     /// connection closes with it.
     public func stream(
         from start: Start, follows: Bool = true, as type: String = "application/x-ndjson",

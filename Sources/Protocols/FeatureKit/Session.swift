@@ -22,6 +22,7 @@ public final class Session: Client {
 
     private let lineProtocol: LineProtocol
     private var values: [String: String] = [:]
+    private var valuesBytes = 0
     /// What `values` and a block take.
     private var memory: HeldBytes?
     private var block: (bytes: [UInt8], count: Int, then: ([UInt8], inout Shard) -> Void)?
@@ -51,8 +52,11 @@ public final class Session: Client {
         get { values[name] }
         set {
             guard connection != nil else { return }
+            let bytes = { (value: String?) in
+                value.map { 64 + name.utf8.count + $0.utf8.count } ?? 0
+            }
+            valuesBytes += bytes(newValue) - bytes(values[name])
             values[name] = newValue
-            enqueue { [self] _, shard in chargeMemory(on: &shard) }
         }
     }
 
@@ -62,7 +66,10 @@ public final class Session: Client {
     /// Sends any number of bytes. If client memory is full, the connection is closed.
     public func send(bytes: [UInt8]) {
         enqueue { connection, shard in
-            if !shard.appendOutput(connection, bytes.bytes) { shard.close(connection) }
+            let fits = !connection.hasOutput || shard.hasCapacity(forCopyOf: bytes.count)
+            guard fits, shard.appendOutput(connection, bytes.bytes) else {
+                return shard.close(connection)
+            }
         }
     }
 
@@ -178,9 +185,7 @@ public final class Session: Client {
 
     private func chargeMemory(on shard: inout Shard) {
         guard let connection else { return }
-        let count = values.reduce(block?.bytes.capacity ?? 0) {
-            $0 + 64 + $1.key.utf8.count + $1.value.utf8.count
-        }
+        let count = valuesBytes + (block?.bytes.capacity ?? 0)
         let held =
             memory ?? HeldBytes(countedIn: shard.clientMemory, keptBy: shard.tenant(of: connection))
         memory = held
@@ -200,6 +205,7 @@ public final class Session: Client {
 
     override func didBecomeIdle(_ connection: Connection, on shard: inout Shard) {
         releaseInput(of: connection, on: &shard)
+        chargeMemory(on: &shard)
     }
 
     private func releaseInput(of connection: Connection, on shard: inout Shard) {
@@ -228,7 +234,7 @@ public final class Session: Client {
             try open(.bare, &shard)
             connection.isInputHeld = false
             shard.leaveToStream(connection)
-            Streams.startStream(connection, options: Streams.SubscriberOptions(), on: &shard)
+            EntryFormat.startStream(connection, on: &shard)
         }
     }
 

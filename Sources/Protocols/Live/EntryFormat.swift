@@ -3,7 +3,7 @@ import Keyspace
 import Machine
 import Pools
 import Safety
-import ShardRuntime
+package import ShardRuntime
 import Storage
 import Wire
 
@@ -12,6 +12,12 @@ extension Subscriber {
     var isFormatted: Bool { flags.contains(.hasForm) && logs?.dialect == .formatted }
 
     var entryFormat: EntryFormat? { flags.contains(.hasForm) ? logs?.format : nil }
+
+    /// A client that does not even read its goodbye must not hold up a drain.
+    var sendTimeoutMs: UInt64 {
+        flags.contains(.ended) && entryFormat?.isComplete != true
+            ? ShardSettings.lingerMs : ShardSettings.sendStallMs
+    }
 }
 
 /// Writes the entries of one log for one stream, in a feature's words.
@@ -20,50 +26,61 @@ package final class EntryFormat {
     package typealias Render = (_ offset: String, _ value: [UInt8]) throws -> [UInt8]
 
     private let render: Render
-    private let follows: Bool
+    let follows: Bool
     private let heartbeat: [UInt8]
-    /// Whether the client may take an end as regular. Otherwise its reply breaks off.
-    private var mayEnd: Bool
+    private var hasBegun = false
+    private var hasFailed = false
+    /// All entries are in the output, so the client gets its usual time to read them.
+    private(set) var isComplete = false
 
     /// Unless it `follows`, the stream ends after the last stored entry.
     package init(follows: Bool, heartbeat: [UInt8], render: @escaping Render) {
         self.render = render
         self.follows = follows
         self.heartbeat = heartbeat
-        mayEnd = follows
+    }
+
+    /// Only a read tells that a client has left, and without a heartbeat only the kernel's probes do.
+    package static func startStream(_ connection: Connection, on shard: inout Shard) {
+        shard.resumeReceiving(connection)
+        KernelBuffers.enableKeepAlive(of: shard.transport.fd(of: connection))
+        Streams.startStream(connection, options: Streams.SubscriberOptions(), on: &shard)
+        shard.updateState(of: connection)
     }
 
     /// False: the stream has to end.
     func send(_ page: EventPage, to stream: SubscriberID, on shard: inout Shard) -> Bool {
         var text: [UInt8] = []
-        var isAtEnd = false
-        var hasFailed = false
         for entry in page.entries where !hasFailed {
-            guard let head = LogEventHead(in: entry.text.bytes) else { continue }
-            if head.kind == .closed || (head.kind == .following && !follows) { isAtEnd = true }
-            guard head.kind == .appended else { continue }
-            do {
-                text += try render(head.after.text, Self.value(of: entry))
-            } catch {
-                shard.log.error("feature failed", ("error", "\(error)"))
-                hasFailed = true
+            let head = LogEventHead(in: entry.text.bytes)
+            switch head?.kind {
+            // The log was deleted, or has dropped entries.
+            case nil, .reset: hasFailed = hasBegun && !follows
+            case .closed: isComplete = true
+            case .following: isComplete = isComplete || !follows
+            case .appended:
+                do {
+                    text += try render(head?.after.text ?? "", Self.value(of: entry))
+                } catch {
+                    shard.log.error("feature failed", ("error", "\(error)"))
+                    hasFailed = true
+                }
+            case .wake, .marked, .removed: break
             }
         }
-        guard Self.send(text, to: stream, on: &shard), !hasFailed else {
-            mayEnd = false
-            return false
-        }
-        if isAtEnd { mayEnd = true }
-        return !isAtEnd
+        if !page.entries.isEmpty { hasBegun = true }
+        if !Self.send(text, to: stream, on: &shard) { hasFailed = true }
+        return !hasFailed && !isComplete
     }
 
     static func sendHeartbeat(to stream: SubscriberID, on shard: inout Shard) {
         _ = send(shard[.subscribers][stream].entryFormat?.heartbeat ?? [], to: stream, on: &shard)
     }
 
-    /// The stream's framing is off by now.
+    /// Without it, the client sees that its reply has broken off. The stream's framing is off by now.
     func sendLastChunk(to stream: SubscriberID, on shard: inout Shard) {
-        if mayEnd { _ = Self.send(Array("0\r\n\r\n".utf8), to: stream, on: &shard) }
+        guard !hasFailed, follows || isComplete else { return }
+        _ = Self.send(Array("0\r\n\r\n".utf8), to: stream, on: &shard)
     }
 
     private static func value(of entry: EventPage.Entry) -> [UInt8] {

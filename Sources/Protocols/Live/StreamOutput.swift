@@ -532,9 +532,7 @@ public enum StreamOutput {
         }
         connection.flags.insert(.sendInFlight)
         shard.chargeSessionAfterOutput(connection)
-        let isEnding = shard[.subscribers][stream].flags.contains(.ended)
-        shard.setDeadline(
-            connection, .send, after: isEnding ? ShardSettings.lingerMs : ShardSettings.sendStallMs)
+        shard.setDeadline(connection, .send, after: shard[.subscribers][stream].sendTimeoutMs)
         return false
     }
 

@@ -485,8 +485,7 @@ public enum Streams {
         shard[.subscribers][stream].flags.insert(.ended)
         unsubscribeAll(of: stream, on: &shard)
         shard.scheduleFlush(connection)
-        // A client that does not even read the goodbye must not hold up a drain.
-        shard.setDeadline(connection, .send, after: ShardSettings.lingerMs)
+        shard.setDeadline(connection, .send, after: shard[.subscribers][stream].sendTimeoutMs)
     }
 
     /// Sends a stream its last bytes, behind all events that are on their way.
@@ -568,7 +567,10 @@ public enum Streams {
 
     /// Called when something has happened to a stream's connection.
     static func closeIfPeerEnded(_ connection: Connection, on shard: inout Shard) {
-        if connection.flags.contains(.peerEnded) { shard.close(connection) }
+        guard connection.flags.contains(.peerEnded) else { return }
+        // A client that has only stopped sending still wants a reply that has an end.
+        let format = connection.subscriber.flatMap { shard[.subscribers][$0].entryFormat }
+        if format?.follows != false { shard.close(connection) }
     }
 
     /// Ends the streams that a new rule denies a topic or a held key.

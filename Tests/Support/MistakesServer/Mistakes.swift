@@ -40,6 +40,8 @@ enum Mistakes: Feature {
             call.stream(as: "text/plain") {
                 number += 1
                 if call["last"] == "fail", number > 3 { throw Secret() }
+                if call["last"] == "empty" { return [] }
+                if call["last"] == "reply" { call.reply(.notFound) }
                 return number > Int(call["last"]) ?? .max ? nil : Array("\(number)\n".utf8)
             }
         }
@@ -99,6 +101,13 @@ enum Mistakes: Feature {
             switch words[0] {
             case "keep": hoard.sessions.append(session)
             case "remember": session[String(words[1].prefix(8))] = words[1]
+            case "remember-refused":
+                session.record("things", "a").put(1.json)
+                session[String(words[1].prefix(8))] = words[1]
+            case "history":
+                session.log("things", words[1]).stream(from: .start, follows: false) {
+                    $0.value.text + "\n"
+                }
             case "echo": session.readBytes(Int(words[1]) ?? 0) { session.send(bytes: $0) }
             default: throw Secret()
             }

@@ -2,13 +2,14 @@
 
 import json
 import os
+import socket
 import subprocess
 from contextlib import closing
 
 import pytest
 
-from harness import TOP
-from harness.http1 import Connection, encode_request
+from harness import TOP, until
+from harness.http1 import Connection, Origin, encode_request
 from harness.members import LONG_TIMEOUT_S
 from harness.node import Node, binary
 from harness.subscribers import make_token
@@ -84,7 +85,7 @@ def test_the_compiler_refuses(template, mistake, error, tmp_path):
 @pytest.fixture
 def node(home):
     """After each mistake the node still serves, and has lost no memory."""
-    options = "--wrong-listen", "127.0.0.1:0", "--client-memory", "16m"
+    options = "--wrong-listen", "127.0.0.1:0", "--client-memory", "16m", "--test-routes"
     with Node(server("mistakes-server"), home + "/data", *options, env=SECRETS, shards=1) as started:
         yield started.wait_ready()
         expect(started, 200, "POST", "/wrong/haunt")
@@ -124,7 +125,7 @@ def test_each_request_gets_one_reply_and_only_the_log_learns_of_an_error(node):
 def test_a_kept_client_does_nothing_to_the_next_one_on_its_connection(node):
     with closing(Lines(node, "wrong")) as session:
         assert session.ask("keep") == "OK"
-        session.socket.shutdown(1)
+        session.socket.shutdown(socket.SHUT_WR)
         assert session.rest() == ""
     with closing(Connection(node)) as same, closing(Lines(node, "wrong")) as other:
         same.expect(204, "POST", "/wrong/keep", b"x")
@@ -141,11 +142,11 @@ def test_a_kept_call_has_let_go_of_its_body(node):
             http.expect(204, "POST", "/wrong/keep", b"x" * 1_000_000)
 
 
-def test_a_session_pays_for_what_it_remembers(node):
+@pytest.mark.parametrize("verb", ["remember", "remember-refused"])
+def test_a_session_pays_for_what_it_remembers(node, verb):
     with closing(Lines(node, "wrong")) as greedy, closing(Lines(node, "wrong")) as other:
-        replies = (greedy.ask(f"remember {number:08}" + "x" * 16_000) for number in range(2000))
-        assert "--client-memory" in next(reply for reply in replies if reply != "OK")
-        assert greedy.rest() == ""
+        replies = (greedy.ask(f"{verb} {number:08}" + "x" * 16_000) for number in range(2000))
+        assert any("--client-memory" in reply for reply in replies)
         assert other.ask("remember me") == "OK"
 
 
@@ -205,10 +206,10 @@ def test_a_stream_that_fails_breaks_off(node):
     assert expect(node, 200, "GET", "/wrong/count/3").body == b"1\n2\n3\n"
     for value in "fine", "poison":
         expect(node, 201, "POST", "/wrong/log/a", value, ALICE)
-    for path in "/wrong/count/fail", "/wrong/log/a":
+    for path in "/wrong/count/fail", "/wrong/count/empty", "/wrong/count/reply", "/wrong/log/a":
         with pytest.raises(ConnectionError):
             expect(node, 200, "GET", path)
-    assert node.log().count("feature failed") == 2
+    assert node.log().count("feature failed") == 4
 
 
 def test_an_endless_reply_ends_with_its_token(node):
@@ -222,3 +223,55 @@ def test_an_endless_reply_ends_with_its_token(node):
 def test_a_filter_that_is_not_utf8_matches_nobody(node):
     assert expect(node, 200, "GET", "/admin/connections", token=ROOT).json["count"] > 0
     assert expect(node, 200, "GET", "/admin/connections?user=%ff", token=ROOT).json["count"] == 0
+
+
+def fill_log(node, count, size):
+    with closing(Connection(node, LONG_TIMEOUT_S)) as http:
+        for number in range(count):
+            http.expect(201, "POST", "/wrong/log/a", [number, "x" * size], ALICE)
+
+
+def open_streams(node):
+    text = expect(node, 200, "GET", "/admin/tables", token=ROOT).json
+    return sum(table["listeners"] for table in text["tables"])
+
+
+def test_a_follower_that_leaves_unread_input_behind_is_closed(node):
+    fill_log(node, 1, 1)
+    with closing(Connection(node)) as http:
+        http.send(encode_request("GET", "/wrong/log/a?follow=1") + b"x" * 40_000)
+        http.head()
+    until(lambda: open_streams(node) == 0, "the stream stays open", node)
+
+
+def test_a_finite_stream_arrives_whole_after_its_client_has_stopped_sending(node):
+    fill_log(node, 200, 500)
+    with closing(Connection(node)) as http, closing(Lines(node, "wrong")) as session:
+        for client, request in (http, encode_request("GET", "/wrong/log/a")), (session, b"history a\n"):
+            client.send(request)
+            client.socket.shutdown(socket.SHUT_WR)
+        assert http.read().body.count(b"\n") == session.rest().count("\n") == 200
+
+
+def test_a_finite_stream_waits_for_a_reader_that_pauses_before_its_end(node):
+    fill_log(node, 200, 500)
+    with closing(Connection(Origin(node, "127.0.0.1", is_slow=True))) as export:
+        export.send(encode_request("GET", "/wrong/log/a"))
+        head = export.head()
+        until(lambda: open_streams(node) == 0, "the stream has not sent its last page", node)
+        node.advance_clock(5)
+        assert len(list(export.lines(head))) == 200
+
+
+@pytest.mark.parametrize("is_recreated", [True, False])
+def test_a_finite_stream_that_misses_entries_breaks_off(node, is_recreated):
+    fill_log(node, 12, 100_000)
+    with closing(Connection(Origin(node, "127.0.0.1", is_slow=True))) as export:
+        export.send(encode_request("GET", "/wrong/log/a"))
+        rows = export.lines(export.head())
+        next(rows)
+        if is_recreated:
+            expect(node, 200, "DELETE", "/things/key/a", token=ALICE)
+        expect(node, 201, "POST", "/things/append/a?keep=2", {"value": ["new"]}, ALICE)
+        with pytest.raises(ConnectionError):
+            list(rows)

@@ -36,6 +36,12 @@ package enum KernelBuffers {
         setOption(of: fd, level: Int32(IPPROTO_TCP), name: TCP_USER_TIMEOUT, value: Int32(ms))
     }
 
+    /// The kernel probes a connection that is silent for a minute, and drops it if its peer is gone.
+    package static func enableKeepAlive(of fd: Int32) {
+        setOption(of: fd, level: SOL_SOCKET, name: SO_KEEPALIVE, value: 1)
+        setOption(of: fd, level: Int32(IPPROTO_TCP), name: TCP_KEEPIDLE, value: 60)
+    }
+
     /// Closing the socket will reset the connection, and free its buffers at once.
     static func enableResetOnClose(of fd: Int32) {
         var never = linger(l_onoff: 1, l_linger: 0)

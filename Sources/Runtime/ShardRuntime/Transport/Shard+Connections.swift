@@ -177,8 +177,7 @@ extension Shard {
         } else if flags.contains(.receivePaused),
             isBlocked || unread < ShardSettings.inputPauseBytes / 2
         {
-            connection.flags.remove(.receivePaused)
-            if !flags.contains(.peerEnded) { transport.startReceiving(connection) }
+            resumeReceiving(connection)
         }
 
         if !connection.isRequestReply {
@@ -196,6 +195,12 @@ extension Shard {
             // A refused connection keeps its first deadline, whatever it sends.
             updateSessionDeadline(of: connection)
         }
+    }
+
+    /// Reads on, if too much unread input has paused that.
+    package mutating func resumeReceiving(_ connection: Connection) {
+        guard connection.flags.remove(.receivePaused) != nil else { return }
+        if !connection.flags.contains(.peerEnded) { transport.startReceiving(connection) }
     }
 
     /// A client that has sent its last command still wants those to run that wait in its input.
