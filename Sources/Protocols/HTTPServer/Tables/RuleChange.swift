@@ -84,7 +84,25 @@ final class RuleChange {
         } then: { shard, failure in
             if self.hasPinnedLease { shard.unpinLease() }
             if let failure { return self.finish(with: failure.refusal, on: &shard) }
-            self.awaitMembers(on: &shard)
+            guard self.settings.consistency == .eventual, !shard.store.isInCluster else {
+                return self.awaitMembers(on: &shard)
+            }
+            self.finishUnlessOrdered(on: &shard)
+        }
+    }
+
+    /// On a single node, a shard may take a first log while the rule waits for the disk. Once all shards
+    /// know the rule, the table has that log's mark, or never gets it.
+    private func finishUnlessOrdered(on shard: inout Shard) {
+        let check = SingleStep { [table] shard in
+            shard.store.updateTables()
+            return shard.store.isOrdered(table)
+        }
+        shard.runOnAllShards(check) { shard, areOrdered in
+            guard areOrdered.contains(true) else { return self.finish(with: nil, on: &shard) }
+            let message: ErrorText =
+                "The table has just got its first log, so it is ordered. Only its other rules were changed"
+            self.finish(with: RequestRefusal(status: .conflict, message: message), on: &shard)
         }
     }
 
