@@ -64,9 +64,8 @@ enum Publishing {
             shard[.live].publisher.deliveredCursor = shard.store.events.recent.start
         }
         if !shard.store.events.presences.isEmpty { KeyPresence.advancePresences(on: &shard) }
-        let store = shard.storeBox
-        unsafe shard[.live].publisher.dropLingeringTopics(
-            at: shard.turn.nowMs, in: &store.unsafeValue.events)
+        shard.states[.live].publisher.dropLingeringTopics(
+            at: shard.turn.nowMs, in: &shard.storage.store.events)
     }
 
     /// Whether a queued page is ready for delivery in the next turn.

@@ -136,7 +136,7 @@ enum Execution {
         return unsafe withUnsafeMutablePointer(to: &out) {
             body(
                 unsafe Call(
-                    metadata, arguments, context: context, store: shard.storeBox,
+                    metadata, arguments, context: context, store: shard.storage.box,
                     scratch: shard[.redis].scratchMemory, into: $0))
         }
     }
@@ -148,7 +148,7 @@ enum Execution {
         on shard: borrowing Shard
     ) -> Call {
         unsafe Call(
-            metadata, arguments, context: context, store: shard.storeBox,
+            metadata, arguments, context: context, store: shard.storage.box,
             scratch: shard[.redis].scratchMemory)
     }
 

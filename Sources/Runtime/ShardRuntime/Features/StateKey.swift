@@ -19,7 +19,7 @@ public struct StateKey<State: ~Copyable> {
 }
 
 /// It is safe because a slot has one key, and so one type, and its memory is never freed.
-@safe @usableFromInline struct ModuleStates {
+@safe @usableFromInline package struct ModuleStates: ~Copyable {
     /// An address in the first page, which is never mapped. So a missing state stops the process.
     private static var missing: UnsafeMutableRawPointer { unsafe .init(bitPattern: 64)! }
 
@@ -30,6 +30,17 @@ public struct StateKey<State: ~Copyable> {
         invariant(
             unsafe addresses[slot.rawValue] == Self.missing, "two states have the slot \(slot)")
         unsafe addresses[slot.rawValue] = UnsafeMutableRawPointer(Immortal(state).address)
+    }
+
+    @inlinable
+    package subscript<State: ~Copyable>(key: StateKey<State>) -> State {
+        @_transparent unsafeAddress { unsafe UnsafePointer(address(of: key)) }
+        @_transparent unsafeMutableAddress { unsafe address(of: key) }
+    }
+
+    @inlinable @inline(always)
+    func address<State: ~Copyable>(of key: StateKey<State>) -> UnsafeMutablePointer<State> {
+        unsafe addresses[key.slot.rawValue].assumingMemoryBound(to: State.self)
     }
 }
 
@@ -53,6 +64,6 @@ extension Shard {
     package func stateAddress<State: ~Copyable>(of key: StateKey<State>) -> UnsafeMutablePointer<
         State
     > {
-        unsafe states.addresses[key.slot.rawValue].assumingMemoryBound(to: State.self)
+        unsafe states.address(of: key)
     }
 }

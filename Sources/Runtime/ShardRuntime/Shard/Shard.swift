@@ -37,8 +37,9 @@ public import Wire
     package internal(set) var scheduling = Scheduling()
     /// Sockets, their input and their output.
     public var transport: Transport
-    /// The records, the journal, and the commit point.
-    @usableFromInline package let storeBox: Immortal<Store>
+    /// The records, the journal, and the commit point. `&shard.storage.store` lends them beside other
+    /// parts of the shard, which `&shard.store` cannot.
+    public var storage: ShardStorage
     /// Locked keys, and the transactions that hold them.
     @usableFromInline package var transactions = OpenTransactions()
     /// This shard's side of the cluster.
@@ -49,8 +50,9 @@ public import Wire
     @usableFromInline package var mail: Mail
     /// Identifies who sends a request, and limits how many requests they may send.
     public package(set) var accounts: ShardAccounts
-    /// The state of the modules above this one.
-    @usableFromInline var states = ModuleStates()
+    /// The state of the modules above this one. `shard.states[key]` lends one beside other parts of
+    /// the shard, which `shard[key]` cannot.
+    @usableFromInline package var states = ModuleStates()
     /// The memory of `requestScratch`.
     let requestScratchMemory = UnsafeMutablePointer<UInt8>.allocate(
         capacity: requestScratchBytes)
@@ -76,10 +78,10 @@ public import Wire
     @inlinable package var nodeState: NodeState {
         @inline(__always) _read { yield sharedState.value }
     }
-    /// The records of this shard. They lie outside the shard, so that a command can use them alone.
+    /// Short for `storage.store`.
     @inlinable public var store: Store {
-        unsafeAddress { unsafe UnsafePointer(storeBox.address) }
-        unsafeMutableAddress { unsafe storeBox.address }
+        unsafeAddress { unsafe UnsafePointer(storage.box.address) }
+        unsafeMutableAddress { unsafe storage.box.address }
     }
 
     /// A buffer to decode a request's target. Each writer begins at the start, and overwrites what
@@ -170,7 +172,7 @@ public import Wire
         self.turn = turn
         self.transport = transport
         self.mail = mail
-        storeBox = store
+        storage = ShardStorage(box: store)
         peers = Peers(start.exchange, countedIn: start.state.value.clientMemory)
         accounts = ShardAccounts(start)
         metrics = Metrics(published: start.state.value.metrics[start.shardIndex])
