@@ -46,16 +46,16 @@ enum ClusterCommands {
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
         arguments: RESPArguments, on shard: inout Shard
     ) -> Monitors.HookVerdict {
-        if shard.store.mapView != nil || shard[.sessions][session].isProxied,
+        if shard.store.mapView != nil || shard[.redis].sessions[session].isProxied,
             let verdict = SpreadCommands.routeCommand(
                 connection, session, metadata: metadata, arguments: arguments, on: &shard)
         {
             return verdict
         }
-        let isQueued = shard[.sessions][session].queue != nil
+        let isQueued = shard[.redis].sessions[session].queue != nil
         let isReadModifyWrite =
             isQueued
-            ? metadata.command == .exec && shard[.sessions][session].queue?.writes == true
+            ? metadata.command == .exec && shard[.redis].sessions[session].queue?.writes == true
             : Self.isReadModifyWrite(metadata, arguments)
         let writes = isReadModifyWrite || (!isQueued && metadata.flags.contains(.write))
         if writes, let block = shard.peers.leaseWaiters.block, block.refusesAll {
@@ -66,7 +66,7 @@ enum ClusterCommands {
         {
             return verdict
         }
-        if metadata.command == .wait, !isQueued, !shard[.sessions][session].isSubscribed {
+        if metadata.command == .wait, !isQueued, !shard[.redis].sessions[session].isSubscribed {
             return handleWait(
                 connection, session, metadata: metadata, arguments: arguments, on: &shard)
         }
@@ -79,16 +79,16 @@ enum ClusterCommands {
         switch shard.requestLeases(leases, isBlindWrite: !isReadModifyWrite) {
         case (.granted, _):
             if writes {
-                if shard[.sessions][session].hasWaited {
-                    shard[.sessions][session].writtenGroups = []
+                if shard[.redis].sessions[session].hasWaited {
+                    shard[.redis].sessions[session].writtenGroups = []
                 }
-                shard[.sessions][session].hasWaited = false
-                shard[.sessions][session].writtenGroups.formUnion(leases.groups)
+                shard[.redis].sessions[session].hasWaited = false
+                shard[.redis].sessions[session].writtenGroups.formUnion(leases.groups)
             }
-            if writes, shard[.sessions][session].leaderWrites != .overtaken {
+            if writes, shard[.redis].sessions[session].leaderWrites != .overtaken {
                 let isOpen =
-                    isReadModifyWrite || shard[.sessions][session].leaderWrites == .unconfirmed
-                shard[.sessions][session].leaderWrites = isOpen ? .unconfirmed : .none
+                    isReadModifyWrite || shard[.redis].sessions[session].leaderWrites == .unconfirmed
+                shard[.redis].sessions[session].leaderWrites = isOpen ? .unconfirmed : .none
             }
             return .proceed
         case (.refused(let block), _):
@@ -103,9 +103,9 @@ enum ClusterCommands {
         for metadata: CommandMetadata, arguments: RESPArguments, sentBy session: RESPSessionID,
         on shard: inout Shard
     ) -> NeededLeases {
-        guard var queue = shard[.sessions][session].queue else {
+        guard var queue = shard[.redis].sessions[session].queue else {
             return Self.neededLeases(
-                for: metadata, arguments: arguments, in: shard[.sessions][session].context.table,
+                for: metadata, arguments: arguments, in: shard[.redis].sessions[session].context.table,
                 on: &shard)
         }
         Multi.assignContexts(&queue, session, on: &shard)
@@ -115,7 +115,7 @@ enum ClusterCommands {
     private static func refuseWrite(
         _ session: RESPSessionID, _ block: WriteBlock, on shard: inout Shard
     ) -> Monitors.HookVerdict {
-        if shard[.sessions][session].queue != nil { shard[.sessions][session].discardTransaction() }
+        if shard[.redis].sessions[session].queue != nil { shard[.redis].sessions[session].discardTransaction() }
         Shard.reportWriteRefusal(block)
         let code =
             switch block {
@@ -132,10 +132,10 @@ enum ClusterCommands {
     static func markWritesOvertaken(of groups: GroupSet?, on shard: inout Shard) {
         for connectionNumber in shard[.redis].sessionConnections {
             guard let session = shard.transport.connection(connectionNumber).resp,
-                shard[.sessions][session].leaderWrites == .unconfirmed,
-                groups?.intersection(shard[.sessions][session].writtenGroups).isEmpty != true
+                shard[.redis].sessions[session].leaderWrites == .unconfirmed,
+                groups?.intersection(shard[.redis].sessions[session].writtenGroups).isEmpty != true
             else { continue }
-            shard[.sessions][session].leaderWrites = .overtaken
+            shard[.redis].sessions[session].leaderWrites = .overtaken
         }
     }
 
@@ -185,9 +185,9 @@ enum ClusterCommands {
         InfoCommand.countCommand(metadata, on: &shard)
         let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
         let index = connection.number
-        let id = shard[.sessions][session].id
+        let id = shard[.redis].sessions[session].id
         shard.afterReplicaAcks(
-            count: Int(count), of: shard[.sessions][session].writtenGroups,
+            count: Int(count), of: shard[.redis].sessions[session].writtenGroups,
             timeoutMs: timeoutMs == 0 ? waitMsMax : min(timeoutMs, waitMsMax)
         ) { shard, receipts in
             let confirmed = confirmedReplicaCount(
@@ -205,14 +205,14 @@ enum ClusterCommands {
             let session = Sessions.session(
                 of: shard.transport.connection(connection), withClientID: id, on: shard)
         else { return 0 }
-        shard[.sessions][session].hasWaited = receipts.count >= min(max(1, wanted), receipts.others)
-        let countMax = shard[.sessions][session].forwarding?.receiptsMax.take() ?? .max
-        switch shard[.sessions][session].leaderWrites {
+        shard[.redis].sessions[session].hasWaited = receipts.count >= min(max(1, wanted), receipts.others)
+        let countMax = shard[.redis].sessions[session].forwarding?.receiptsMax.take() ?? .max
+        switch shard[.redis].sessions[session].leaderWrites {
         case .overtaken, .reported:
-            shard[.sessions][session].leaderWrites = .reported
+            shard[.redis].sessions[session].leaderWrites = .reported
             return 0
         case .none, .unconfirmed:
-            if receipts.isMajority { shard[.sessions][session].leaderWrites = .none }
+            if receipts.isMajority { shard[.redis].sessions[session].leaderWrites = .none }
             return min(receipts.count, countMax)
         }
     }

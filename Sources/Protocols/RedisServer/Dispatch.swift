@@ -17,22 +17,22 @@ enum Dispatch {
         on shard: inout Shard
     ) -> Bool {
         var wasMonitored = false
-        if shard[.sessions][session].needsSlowPath {
-            if shard[.sessions][session].replies != .on, !shard[.redis].isReplyMuted {
+        if shard[.redis].sessions[session].needsSlowPath {
+            if shard[.redis].sessions[session].replies != .on, !shard[.redis].isReplyMuted {
                 return dispatchMutedCommand(connection, session, arguments: arguments, on: &shard)
             }
-            if shard[.sessions][session].logsRefusals, !shard.metrics.loggedRequests.isOpen {
+            if shard[.redis].sessions[session].logsRefusals, !shard.metrics.loggedRequests.isOpen {
                 return RefusedCommands.dispatchAndLogRefusal(
                     connection, session, arguments: arguments, on: &shard)
             }
-            wasMonitored = exchange(&shard[.sessions][session].isNextMonitored, with: false)
+            wasMonitored = exchange(&shard[.redis].sessions[session].isNextMonitored, with: false)
         }
         // Reads that stand together share one check of the session's ID.
-        let hasExpired = shard.turn.wallMs >= shard[.sessions][session].apiKeyEndsAtMs
+        let hasExpired = shard.turn.wallMs >= shard[.redis].sessions[session].apiKeyEndsAtMs
         let isOrdinary =
-            shard[.sessions][session].isAuthorized && shard[.sessions][session].queue == nil
-            && !shard[.sessions][session].isSubscribed
-        shard[.sessions][session].lastMs = shard.turn.nowMs
+            shard[.redis].sessions[session].isAuthorized && shard[.redis].sessions[session].queue == nil
+            && !shard[.redis].sessions[session].isSubscribed
+        shard[.redis].sessions[session].lastMs = shard.turn.nowMs
         if hasExpired {
             shard[.redis].out.writeError("NOAUTH the API key has expired")
             ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
@@ -43,12 +43,12 @@ enum Dispatch {
             Self.refuseUnknownCommand(arguments, for: connection, in: session, on: &shard)
             return true
         }
-        shard[.sessions][session].lastCommand = metadata.command
+        shard[.redis].sessions[session].lastCommand = metadata.command
         guard metadata.acceptsArgumentCount(arguments.count) else {
             refuseWrongArity(of: metadata, in: session, on: &shard)
             return true
         }
-        if !isOrdinary, !shard[.sessions][session].isAuthorized, !metadata.flags.contains(.noAuth) {
+        if !isOrdinary, !shard[.redis].sessions[session].isAuthorized, !metadata.flags.contains(.noAuth) {
             shard[.redis].out.writeError(deniedError)
             return true
         }
@@ -61,7 +61,7 @@ enum Dispatch {
         {
             return true
         }
-        if arguments.count > 1024, shard[.sessions][session].context.caller.isOrdinaryUser,
+        if arguments.count > 1024, shard[.redis].sessions[session].context.caller.isOrdinaryUser,
             let refusal = Call.argumentCountRefusal(metadata, arguments)
         {
             return refuse(with: refusal, in: session, on: &shard)
@@ -90,7 +90,7 @@ enum Dispatch {
             let verdict = Monitors.runHooks(
                 wasMonitored ? hooks.subtracting(.monitors) : hooks, for: connection,
                 session: session, metadata: metadata, arguments: arguments, on: &shard)
-            if verdict == .waits { shard[.sessions][session].isNextMonitored = wasMonitored }
+            if verdict == .waits { shard[.redis].sessions[session].isNextMonitored = wasMonitored }
             if verdict != .proceed { return verdict == .handled }
         }
         if !isOrdinary,
@@ -109,7 +109,7 @@ enum Dispatch {
         if routeCommand(connection, session, metadata: metadata, arguments: arguments, on: &shard) {
             return true
         }
-        shard[.sessions][session].isNextMonitored = hooks.contains(.monitors)
+        shard[.redis].sessions[session].isNextMonitored = hooks.contains(.monitors)
         return false
     }
 
@@ -153,12 +153,12 @@ enum Dispatch {
         _ session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
-        if shard[.sessions][session].queue != nil,
+        if shard[.redis].sessions[session].queue != nil,
             Multi.queueCommand(session, metadata: metadata, arguments: arguments, on: &shard)
         {
             return true
         }
-        guard shard[.sessions][session].isSubscribed, shard[.sessions][session].context.version == 2
+        guard shard[.redis].sessions[session].isSubscribed, shard[.redis].sessions[session].context.version == 2
         else {
             return false
         }
@@ -172,7 +172,7 @@ enum Dispatch {
     ) -> Bool {
         if metadata.hasOneKey {
             let key = arguments[Int(metadata.firstKey)]
-            let context = shard[.sessions][session].context
+            let context = shard[.redis].sessions[session].context
             let target = shard.store.shard(of: key, in: context.table)
             if target == shard.shardIndex, !shard.hasLocks,
                 !LongCommands.isLong(metadata, arguments, context: context, on: &shard)
@@ -193,7 +193,7 @@ enum Dispatch {
                 for: connection, metadata: metadata, arguments: arguments, context: context,
                 to: target, on: &shard)
         }
-        let caller = shard[.sessions][session].context.caller
+        let caller = shard[.redis].sessions[session].context.caller
         let start = Clock.cycleCount()
         defer { shard.chargeTime(to: caller, since: start, for: metadata.command) }
         return routeGeneralCommand(
@@ -215,13 +215,13 @@ enum Dispatch {
         guard isHandled else { return false }
         ErrorCounting.countWrittenError(
             connection, of: ErrorCounting.lastCommand(of: connection, on: shard), on: &shard)
-        if shard[.sessions][session].replies != .on, !shard[.redis].wroteConfirmation {
+        if shard[.redis].sessions[session].replies != .on, !shard[.redis].wroteConfirmation {
             shard[.redis].out.removeAll()
             shard.store.revealedWrite = 0
         }
-        if shard[.sessions][session].replies == .skip { shard[.sessions][session].replies = .on }
-        if shard[.sessions][session].replies == .skipNext {
-            shard[.sessions][session].replies = .skip
+        if shard[.redis].sessions[session].replies == .skip { shard[.redis].sessions[session].replies = .on }
+        if shard[.redis].sessions[session].replies == .skipNext {
+            shard[.redis].sessions[session].replies = .skip
         }
         return true
     }
@@ -244,11 +244,11 @@ enum Dispatch {
                 return false
             }
             flags = row.flags
-            shard[.sessions][session].lastSubcommand = row.name
+            shard[.redis].sessions[session].lastSubcommand = row.name
         default: break
         }
         if let refusal = userRefusal(
-            metadata, arguments, context: shard[.sessions][session].context, on: &shard)
+            metadata, arguments, context: shard[.redis].sessions[session].context, on: &shard)
         {
             shard[.redis].out.writeError(refusal)
             return false
@@ -319,9 +319,9 @@ enum Dispatch {
 
     /// Anybody can create an account, so an account gives no rights over the data of others.
     static func mayAdminister(_ session: RESPSessionID, on shard: inout Shard) -> Bool {
-        let caller = shard[.sessions][session].context.caller
+        let caller = shard[.redis].sessions[session].context.caller
         if shard.settings.hasAdmin { return caller.mayAdminister }
-        return shard[.sessions][session].isTrusted && !caller.isSignedIn
+        return shard[.redis].sessions[session].isTrusted && !caller.isSignedIn
     }
 
     /// Whether all keys that a command writes have a valid length. Checked before the command
@@ -347,7 +347,7 @@ enum Dispatch {
         _ session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
-        let context = shard[.sessions][session].context
+        let context = shard[.redis].sessions[session].context
         var count = 0
         for index in metadata.keyIndices(in: arguments) {
             count += 1
@@ -386,14 +386,14 @@ enum Dispatch {
 
     /// Refuses an EXEC with arguments. As in Redis, this still ends the transaction.
     private static func refuseMalformedExec(_ session: RESPSessionID, on shard: inout Shard) {
-        shard[.sessions][session].discardTransaction()
+        shard[.redis].sessions[session].discardTransaction()
         shard[.redis].out.writeError(
             "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command"
         )
     }
 
     static func failOpenTransaction(_ session: RESPSessionID, on shard: inout Shard) {
-        shard[.sessions][session].queue?.isBroken = true
+        shard[.redis].sessions[session].queue?.isBroken = true
     }
 
     /// True: the error is written. Commands that log in or give something back still run, and EXEC
@@ -402,7 +402,7 @@ enum Dispatch {
     static func refuseIfOutOfMemory(
         _ session: RESPSessionID, _ metadata: CommandMetadata, on shard: inout Shard
     ) -> Bool {
-        guard shard.isRefusedForMemory(shard[.sessions][session].context.caller),
+        guard shard.isRefusedForMemory(shard[.redis].sessions[session].context.caller),
             !metadata.flags.contains(.noAuth)
         else { return false }
         switch metadata.command {
@@ -452,7 +452,7 @@ enum Dispatch {
         arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
         let state = unsafe shard.stateAddress(of: .redis)
-        shard[.redis].out.version = shard[.sessions][session].context.version
+        shard[.redis].out.version = shard[.redis].sessions[session].context.version
         switch metadata.command {
         case .multi, .exec, .discard, .watch, .unwatch:
             InfoCommand.countCommand(metadata, on: &shard)
@@ -483,10 +483,10 @@ enum Dispatch {
                 Durations.recordDuration(metadata, arguments, since: startNs, on: &shard)
             }
         case .config
-        where !shard[.sessions][session].isSubscribed
+        where !shard[.redis].sessions[session].isSubscribed
             && OptionChanges.parseOptionChange(arguments, on: &shard) != nil:
             return OptionChanges.changeOption(
-                for: connection, as: shard[.sessions][session].context.caller, metadata: metadata,
+                for: connection, as: shard[.redis].sessions[session].context.caller, metadata: metadata,
                 arguments: arguments, on: &shard)
         case .function where FunctionCommand.changesLibraries(arguments):
             // The connection's next command may call a function, so it has to wait for this one.
@@ -496,8 +496,8 @@ enum Dispatch {
         where Scripting.hasOverdueScript(on: &shard) && mayAdminister(session, on: &shard):
             // A client that may kill the script gets BUSY, as in Redis. Other clients are served.
             shard[.redis].out.writeError(Scripting.busyScript)
-        case .publish where !shard[.sessions][session].context.hasWaited,
-            .spublish where !shard[.sessions][session].context.hasWaited:
+        case .publish where !shard[.redis].sessions[session].context.hasWaited,
+            .spublish where !shard[.redis].sessions[session].context.hasWaited:
             return TopicChannels.publishWithBackpressure(
                 connection, session, metadata: metadata, arguments: arguments, on: &shard)
         case .save:
@@ -539,7 +539,7 @@ enum Dispatch {
         arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
         let state = unsafe shard.stateAddress(of: .redis)
-        let context = shard[.sessions][session].context
+        let context = shard[.redis].sessions[session].context
         if KeyBatches.needsBatches(metadata, arguments) {
             return Coordinator.beginCoordinatedCommand(
                 connection, session, metadata: metadata, arguments: arguments, on: &shard)

@@ -30,7 +30,7 @@ enum RESPConversation: CommandServer {
     }
 
     static func drain(_ connection: Connection, on shard: inout Shard) {
-        if let session = connection.resp, shard[.sessions][session].isProxied {
+        if let session = connection.resp, shard[.redis].sessions[session].isProxied {
             return ProxiedSessions.dismissSessionForShutdown(connection, on: &shard)
         }
         shard.closeIfIdle(connection)
@@ -54,7 +54,7 @@ enum RESPConversation: CommandServer {
         return true
     }
 
-    static func hasClients(on shard: borrowing Shard) -> Bool { shard[.sessions].count > 0 }
+    static func hasClients(on shard: borrowing Shard) -> Bool { shard[.redis].sessions.count > 0 }
 
     @inline(always)
     static func hashOfFirstKey(
@@ -63,12 +63,12 @@ enum RESPConversation: CommandServer {
         guard let session = connection.resp,
             let (key, _) = RESPLookahead.peekFirstArgument(bytes, at: 0)
         else { return nil }
-        let table = shard[.sessions][session].context.table
+        let table = shard[.redis].sessions[session].context.table
         return shard.store.keyspace.hasher.hash(table, bytes.extracting(key))
     }
 
     static func session(of connection: Connection, on shard: inout Shard) -> CommandSession? {
-        connection.resp.map { shard[.sessions][$0].summary }
+        connection.resp.map { shard[.redis].sessions[$0].summary }
     }
 
     static func loginDidComplete(
@@ -246,8 +246,8 @@ enum RESPConversation: CommandServer {
     }
 
     static func shrinkSessions(on shard: inout Shard) -> Int {
-        shard[.sessions].shrinkIfEmpty()
-        return shard[.sessions].spareBytes
+        shard[.redis].sessions.shrinkIfEmpty()
+        return shard[.redis].sessions.spareBytes
     }
 
     static func countLeakedResources(on shard: inout Shard) -> [(kind: String, count: Int)] {

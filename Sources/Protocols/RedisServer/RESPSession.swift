@@ -271,10 +271,6 @@ struct WatchedKey {
     var stamp: UInt64
 }
 
-extension StateKey where State == Slab<RESPSession> {
-    static var sessions: Self { unsafe Self(.sessions) }
-}
-
 extension Connection {
     /// The session, if the connection speaks RESP.
     @inline(always)

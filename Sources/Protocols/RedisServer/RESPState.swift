@@ -17,6 +17,7 @@ import Wire
     let sharedState: Immortal<SharedRedisState>
     let lookup: CommandLookup
     let scratchMemory = UnsafeMutablePointer<CommandScratch>.allocate(capacity: 1)
+    var sessions = Slab<RESPSession>(countMax: Int(Int32.max))
     var out: RESPWriter
     var argumentRanges = RESPArgumentRanges()
     /// Clients that wait for elements of this shard's keys.

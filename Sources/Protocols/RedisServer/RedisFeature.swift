@@ -19,7 +19,6 @@ package struct RedisFeature: ShardModule, @unchecked Sendable {
 
     package func attach(to shard: inout Shard) {
         shard.installState(RESPState(shared, for: shard), as: .redis)
-        shard.installState(Slab(countMax: Int(Int32.max)), as: .sessions)
         shard.commandServer = RESPConversation.self
         shard.extensions.acceptFlows(of: .redis, with: ProxiedSessions.acceptProxiedSession)
         shard.extensions.observe(.membersChanged, with: ServerCommands.publishTopology)

@@ -16,7 +16,7 @@ enum RefusedCommands {
         Sessions.flushReplies(connection, on: &shard)
         guard connection.state == .open else { return true }
         var logged = LoggedRequest(
-            principal: shard.principalName(shard[.sessions][session].context.caller))
+            principal: shard.principalName(shard[.redis].sessions[session].context.caller))
         if let metadata = shard[.redis].lookup.find(arguments[0]),
             metadata.acceptsArgumentCount(arguments.count)
         {
@@ -52,7 +52,7 @@ enum RefusedCommands {
         on shard: inout Shard
     ) {
         let logged = LoggedRequest(
-            principal: shard.principalName(shard[.sessions][session].context.caller))
+            principal: shard.principalName(shard[.redis].sessions[session].context.caller))
         "-\(error)".withBytes { logIfRefused(logged, for: connection, reply: $0, on: &shard) }
     }
 

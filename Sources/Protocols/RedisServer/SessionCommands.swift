@@ -20,12 +20,12 @@ enum SessionCommands {
         case .select:
             unsafe selectDatabase(session, arguments, into: &state.pointee.out, on: &shard)
         case .readonly, .readwrite:
-            shard[.sessions][session].readsLocally = metadata.command == .readonly
+            shard[.redis].sessions[session].readsLocally = metadata.command == .readonly
             shard[.redis].out.writeOK()
         case .quit:
             // The session exists until the client closes, but it must get no more redirected
             // notifications.
-            let id = shard[.sessions][session].id
+            let id = shard[.redis].sessions[session].id
             shard[.redis].shared.clients.withLock { $0[id] = nil }
             shard[.redis].out.writeOK()
             connection.flags.insert(.closeAfterReply)
@@ -39,7 +39,7 @@ enum SessionCommands {
                 connection, session, into: &state.pointee.out, on: &shard)
         case .acl:
             ACLCommand.handleACLCommand(
-                arguments, user: shard[.sessions][session].user,
+                arguments, user: shard[.redis].sessions[session].user,
                 mayAdminister: Dispatch.mayAdminister(session, on: &shard),
                 lookup: shard[.redis].lookup, into: &shard[.redis].out)
         default: invariantBroken("not a command about the session")
@@ -51,11 +51,11 @@ enum SessionCommands {
         on shard: inout Shard
     ) {
         switch Databases.table(
-            selectedBy: arguments[1], context: shard[.sessions][session].context, on: &shard)
+            selectedBy: arguments[1], context: shard[.redis].sessions[session].context, on: &shard)
         {
         case .refused(let reason): out.writeError(reason)
         case .table(let table):
-            shard[.sessions][session].context.table = table
+            shard[.redis].sessions[session].context.table = table
             out.writeOK()
         }
     }
@@ -67,18 +67,18 @@ enum SessionCommands {
         Tracking.stopTracking(connection, session, on: &shard)
         Monitors.stopMonitoring(connection, session, on: &shard)
         PubSub.dropSubscriptions(session, on: &shard)
-        shard[.sessions][session].discardTransaction()
-        shard[.sessions][session].name = []
-        shard[.sessions][session].user = []
-        shard[.sessions][session].apiKey = 0
-        shard[.sessions][session].apiKeyEndsAtMs = .max
-        shard[.sessions][session].replies = .on
-        shard[.sessions][session].readsLocally = false
-        shard[.sessions][session].context.version = 2
-        shard[.sessions][session].context.caller =
-            shard[.sessions][session].isTrusted ? .defaultUser : .nobody
+        shard[.redis].sessions[session].discardTransaction()
+        shard[.redis].sessions[session].name = []
+        shard[.redis].sessions[session].user = []
+        shard[.redis].sessions[session].apiKey = 0
+        shard[.redis].sessions[session].apiKeyEndsAtMs = .max
+        shard[.redis].sessions[session].replies = .on
+        shard[.redis].sessions[session].readsLocally = false
+        shard[.redis].sessions[session].context.version = 2
+        shard[.redis].sessions[session].context.caller =
+            shard[.redis].sessions[session].isTrusted ? .defaultUser : .nobody
         if let table = shard.store.databaseTable(0) {
-            shard[.sessions][session].context.table = table
+            shard[.redis].sessions[session].context.table = table
         }
         Sessions.applyLogin(connection, session, on: &shard)
         out.version = 2
@@ -124,11 +124,11 @@ enum SessionCommands {
         if let newOwner = shard.accounts.authenticator.takeNewOwner() {
             shard.storeOwnerName(id: newOwner.id, name: newOwner.name)
         }
-        shard[.sessions][session].user = Array(shard.store.owners.name(of: principal.owner))
-        shard[.sessions][session].context.caller = authentication.caller
-        shard[.sessions][session].apiKey = principal.credential.low
-        shard[.sessions][session].apiKeyEndsAtMs = shard.credential(of: authentication).endsAtMs
-        shard[.sessions][session].context.table = table
+        shard[.redis].sessions[session].user = Array(shard.store.owners.name(of: principal.owner))
+        shard[.redis].sessions[session].context.caller = authentication.caller
+        shard[.redis].sessions[session].apiKey = principal.credential.low
+        shard[.redis].sessions[session].apiKeyEndsAtMs = shard.credential(of: authentication).endsAtMs
+        shard[.redis].sessions[session].context.table = table
         Sessions.applyLogin(connection, session, on: &shard)
         out.writeOK()
     }
@@ -151,15 +151,15 @@ enum SessionCommands {
         // No account has such a long name or secret, and it would not fit in the login message to
         // shard 0.
         guard name.count <= OwnerNumbers.nameBytesMax, secret.count <= Shard.secretBytesMax else {
-            shard[.sessions][session].pendingHello = nil
+            shard[.redis].sessions[session].pendingHello = nil
             return shard[.redis].out.writeError(wrongPassword)
         }
         guard let slot = shard.replySlots.reserve(for: .request) else {
-            shard[.sessions][session].pendingHello = nil
+            shard[.redis].sessions[session].pendingHello = nil
             return shard[.redis].out.writeError(TransactionJournal.busyError)
         }
         Sessions.flushReplies(connection, on: &shard)
-        shard[.sessions][session].pendingUser = Array(name)
+        shard[.redis].sessions[session].pendingUser = Array(name)
         let address = PeerAddress.read(ofSocket: shard.transport.fd(of: connection))
         let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
         let login = LoginRequest(name: name, secret: secret, from: address, onlyKnown: true)
@@ -192,31 +192,31 @@ enum SessionCommands {
         authentication: Authentication = .invalid, on shard: inout Shard
     ) {
         guard let session = connection.resp else { return }
-        let hello = shard[.sessions][session].pendingHello
-        shard[.sessions][session].pendingHello = nil
-        shard[.redis].out.version = shard[.sessions][session].context.version
+        let hello = shard[.redis].sessions[session].pendingHello
+        shard[.redis].sessions[session].pendingHello = nil
+        shard[.redis].out.version = shard[.redis].sessions[session].context.version
         switch verdict {
         case .accepted:
             guard case .user = authentication else {
                 shard[.redis].out.writeError(wrongPassword)
                 break
             }
-            shard[.sessions][session].user = shard[.sessions][session].pendingUser
-            shard[.sessions][session].apiKey = 0
-            shard[.sessions][session].apiKeyEndsAtMs = .max
+            shard[.redis].sessions[session].user = shard[.redis].sessions[session].pendingUser
+            shard[.redis].sessions[session].apiKey = 0
+            shard[.redis].sessions[session].apiKeyEndsAtMs = .max
             // A login with a user's secret switches to the shared space, regardless of the previous
             // login.
-            let before = shard[.sessions][session].context.table
+            let before = shard[.redis].sessions[session].context.table
             if shard.store.tables[before].space != .shared, let table = shard.store.databaseTable(0)
             {
-                shard[.sessions][session].context.table = table
+                shard[.redis].sessions[session].context.table = table
             }
             // Local Redis clients keep access to records written without a user after they log in.
             // An account alone gives no right to those records.
-            var rights: Caller.Rights = shard[.sessions][session].isTrusted ? .ownerless : []
+            var rights: Caller.Rights = shard[.redis].sessions[session].isTrusted ? .ownerless : []
             // The admin's password stands for `requirepass`, whose records no web page may show.
             if authentication.caller.isAdmin { rights.insert(.writesAsNobody) }
-            shard[.sessions][session].context.caller = authentication.caller.adding(rights)
+            shard[.redis].sessions[session].context.caller = authentication.caller.adding(rights)
             Sessions.applyLogin(connection, session, on: &shard)
             if let hello {
                 completeHello(session, version: hello.version, name: hello.name, on: &shard)
@@ -238,7 +238,7 @@ enum SessionCommands {
         _ connection: Connection, _ session: RESPSessionID, arguments: RESPArguments,
         on shard: inout Shard
     ) {
-        var version = shard[.sessions][session].context.version
+        var version = shard[.redis].sessions[session].context.version
         if arguments.count > 1 {
             guard let number = RESPNumber.parseInteger(arguments[1]) else {
                 return shard[.redis].out.writeError(
@@ -269,12 +269,12 @@ enum SessionCommands {
             }
         }
         if let login {
-            shard[.sessions][session].pendingHello = (version, name)
+            shard[.redis].sessions[session].pendingHello = (version, name)
             return logIn(
                 connection, session, name: arguments[login], secret: arguments[login + 1],
                 on: &shard)
         }
-        guard shard[.sessions][session].isAuthorized else {
+        guard shard[.redis].sessions[session].isAuthorized else {
             return shard[.redis].out.writeError(
                 "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time"
             )
@@ -285,8 +285,8 @@ enum SessionCommands {
     private static func completeHello(
         _ session: RESPSessionID, version: UInt8, name: [UInt8]?, on shard: inout Shard
     ) {
-        shard[.sessions][session].context.version = version
-        if let name { shard[.sessions][session].name = name }
+        shard[.redis].sessions[session].context.version = version
+        if let name { shard[.redis].sessions[session].name = name }
         shard[.redis].out.version = version
         shard[.redis].out.beginMap(7)
         shard[.redis].out.writeBulk("server")
@@ -296,7 +296,7 @@ enum SessionCommands {
         shard[.redis].out.writeBulk("proto")
         shard[.redis].out.writeInteger(Int(version))
         shard[.redis].out.writeBulk("id")
-        shard[.redis].out.writeInteger(Int64(shard[.sessions][session].id))
+        shard[.redis].out.writeInteger(Int64(shard[.redis].sessions[session].id))
         shard[.redis].out.writeBulk("mode")
         shard[.redis].out.writeBulk(serverMode(on: shard))
         shard[.redis].out.writeBulk("role")

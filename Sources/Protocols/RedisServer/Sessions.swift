@@ -37,7 +37,7 @@ enum Sessions {
         let id = shard[.redis].nextID
         shard[.redis].nextID += UInt64(shard.shardCount)
         let isTrusted = (peer?.isLoopback ?? false) && shard.hasLoopbackListener(connection)
-        let inserted = shard[.sessions].insert(
+        let inserted = shard[.redis].sessions.insert(
             RESPSession(
                 id: id,
                 context: RESPContext(
@@ -47,8 +47,8 @@ enum Sessions {
                 local: SocketAddress.local(of: fd)?.text ?? "?:0", nowMs: shard.turn.nowMs))
         guard let session = inserted else { invariantBroken("more sessions than connections") }
         shard.updateSpareSlotBytes()
-        shard[.sessions][session].limits.allowsInline = allowsInline
-        shard[.sessions][session].logsRefusals = shard.logsRefusals
+        shard[.redis].sessions[session].limits.allowsInline = allowsInline
+        shard[.redis].sessions[session].logsRefusals = shard.logsRefusals
         applyLogin(connection, session, on: &shard)
         shard[.redis].sessionConnections.append(connection.number)
         return session
@@ -59,43 +59,43 @@ enum Sessions {
     static func applyLogin(
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) {
-        let caller = shard[.sessions][session].context.caller
-        let isAuthorized = shard[.sessions][session].isAuthorized
+        let caller = shard[.redis].sessions[session].context.caller
+        let isAuthorized = shard[.redis].sessions[session].isAuthorized
         let fd = shard.transport.fd(of: connection)
         shard.setTenant(
             Tenant(caller, network: PeerAddress.read(ofSocket: fd).network), of: connection)
         shard.replyMemory.tenant = shard.tenant(of: connection)
-        let id = shard[.sessions][session].id
+        let id = shard[.redis].sessions[session].id
         let location = ClientLocation(
             shard: shard.shardIndex, connection: connection.number, user: caller.principal)
         shard[.redis].shared.clients.withLock { $0[id] = isAuthorized ? location : nil }
         var limits = isAuthorized ? RESPLimits() : RESPLimits.unauthenticated
-        limits.allowsInline = shard[.sessions][session].limits.allowsInline
+        limits.allowsInline = shard[.redis].sessions[session].limits.allowsInline
         if isAuthorized { limits.bulkBytesMax = shard.store.limits.valueBytesMax }
-        shard[.sessions][session].limits = limits
+        shard[.redis].sessions[session].limits = limits
     }
 
     /// nil: that client has left, and another may have its connection's slot.
     static func session(
         of connection: Connection, withClientID id: UInt64, on shard: borrowing Shard
     ) -> RESPSessionID? {
-        guard let session = connection.resp, shard[.sessions][session].id == id else { return nil }
+        guard let session = connection.resp, shard[.redis].sessions[session].id == id else { return nil }
         return session
     }
 
     static func endSession(_ connection: Connection, on shard: inout Shard) {
         guard let session = connection.resp else { return }
         dropArrivingCommand(connection, on: &shard)
-        let id = shard[.sessions][session].id
+        let id = shard[.redis].sessions[session].id
         shard[.redis].shared.clients.withLock { $0[id] = nil }
         Tracking.stopTracking(connection, session, on: &shard)
         Monitors.stopMonitoring(connection, session, on: &shard)
         PubSub.dropSubscriptions(session, on: &shard)
-        if let forwarding = shard[.sessions][session].forwarding {
+        if let forwarding = shard[.redis].sessions[session].forwarding {
             ProxyLinks.stopForwarding(forwarding, on: &shard)
         }
         connection.session = .unknown
-        shard[.sessions].remove(session)
+        shard[.redis].sessions.remove(session)
         shard.updateSpareSlotBytes()
         if let index = shard[.redis].sessionConnections.firstIndex(of: connection.number) {
             let last = shard[.redis].sessionConnections.count - 1
@@ -112,7 +112,7 @@ enum Sessions {
         _ connection: Connection, _ session: RESPSessionID, bytes: RawSpan, on shard: inout Shard
     ) -> Int {
         let count = bytes.count
-        if shard[.sessions][session].arriving != nil {
+        if shard[.redis].sessions[session].arriving != nil {
             return receiveLongCommand(connection, session, bytes: bytes, on: &shard)
         }
         var used = 0
@@ -120,11 +120,11 @@ enum Sessions {
             let rest = bytes.extracting(droppingFirst: used)
             var parser = RESPRequestParser()
             switch parser.parse(
-                rest, shard[.sessions][session].limits, into: &shard[.redis].argumentRanges)
+                rest, shard[.redis].sessions[session].limits, into: &shard[.redis].argumentRanges)
             {
             case .needMore(let missing):
                 guard max(rest.count, missing) >= ownBufferBytesMin else { break working }
-                shard[.sessions][session].arriving = ArrivingCommand(
+                shard[.redis].sessions[session].arriving = ArrivingCommand(
                     capacity: ownBufferBytesMin * 4)
                 used += receiveLongCommand(connection, session, bytes: rest, on: &shard)
                 break working
@@ -138,12 +138,12 @@ enum Sessions {
                 let arguments = unsafe shard[.redis].argumentRanges.arguments(
                     base: rest.unsafeBuffer.baseAddress.unsafelyUnwrapped)
                 if used == 0, size < count, shard.shardCount == 1 {
-                    prefetchRecords(rest, shard[.sessions][session].context.table, on: &shard)
+                    prefetchRecords(rest, shard[.redis].sessions[session].context.table, on: &shard)
                 }
                 if arguments.count > 0,
                     !Dispatch.dispatchCommand(connection, session, arguments: arguments, on: &shard)
                 {
-                    if !shard[.sessions][session].isPaused { shard.makeRunnable(connection) }
+                    if !shard[.redis].sessions[session].isPaused { shard.makeRunnable(connection) }
                     break working
                 }
                 used += size
@@ -205,7 +205,7 @@ enum Sessions {
         _ connection: Connection, _ session: RESPSessionID, bytes: RawSpan, on shard: inout Shard
     ) -> Int {
         let count = bytes.count
-        guard let arriving = shard[.sessions][session].arriving else {
+        guard let arriving = shard[.redis].sessions[session].arriving else {
             invariantBroken("no command is arriving")
         }
         if arriving.skipper != nil {
@@ -224,7 +224,7 @@ enum Sessions {
             arriving.grow(to: capacity)
         }
         arriving.append(bytes)
-        switch arriving.parse(shard[.sessions][session].limits) {
+        switch arriving.parse(shard[.redis].sessions[session].limits) {
         case .needMore(let missing):
             shard.exemptFromTurnShare(connection, bytes: count, missing: missing)
             return count
@@ -245,7 +245,7 @@ enum Sessions {
             clearCommandDeadline(connection)
             flushReplies(connection, on: &shard)
             let left = arriving.count - size
-            let awaitsTopic = !isDone && shard[.sessions][session].publishWaitsSinceMs != nil
+            let awaitsTopic = !isDone && shard[.redis].sessions[session].publishWaitsSinceMs != nil
             let awaitsWrite = !isDone && connection.flags.contains(.hasOrderedWrite)
             if connection.flags.contains(.awaitsCluster) || awaitsTopic || awaitsWrite {
                 // The command's last byte stays in the input, so that the retry completes it again.
@@ -270,18 +270,18 @@ enum Sessions {
         on shard: inout Shard
     ) {
         let refusal: StaticString = "OOM Too many long commands are arriving at the same time"
-        if shard[.sessions][session].replies == .on { shard[.redis].out.writeError(refusal) }
+        if shard[.redis].sessions[session].replies == .on { shard[.redis].out.writeError(refusal) }
         if shard.logsRefusals {
             RefusedCommands.logRefusal(connection, session, ofUnparsed: refusal, on: &shard)
         }
-        if shard[.sessions][session].replies == .skip { shard[.sessions][session].replies = .on }
+        if shard[.redis].sessions[session].replies == .skip { shard[.redis].sessions[session].replies = .on }
         Dispatch.failOpenTransaction(session, on: &shard)
         ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
         var skipper = RESPSkipper()
         let step = arriving.skipStoredBytes(with: &skipper)
         if step != .needMore { connection.flags.insert(.closeAfterReply) }
         dropArrivingCommand(connection, on: &shard)
-        shard[.sessions][session].arriving = ArrivingCommand(
+        shard[.redis].sessions[session].arriving = ArrivingCommand(
             capacity: ownBufferBytesMin * 4, skipper: skipper)
         flushReplies(connection, on: &shard)
     }
@@ -291,7 +291,7 @@ enum Sessions {
         _ connection: Connection, _ session: RESPSessionID, bytes: RawSpan, on shard: inout Shard
     ) -> Int {
         let count = bytes.count
-        guard connection.state == .open, let arriving = shard[.sessions][session].arriving else {
+        guard connection.state == .open, let arriving = shard[.redis].sessions[session].arriving else {
             return count
         }
         switch arriving.skipIfRefused(bytes) {
@@ -309,11 +309,11 @@ enum Sessions {
 
     private static func dropArrivingCommand(_ connection: Connection, on shard: inout Shard) {
         guard let session = connection.resp,
-            let arriving = shard[.sessions][session].arriving
+            let arriving = shard[.redis].sessions[session].arriving
         else { return }
         let counted = arriving.capacity - ownBufferBytesMin * 4
         shard.nodeState.releaseBodyMemory(counted, of: arriving.tenant)
-        shard[.sessions][session].arriving = nil
+        shard[.redis].sessions[session].arriving = nil
     }
 
     // MARK: Time
@@ -333,12 +333,12 @@ enum Sessions {
     static func updateDeadline(
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) {
-        if shard[.sessions][session].arriving != nil {
+        if shard[.redis].sessions[session].arriving != nil {
             if connection.deadlineMeaning != .body {
                 shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
             }
         } else if connection.input.count > 0,
-            !connection.flags.contains(.runnable), !shard[.sessions][session].isPaused
+            !connection.flags.contains(.runnable), !shard[.redis].sessions[session].isPaused
         {
             if connection.deadlineMeaning != .head {
                 shard.setDeadline(connection, .head, after: shard.settings.headerTimeoutMs)
@@ -354,10 +354,10 @@ enum Sessions {
         if connection.deadlineMeaning == .idle {
             // Clients keep idle connections for later use, as Redis allows. A client that is not
             // authenticated has no use for one.
-            guard shard[.sessions][session].isAuthorized else { return shard.close(connection) }
+            guard shard[.redis].sessions[session].isAuthorized else { return shard.close(connection) }
             return shard.setDeadline(connection, .idle, after: shard.settings.idleTimeoutMs)
         }
-        if let arriving = shard[.sessions][session].arriving {
+        if let arriving = shard[.redis].sessions[session].arriving {
             let arrived = arriving.count - arriving.countAtLastCheck
             if arrived >= shard.settings.bodyBytesDue {
                 arriving.countAtLastCheck = arriving.count

@@ -112,16 +112,16 @@ enum StrongCommands {
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
         arguments: RESPArguments, on shard: inout Shard
     ) -> Monitors.HookVerdict? {
-        let context = shard[.sessions][session].context
-        let barrierResult = shard[.sessions][session].barrierResult.take()
-        if shard[.sessions][session].isSubscribed, context.version == 2 { return nil }
-        if shard[.sessions][session].queue != nil {
+        let context = shard[.redis].sessions[session].context
+        let barrierResult = shard[.redis].sessions[session].barrierResult.take()
+        if shard[.redis].sessions[session].isSubscribed, context.version == 2 { return nil }
+        if shard[.redis].sessions[session].queue != nil {
             guard metadata.command == .exec else { return nil }
             return admitExec(connection, session, metadata: metadata, on: &shard)
                 ?? awaitOrderedWrites(of: connection, on: &shard)
         }
         let readsLocally =
-            shard[.sessions][session].readsLocally && !mayWrite(metadata)
+            shard[.redis].sessions[session].readsLocally && !mayWrite(metadata)
             && !metadata.command.runsScript
         let use =
             readsLocally
@@ -172,9 +172,9 @@ enum StrongCommands {
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
         on shard: inout Shard
     ) -> Monitors.HookVerdict? {
-        guard var queue = shard[.sessions][session].queue, !queue.isBroken else { return nil }
+        guard var queue = shard[.redis].sessions[session].queue, !queue.isBroken else { return nil }
         Multi.assignContexts(&queue, session, on: &shard)
-        let watched = shard[.sessions][session].watched
+        let watched = shard[.redis].sessions[session].watched
         var tables = Set(watched.map(\.table))
         var needsConsensus = tables.contains { shard.store.isStrong($0) }
         var fitsDraft = true
@@ -198,15 +198,15 @@ enum StrongCommands {
         }
         guard needsConsensus else { return nil }
         guard shard.replySlots.hasFreeSlots(.request) else { return waitForReplySlot(on: &shard) }
-        shard[.sessions][session].discardTransaction()
+        shard[.redis].sessions[session].discardTransaction()
         InfoCommand.countCommand(metadata, on: &shard)
-        guard fitsDraft, tables.isSubset(of: [shard[.sessions][session].context.table]) else {
+        guard fitsDraft, tables.isSubset(of: [shard[.redis].sessions[session].context.table]) else {
             return refuseCommand(
                 "EXECABORT A transaction on a strong or ordered table takes only commands on keys of that table",
                 on: &shard)
         }
         return propose(
-            queue, watched: watched, for: connection, context: shard[.sessions][session].context,
+            queue, watched: watched, for: connection, context: shard[.redis].sessions[session].context,
             on: &shard)
     }
 
@@ -216,7 +216,7 @@ enum StrongCommands {
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) -> Monitors.HookVerdict {
         let index = connection.number
-        let wait = ClusterWait.readBarrier(session: shard[.sessions][session].id)
+        let wait = ClusterWait.readBarrier(session: shard[.redis].sessions[session].id)
         let isWaiting = shard.afterReadBarrier { shard, isCaughtUp in
             guard let connection = shard.endClusterWait(ofConnection: index, wait: wait),
                 let session = connection.resp
@@ -224,7 +224,7 @@ enum StrongCommands {
             // If the connection's earlier writes are still in flight, leave the result unset. The
             // command then waits for another round.
             if !isCaughtUp || connection.pendingCount == 0 {
-                shard[.sessions][session].barrierResult = isCaughtUp
+                shard[.redis].sessions[session].barrierResult = isCaughtUp
             }
         }
         guard isWaiting else { return refuseCommand(TransactionJournal.busyError, on: &shard) }

@@ -548,7 +548,7 @@ enum Blocking {
         else {
             return false
         }
-        if let session = connection.resp, let forwarding = shard[.sessions][session].forwarding,
+        if let session = connection.resp, let forwarding = shard[.redis].sessions[session].forwarding,
             ProxyLinks.unblockForwardedCommand(forwarding, error: error, on: &shard)
         {
             return true

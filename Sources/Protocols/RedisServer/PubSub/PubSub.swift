@@ -75,22 +75,22 @@ enum PubSub {
         let cost = shard[.redis].channels.subscriptionCost(
             for: state.subscriber, name: name, kind: kind)
         if let cost {
-            let count = shard[.sessions][session].subscriptionCount
+            let count = shard[.redis].sessions[session].subscriptionCount
             guard count < subscriptionsMax,
                 state.globPatternCount < globPatternsMax || !isGlobPattern
             else {
                 return shard[.redis].out.writeError("ERR Too many subscriptions")
             }
             let held =
-                shard[.sessions][session].subscriptionMemory
+                shard[.redis].sessions[session].subscriptionMemory
                 ?? Sessions.makeMemoryReservation(for: connection, on: &shard)
-            shard[.sessions][session].subscriptionMemory = held
+            shard[.redis].sessions[session].subscriptionMemory = held
             shard.replyMemory.dropUnusedTexts(for: cost)
             guard held.tryGrow(by: cost) else {
                 if !held.isOverShare { shard.replyMemory.signalMemoryPressure() }
                 return shard[.redis].out.writeError(RedisError.outOfClientMemory)
             }
-            let user = shard[.sessions][session].context.caller
+            let user = shard[.redis].sessions[session].context.caller
             if isGlobPattern, user.isOrdinaryUser,
                 !shard[.redis].channels.reserveGlobPattern(name, for: user.principal)
             {
@@ -121,7 +121,7 @@ enum PubSub {
         var state = subscriptions(of: session, kind: kind, on: shard)
         let freed = shard[.redis].channels.unsubscribe(state.subscriber, from: name, kind: kind)
         guard freed > 0 else { return }
-        shard[.sessions][session].subscriptionMemory?.shrink(by: freed)
+        shard[.redis].sessions[session].subscriptionMemory?.shrink(by: freed)
         state.count -= 1
         if kind == .pattern, !Channels.isPrefixPattern(name) { state.globPatternCount -= 1 }
         storeSubscriptions(state, kind: kind, in: session, on: &shard)
@@ -132,9 +132,9 @@ enum PubSub {
         on shard: inout Shard
     ) {
         switch kind {
-        case .channel: shard[.sessions][session].channels = state
-        case .pattern: shard[.sessions][session].patterns = state
-        case .sharded: shard[.sessions][session].shardedChannels = state
+        case .channel: shard[.redis].sessions[session].channels = state
+        case .pattern: shard[.redis].sessions[session].patterns = state
+        case .sharded: shard[.redis].sessions[session].shardedChannels = state
         }
     }
 
@@ -142,23 +142,23 @@ enum PubSub {
         of session: RESPSessionID, kind: Channels.Kind, on shard: borrowing Shard
     ) -> Channels.SessionSubscriptions {
         switch kind {
-        case .channel: shard[.sessions][session].channels
-        case .pattern: shard[.sessions][session].patterns
-        case .sharded: shard[.sessions][session].shardedChannels
+        case .channel: shard[.redis].sessions[session].channels
+        case .pattern: shard[.redis].sessions[session].patterns
+        case .sharded: shard[.redis].sessions[session].shardedChannels
         }
     }
 
     /// Ends all subscriptions of a connection. Nothing is delivered from now on, but thousands of
     /// subscriptions are removed over the following turns.
     static func dropSubscriptions(_ session: RESPSessionID, on shard: inout Shard) {
-        shard[.redis].channels.detachSubscriber(shard[.sessions][session].channels.subscriber)
-        shard[.redis].channels.detachSubscriber(shard[.sessions][session].patterns.subscriber)
-        shard[.sessions][session].channels = Channels.SessionSubscriptions()
-        shard[.sessions][session].patterns = Channels.SessionSubscriptions()
+        shard[.redis].channels.detachSubscriber(shard[.redis].sessions[session].channels.subscriber)
+        shard[.redis].channels.detachSubscriber(shard[.redis].sessions[session].patterns.subscriber)
+        shard[.redis].sessions[session].channels = Channels.SessionSubscriptions()
+        shard[.redis].sessions[session].patterns = Channels.SessionSubscriptions()
         shard[.redis].channels.detachSubscriber(
-            shard[.sessions][session].shardedChannels.subscriber)
-        shard[.sessions][session].shardedChannels = Channels.SessionSubscriptions()
-        shard[.sessions][session].subscriptionMemory = nil
+            shard[.redis].sessions[session].shardedChannels.subscriber)
+        shard[.redis].sessions[session].shardedChannels = Channels.SessionSubscriptions()
+        shard[.redis].sessions[session].subscriptionMemory = nil
         purgeClosedSubscriptions(on: &shard)
     }
 
@@ -171,7 +171,7 @@ enum PubSub {
     private static func writeConfirmation(
         for session: RESPSessionID, command: RESPCommand, name: RawSpan?, on shard: inout Shard
     ) {
-        shard[.redis].out.version = shard[.sessions][session].context.version
+        shard[.redis].out.version = shard[.redis].sessions[session].context.version
         shard[.redis].out.beginPush(3)
         shard[.redis].out.writeBulk(command.rawValue)
         if let name = name {
@@ -183,9 +183,9 @@ enum PubSub {
         let isSharded = command == .ssubscribe || command == .sunsubscribe
         shard[.redis].out.writeInteger(
             isSharded
-                ? shard[.sessions][session].shardedChannels.count
-                : shard[.sessions][session].channels.count
-                    + shard[.sessions][session].patterns.count)
+                ? shard[.redis].sessions[session].shardedChannels.count
+                : shard[.redis].sessions[session].channels.count
+                    + shard[.redis].sessions[session].patterns.count)
     }
 
     /// Whether a subscribed RESP2 client may run a command. Such a client gets messages in the
@@ -390,7 +390,7 @@ enum PubSub {
 
     private static func caller(for connection: Connection, on shard: inout Shard) -> Caller {
         guard let session = connection.resp else { return .nobody }
-        return shard[.sessions][session].context.caller
+        return shard[.redis].sessions[session].context.caller
     }
 
     /// Sends a message that is not a reply to a connection of this shard. Nothing follows a
@@ -411,7 +411,7 @@ enum PubSub {
             let session = connection.resp
         else { return }
         // A subscriber sends no command that could notice the end of its key.
-        guard shard.turn.wallMs < shard[.sessions][session].apiKeyEndsAtMs else {
+        guard shard.turn.wallMs < shard[.redis].sessions[session].apiKeyEndsAtMs else {
             return shard.close(connection)
         }
         guard !isTooSlow(connection, on: &shard) else {
@@ -419,7 +419,7 @@ enum PubSub {
                 of: connection, because: "The client was too slow for its Redis channels")
             return shard.abortConnection(connection)
         }
-        let version = shard[.sessions][session].context.version
+        let version = shard[.redis].sessions[session].context.version
         if let text = copies[isRESP3: version == 3]?.bytes {
             return push(
                 text.span, to: connection, sharing: &copies[isRESP3: version == 3], on: &shard)

@@ -29,26 +29,26 @@ enum TopicChannels {
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
         arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
-        let caller = shard[.sessions][session].context.caller
+        let caller = shard[.redis].sessions[session].context.caller
         let delay =
             metadata.command == .publish ? messageDelay(of: arguments, by: caller, on: &shard) : nil
         let isSlowed = shard.streamServer.isThrottled(caller.author, in: arguments[1], on: &shard)
         let waitMs =
             delay == nil
             ? ShardSettings.publisherPauseNsMax / 1_000_000 : ShardSettings.messageWaitMs
-        let sinceMs = shard[.sessions][session].publishWaitsSinceMs.take() ?? shard.turn.nowMs
+        let sinceMs = shard[.redis].sessions[session].publishWaitsSinceMs.take() ?? shard.turn.nowMs
         if delay != nil || isSlowed, shard.turn.nowMs < sinceMs + waitMs {
-            shard[.sessions][session].publishWaitsSinceMs = sinceMs
-            if shard[.sessions][session].isPaused { return false }
-            shard[.sessions][session].isPaused = true
-            let id = shard[.sessions][session].id
+            shard[.redis].sessions[session].publishWaitsSinceMs = sinceMs
+            if shard[.redis].sessions[session].isPaused { return false }
+            shard[.redis].sessions[session].isPaused = true
+            let id = shard[.redis].sessions[session].id
             shard.streamServer.wakeWhenTopicsHaveCapacity(on: &shard)
             shard.scheduleRetry { shard in
                 guard let session = Sessions.session(of: connection, withClientID: id, on: shard)
                 else {
                     return
                 }
-                shard[.sessions][session].isPaused = false
+                shard[.redis].sessions[session].isPaused = false
                 shard.makeRunnable(connection)
             }
             return false
@@ -58,8 +58,8 @@ enum TopicChannels {
             shard[.redis].out.writeError(topicFullError)
             return true
         }
-        shard[.sessions][session].context.hasWaited = true
-        defer { shard[.sessions][session].context.hasWaited = false }
+        shard[.redis].sessions[session].context.hasWaited = true
+        defer { shard[.redis].sessions[session].context.hasWaited = false }
         return Dispatch.routeGeneralCommand(
             connection, session, metadata: metadata, arguments: arguments, on: &shard)
     }

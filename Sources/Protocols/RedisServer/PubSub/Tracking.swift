@@ -99,10 +99,10 @@ enum Tracking {
         _ session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
     ) {
-        guard let tracking = shard[.sessions][session].tracking, metadata.command != .client,
+        guard let tracking = shard[.redis].sessions[session].tracking, metadata.command != .client,
             metadata.command != .multi
         else { return }
-        if let queue = shard[.sessions][session].queue, metadata.command != .discard {
+        if let queue = shard[.redis].sessions[session].queue, metadata.command != .discard {
             guard metadata.command == .exec else { return }
             // CLIENT CACHING may be one of the queued commands.
             let mayCache = queue.entries.contains { $0.metadata.command == .client }
@@ -124,7 +124,7 @@ enum Tracking {
         on shard: inout Shard
     ) {
         guard let session = shard.connection(ofTicket: ticket)?.resp,
-            let tracking = shard[.sessions][session].tracking
+            let tracking = shard[.redis].sessions[session].tracking
         else { return }
         trackKeys(metadata, arguments, in: tracking, on: &shard)
     }
@@ -191,10 +191,10 @@ enum Tracking {
         let trackers = shard[.redis].trackers
         for index in trackers {
             let connection = shard.transport.connection(index)
-            guard let session = connection.resp, let tracking = shard[.sessions][session].tracking,
+            guard let session = connection.resp, let tracking = shard[.redis].sessions[session].tracking,
                 tracking.mayHaveCached
             else { continue }
-            let context = shard[.sessions][session].context
+            let context = shard[.redis].sessions[session].context
             // A tracked read that is still in flight may see the new value. Keep tracking its key,
             // or the client would miss the next change.
             let isReading =
@@ -220,12 +220,12 @@ enum Tracking {
         to connection: Connection, session: RESPSessionID, keys: InvalidatedKeys,
         on shard: inout Shard
     ) {
-        guard let tracking = shard[.sessions][session].tracking else { return }
-        let context = shard[.sessions][session].context
+        guard let tracking = shard[.redis].sessions[session].tracking else { return }
+        let context = shard[.redis].sessions[session].context
         if tracking.options.redirect != 0 {
             redirectInvalidation(
                 keys, of: connection, tracking: tracking, context: context, on: &shard)
-        } else if context.version == 3 || shard[.sessions][session].isProxied {
+        } else if context.version == 3 || shard[.redis].sessions[session].isProxied {
             // A RESP2 client could not tell the notification from a reply.
             PubSub.push(to: connection, on: &shard) {
                 $0.version = 3
@@ -246,7 +246,7 @@ enum Tracking {
         else {
             return sendInvalidation(to: connection, session: session, keys: .everything, on: &shard)
         }
-        let context = shard[.sessions][session].context
+        let context = shard[.redis].sessions[session].context
         var keys = InvalidatedKeys()
         for case .bulk(let key) in names {
             keys.entries.append(
@@ -322,11 +322,11 @@ enum Tracking {
         let connection = shard.transport.connection(location.connection)
         // The connection may have closed or changed its user while the keys were in the mailbox.
         guard let session = Sessions.session(of: connection, withClientID: id, on: shard),
-            shard[.sessions][session].context.caller.principal == location.user,
-            shard[.sessions][session].context.version == 3 || shard[.sessions][session].isSubscribed
+            shard[.redis].sessions[session].context.caller.principal == location.user,
+            shard[.redis].sessions[session].context.version == 3 || shard[.redis].sessions[session].isSubscribed
         else { return }
         // The receiver may have a weaker credential than the client that read the keys.
-        let caller = shard[.sessions][session].context.caller
+        let caller = shard[.redis].sessions[session].context.caller
         let keys =
             keys.entries.allSatisfy { mayNotify(caller, of: $0, on: &shard) } ? keys : .everything
         PubSub.push(to: connection, on: &shard) { writeInvalidation(keys, into: &$0) }
@@ -342,14 +342,14 @@ enum Tracking {
         guard isOn || arguments[2].equalsOption("off") else {
             return out.writeError(RedisError.syntax)
         }
-        let caller = shard[.sessions][session].context.caller
+        let caller = shard[.redis].sessions[session].context.caller
         guard var options = parseTrackingOptions(arguments, caller: caller, into: &out, on: &shard)
         else { return }
         guard isOn else {
             stopTracking(connection, session, on: &shard)
             return out.writeOK()
         }
-        let before = shard[.sessions][session].tracking
+        let before = shard[.redis].sessions[session].tracking
         if let earlier = before?.options {
             guard (earlier.mode == .broadcast) == (options.mode == .broadcast) else {
                 return out.writeError(
@@ -373,8 +373,8 @@ enum Tracking {
         }
         if before == nil {
             // Tracking was off when EXEC began, so the transaction's reads were not remembered.
-            if shard[.sessions][session].lastCommand == .exec { tracking.trackAllKeys() }
-            shard[.sessions][session].tracking = tracking
+            if shard[.redis].sessions[session].lastCommand == .exec { tracking.trackAllKeys() }
+            shard[.redis].sessions[session].tracking = tracking
             shard[.redis].trackers.insert(connection.number)
             adjustTrackerCount(by: 1, on: shard)
         }
@@ -384,8 +384,8 @@ enum Tracking {
     static func stopTracking(
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) {
-        guard shard[.sessions][session].tracking != nil else { return }
-        shard[.sessions][session].tracking = nil
+        guard shard[.redis].sessions[session].tracking != nil else { return }
+        shard[.redis].sessions[session].tracking = nil
         shard[.redis].trackers.remove(connection.number)
         adjustTrackerCount(by: -1, on: shard)
     }
@@ -456,7 +456,7 @@ enum Tracking {
         _ session: RESPSessionID, _ arguments: RESPArguments, into out: inout RESPWriter,
         on shard: inout Shard
     ) {
-        let tracking = shard[.sessions][session].tracking
+        let tracking = shard[.redis].sessions[session].tracking
         let mode = tracking?.options.mode
         guard mode == .optIn || mode == .optOut else {
             return out.writeError(
@@ -465,7 +465,7 @@ enum Tracking {
         }
         if arguments[2].equalsOption(mode == .optIn ? "yes" : "no") {
             // Inside a transaction, the override must not carry over to the command after EXEC.
-            tracking?.hasCachingOverride = shard[.sessions][session].lastCommand != .exec
+            tracking?.hasCachingOverride = shard[.redis].sessions[session].lastCommand != .exec
             out.writeOK()
         } else if arguments[2].equalsOption("yes") {
             out.writeError(
@@ -481,7 +481,7 @@ enum Tracking {
     static func writeTrackingInfo(
         _ session: RESPSessionID, into out: inout RESPWriter, on shard: inout Shard
     ) {
-        let tracking = shard[.sessions][session].tracking
+        let tracking = shard[.redis].sessions[session].tracking
         var flags: [String] = [tracking == nil ? "off" : "on"]
         switch tracking?.options.mode {
         case .broadcast: flags.append("bcast")
@@ -499,7 +499,7 @@ enum Tracking {
         out.beginSet(flags.count)
         for flag in flags { out.writeBulk(flag) }
         out.writeBulk("redirect")
-        out.writeInteger(shard[.sessions][session].redirectID)
+        out.writeInteger(shard[.redis].sessions[session].redirectID)
         out.writeBulk("prefixes")
         let prefixes = tracking?.options.prefixes ?? []
         out.beginArray(prefixes.count)

@@ -22,7 +22,7 @@ enum DirectScripts {
         arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
         guard allowsDirectRun(session, arguments, on: &shard) else { return false }
-        var context = shard[.sessions][session].context
+        var context = shard[.redis].sessions[session].context
         let shards = shard.shardCount
         let needsAllLocks = !Scripting.locksOnlyDeclaredKeys(
             metadata, arguments, isAlone: true, on: &shard)
@@ -90,7 +90,7 @@ enum DirectScripts {
             !Scripting.hasOverdueScript(on: &shard),
             !shard.transactions.blocksLongWriters
         else { return false }
-        return shard[.sessions][session].tracking == nil
+        return shard[.redis].sessions[session].tracking == nil
             && !shard[.redis].shared.hooks.contains(.monitors)
     }
 

@@ -21,7 +21,7 @@ enum ClientList {
         guard let filter = ClientFilter.parse(arguments, into: &out) else { return }
         filter.writeReply(
             merging: [
-                listOrKillOnThisShard(filter, caller: shard[.sessions][session].id, on: &shard)
+                listOrKillOnThisShard(filter, caller: shard[.redis].sessions[session].id, on: &shard)
             ], into: &out)
     }
 
@@ -41,7 +41,7 @@ enum ClientList {
         for index in 0..<shard[.redis].sessionConnections.count {
             let connectionNumber = shard[.redis].sessionConnections[index]
             guard let session = shard.transport.connection(connectionNumber).resp,
-                filter.matches(shard[.sessions][session], caller: caller)
+                filter.matches(shard[.redis].sessions[session], caller: caller)
             else { continue }
             text +=
                 ClientCommand.clientInfoLine(
@@ -58,7 +58,7 @@ enum ClientList {
         for index in 0..<shard[.redis].sessionConnections.count {
             let connection = shard.transport.connection(shard[.redis].sessionConnections[index])
             guard connection.state == .open, let session = connection.resp,
-                filter.matches(shard[.sessions][session], caller: caller)
+                filter.matches(shard[.redis].sessions[session], caller: caller)
             else { continue }
             if let how = filter.unblocks {
                 if Blocking.unblockClient(
@@ -69,7 +69,7 @@ enum ClientList {
                 continue
             }
             killed += 1
-            if shard[.sessions][session].id == caller {
+            if shard[.redis].sessions[session].id == caller {
                 // The client still gets the reply before its connection closes.
                 connection.flags.insert(.closeAfterReply)
             } else {

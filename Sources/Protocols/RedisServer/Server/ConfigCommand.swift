@@ -192,7 +192,7 @@ enum ConfigCommand {
             } else {
                 connection.flags.remove(.logsRefusals)
             }
-            if let session = connection.resp { shard[.sessions][session].logsRefusals = isOn }
+            if let session = connection.resp { shard[.redis].sessions[session].logsRefusals = isOn }
         }
     }
 }

@@ -44,8 +44,8 @@ enum Durations {
         if let connection = shard[.redis].currentConnection,
             let session = shard.transport.connection(connection).resp
         {
-            entry.address = shard[.sessions][session].address
-            entry.name = shard[.sessions][session].name
+            entry.address = shard[.redis].sessions[session].address
+            entry.name = shard[.redis].sessions[session].name
         }
         shard[.redis].shared.slowLog.withLock { $0.add(entry) }
     }

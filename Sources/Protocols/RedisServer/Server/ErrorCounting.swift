@@ -71,6 +71,6 @@ enum ErrorCounting {
     @inline(__always)
     static func lastCommand(of connection: Connection, on shard: borrowing Shard) -> RESPCommand? {
         guard let session = connection.resp else { return nil }
-        return shard[.sessions][session].lastCommand
+        return shard[.redis].sessions[session].lastCommand
     }
 }

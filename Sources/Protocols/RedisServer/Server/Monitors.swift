@@ -37,7 +37,7 @@ enum Monitors {
             isOverMemoryMax(on: &shard)
         {
             if metadata.command == .exec {
-                shard[.sessions][session].discardTransaction()
+                shard[.redis].sessions[session].discardTransaction()
                 shard[.redis].out.writeError(
                     "EXECABORT Transaction discarded because of: OOM command not allowed when used memory > 'maxmemory'."
                 )
@@ -55,7 +55,7 @@ enum Monitors {
             : .proceed
         if verdict == .waits || connection.state != .open { return verdict }
         let isQueued =
-            shard[.sessions][session].queue != nil && metadata.command != .exec
+            shard[.redis].sessions[session].queue != nil && metadata.command != .exec
             && metadata.command != .discard && metadata.command != .multi
         if hooks.contains(.monitors), !isQueued {
             showToMonitors(session, metadata: metadata, arguments: arguments, on: &shard)
@@ -69,7 +69,7 @@ enum Monitors {
         _ session: RESPSessionID, _ metadata: CommandMetadata, on shard: borrowing Shard
     ) -> Bool {
         if metadata.flags.contains(.denyoom) { return true }
-        guard metadata.command == .exec, let queue = shard[.sessions][session].queue else {
+        guard metadata.command == .exec, let queue = shard[.redis].sessions[session].queue else {
             return false
         }
         return !queue.isBroken && queue.entries.contains { $0.metadata.flags.contains(.denyoom) }
@@ -97,7 +97,7 @@ enum Monitors {
         // The client that paused the node must be able to unpause it.
         if metadata.command == .client || metadata.command == .info { return false }
         if shared.value.pausesReads.load(ordering: .relaxed) { return true }
-        guard let queue = shard[.sessions][session].queue else {
+        guard let queue = shard[.redis].sessions[session].queue else {
             return countsAsWriteForPause(metadata, arguments, on: &shard)
         }
         guard metadata.command == .exec else { return false }
@@ -123,8 +123,8 @@ enum Monitors {
     private static func pauseConnection(
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) {
-        guard !shard[.sessions][session].isPaused else { return }
-        shard[.sessions][session].isPaused = true
+        guard !shard[.redis].sessions[session].isPaused else { return }
+        shard[.redis].sessions[session].isPaused = true
         shard[.redis].paused.append(connection.number)
         shard[.redis].shared.blockedClients.add(1, ordering: .relaxed)
     }
@@ -143,10 +143,10 @@ enum Monitors {
         for connectionNumber in paused {
             let connection = shard.transport.connection(connectionNumber)
             // The connection may have closed, and another may have taken its slot.
-            guard let session = connection.resp, shard[.sessions][session].isPaused else {
+            guard let session = connection.resp, shard[.redis].sessions[session].isPaused else {
                 continue
             }
-            shard[.sessions][session].isPaused = false
+            shard[.redis].sessions[session].isPaused = false
             shard.makeRunnable(connection)
         }
     }
@@ -190,8 +190,8 @@ enum Monitors {
         _ connection: Connection, _ session: RESPSessionID, into out: inout RESPWriter,
         on shard: inout Shard
     ) {
-        if !shard[.sessions][session].isMonitor {
-            shard[.sessions][session].isMonitor = true
+        if !shard[.redis].sessions[session].isMonitor {
+            shard[.redis].sessions[session].isMonitor = true
             shard[.redis].monitors.insert(connection.number)
             let shared = shard[.redis].sharedState
             shared.value.monitors.add(1, ordering: .relaxed)
@@ -203,8 +203,8 @@ enum Monitors {
     static func stopMonitoring(
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) {
-        guard shard[.sessions][session].isMonitor else { return }
-        shard[.sessions][session].isMonitor = false
+        guard shard[.redis].sessions[session].isMonitor else { return }
+        shard[.redis].sessions[session].isMonitor = false
         shard[.redis].monitors.remove(connection.number)
         let shared = shard[.redis].sharedState
         if shared.value.monitors.subtract(1, ordering: .sequentiallyConsistent).newValue == 0 {
@@ -217,7 +217,7 @@ enum Monitors {
         on shard: inout Shard
     ) {
         // The commands of a transaction are shown when they are carried out.
-        if metadata.command == .exec, let queue = shard[.sessions][session].queue, !queue.isBroken {
+        if metadata.command == .exec, let queue = shard[.redis].sessions[session].queue, !queue.isBroken {
             for index in queue.entries.indices {
                 let entry = queue.entries[index].metadata
                 queue.withArguments(at: index) {
@@ -228,8 +228,8 @@ enum Monitors {
         if metadata.command == .monitor || metadata.command == .reset || metadata.command == .quit {
             return
         }
-        let context = shard[.sessions][session].context
-        let address = shard[.sessions][session].address
+        let context = shard[.redis].sessions[session].context
+        let address = shard[.redis].sessions[session].address
         showToMonitors(metadata, arguments, context: context, from: "\(address)", on: &shard)
     }
 
@@ -284,7 +284,7 @@ enum Monitors {
         var copies = Broadcast.Copies()
         for connectionNumber in monitors {
             guard let session = shard.transport.connection(connectionNumber).resp else { continue }
-            let caller = shard[.sessions][session].context.caller
+            let caller = shard[.redis].sessions[session].context.caller
             guard caller.mayAdminister || caller.principal == context.caller.principal else {
                 continue
             }

@@ -22,8 +22,8 @@ enum ProxiedSessions {
         packer.put(settings.version)
         packer.put(settings.readsLocally)
         packer.put(settings.tracking != .off)
-        packer.put(connection.resp.map { shard[.sessions][$0].isTrusted } ?? false)
-        packer.put(connection.resp.map { shard[.sessions][$0].address } ?? "")
+        packer.put(connection.resp.map { shard[.redis].sessions[$0].isTrusted } ?? false)
+        packer.put(connection.resp.map { shard[.redis].sessions[$0].address } ?? "")
         return packer.bytes
     }
 
@@ -37,17 +37,17 @@ enum ProxiedSessions {
         else { return shard.refuseFlow(flow) }
         let session = Sessions.makeSession(connection, allowsInline: false, on: &shard)
         connection.session = .resp(session.rawValue)
-        shard[.sessions][session].refusedGroups = []
-        shard[.sessions][session].context.caller = caller
-        shard[.sessions][session].context.table = table
-        shard[.sessions][session].apiKey = from.read(UInt64.self)
-        shard[.sessions][session].context.version = from.read(UInt8.self)
-        shard[.sessions][session].readsLocally = from.readFlag()
+        shard[.redis].sessions[session].refusedGroups = []
+        shard[.redis].sessions[session].context.caller = caller
+        shard[.redis].sessions[session].context.table = table
+        shard[.redis].sessions[session].apiKey = from.read(UInt64.self)
+        shard[.redis].sessions[session].context.version = from.read(UInt8.self)
+        shard[.redis].sessions[session].readsLocally = from.readFlag()
         if from.readFlag() {
             shard[.redis].shared.hasSelectedByName.store(true, ordering: .sequentiallyConsistent)
         }
-        shard[.sessions][session].isTrusted = from.readFlag()
-        shard[.sessions][session].address = from.readText()
+        shard[.redis].sessions[session].isTrusted = from.readFlag()
+        shard[.redis].sessions[session].address = from.readText()
         Sessions.applyLogin(connection, session, on: &shard)
         flow.handler = { shard, _, event in
             guard case .message(let error, ProxyControl.unblockTag) = event else {
@@ -71,16 +71,16 @@ enum ProxiedSessions {
         switch use {
         case .slot(let slot): groups = GroupSet(group: slot.group)
         case .slots:
-            let table = shard[.sessions][session].context.table
+            let table = shard[.redis].sessions[session].context.table
             groups = GroupSet(group: shard.store.group(of: arguments[1], in: table))
         case .none, .everything, .refused: break
         }
-        let refused = shard[.sessions][session].refusedGroups ?? []
+        let refused = shard[.redis].sessions[session].refusedGroups ?? []
         let isServed = groups == .all || groups.isSubset(of: shard.store.mapView?.served ?? .all)
         guard isServed, refused != .all, groups == .all || !groups.isSubset(of: refused) else {
             // The commands around a transaction must not bounce without it.
             if [.multi, .unwatch, .client].contains(metadata.command) { return nil }
-            shard[.sessions][session].refusedGroups = refused.union(groups)
+            shard[.redis].sessions[session].refusedGroups = refused.union(groups)
             return SpreadCommands.replyAndDiscardTransaction(
                 session, ProxyControl.notRunReply, on: &shard)
         }
@@ -98,25 +98,25 @@ enum ProxiedSessions {
             else {
                 return .handled
             }
-            let id = shard[.sessions][session].id
+            let id = shard[.redis].sessions[session].id
             catchUpWithPeers(on: &shard) { shard, hasAll in
                 if !hasAll,
                     let session = Sessions.session(of: connection, withClientID: id, on: shard)
                 {
-                    shard[.sessions][session].refusedGroups = .all
+                    shard[.redis].sessions[session].refusedGroups = .all
                 }
                 sendReply(&shard, RESPText.ok)
             }
             return .handled
         }
         guard let groups = UInt128(String(decoding: arguments[1])) else {
-            shard[.sessions][session].refusedGroups = []
+            shard[.redis].sessions[session].refusedGroups = []
             return SpreadCommands.replyAndDiscardTransaction(session, RESPText.ok, on: &shard)
         }
         if shard.store.mapView?.primaryGroups.rawValue == groups {
             return SpreadCommands.replyAndDiscardTransaction(session, RESPText.ok, on: &shard)
         }
-        shard[.sessions][session].refusedGroups = .all
+        shard[.redis].sessions[session].refusedGroups = .all
         return SpreadCommands.replyAndDiscardTransaction(
             session, ProxyControl.notRunReply, on: &shard)
     }

@@ -33,15 +33,15 @@ enum ProxyLinks {
     static func settings(of session: RESPSessionID, on shard: borrowing Shard)
         -> ProxiedSessionSettings
     {
-        let context = shard[.sessions][session].context
-        let options = shard[.sessions][session].tracking?.options
+        let context = shard[.redis].sessions[session].context
+        let options = shard[.redis].sessions[session].tracking?.options
         var tracking = ProxiedSessionSettings.Tracking.off
         if let options, options.mode != .broadcast {
             tracking = options.hasNoLoop ? .withoutOwnWrites : .on
         }
         return ProxiedSessionSettings(
-            table: context.table, caller: context.caller, apiKey: shard[.sessions][session].apiKey,
-            version: context.version, readsLocally: shard[.sessions][session].readsLocally,
+            table: context.table, caller: context.caller, apiKey: shard[.redis].sessions[session].apiKey,
+            version: context.version, readsLocally: shard[.redis].sessions[session].readsLocally,
             tracking: tracking)
     }
 

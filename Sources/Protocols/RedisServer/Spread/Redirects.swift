@@ -39,7 +39,7 @@ enum Redirects {
         if shard.turn.nowMs < recentlyMoved.untilMs, recentlyMoved.groups.has(slot.group) {
             return nil
         }
-        if shard[.sessions][session].readsLocally, mapView.served.has(slot.group),
+        if shard[.redis].sessions[session].readsLocally, mapView.served.has(slot.group),
             !SpreadCommands.mayWrite(session, metadata, on: shard)
         {
             return nil
@@ -56,10 +56,10 @@ enum Redirects {
         _ session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
     ) -> Monitors.HookVerdict? {
-        guard isEnabled(on: shard), !shard[.sessions][session].isProxied,
+        guard isEnabled(on: shard), !shard[.redis].sessions[session].isProxied,
             metadata.command != .watch,
             case .slot(let slot) = SpreadKeys.slotScope(
-                metadata, arguments, context: shard[.sessions][session].context, on: &shard),
+                metadata, arguments, context: shard[.redis].sessions[session].context, on: &shard),
             let moved = movedError(for: slot, session: session, metadata: metadata, on: &shard)
         else { return nil }
         Dispatch.failOpenTransaction(session, on: &shard)

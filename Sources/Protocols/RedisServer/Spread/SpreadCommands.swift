@@ -23,11 +23,11 @@ enum SpreadCommands {
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
         arguments: RESPArguments, on shard: inout Shard
     ) -> Monitors.HookVerdict? {
-        if shard[.sessions][session].isSubscribed && shard[.sessions][session].context.version == 2
+        if shard[.redis].sessions[session].isSubscribed && shard[.redis].sessions[session].context.version == 2
         {
             return nil
         }
-        if shard[.sessions][session].queue != nil, metadata.command != .exec {
+        if shard[.redis].sessions[session].queue != nil, metadata.command != .exec {
             return Redirects.redirectQueuedCommand(
                 session, metadata: metadata, arguments: arguments, on: &shard)
         }
@@ -36,14 +36,14 @@ enum SpreadCommands {
         if case .refused(let reason) = use {
             return replyAndDiscardTransaction(session, RESPText.error(reason), on: &shard)
         }
-        if shard[.sessions][session].isProxied {
+        if shard[.redis].sessions[session].isProxied {
             return ProxiedSessions.bounceIfGroupNotServed(
                 connection, session, metadata: metadata, arguments: arguments, use: use, on: &shard)
         }
-        if case .none = use, shard[.sessions][session].forwarding == nil { return nil }
+        if case .none = use, shard[.redis].sessions[session].forwarding == nil { return nil }
         let forwarding =
-            shard[.sessions][session].forwarding ?? ForwardedCommands(connection: connection.number)
-        shard[.sessions][session].forwarding = forwarding
+            shard[.redis].sessions[session].forwarding ?? ForwardedCommands(connection: connection.number)
+        shard[.redis].sessions[session].forwarding = forwarding
         guard forwarding.bounced.isEmpty,
             forwarding.links.allSatisfy({ $0.flow?.hasCapacity != false }),
             shard.replySlots.hasFreeSlots(.request)
@@ -79,7 +79,7 @@ enum SpreadCommands {
     )
         -> Monitors.HookVerdict
     {
-        if shard[.sessions][session].queue != nil { shard[.sessions][session].discardTransaction() }
+        if shard[.redis].sessions[session].queue != nil { shard[.redis].sessions[session].discardTransaction() }
         shard[.redis].out.writeEncodedReply(reply.bytes)
         return .handled
     }
@@ -89,7 +89,7 @@ enum SpreadCommands {
     )
         -> Bool
     {
-        guard let queue = shard[.sessions][session].queue, metadata.command == .exec else {
+        guard let queue = shard[.redis].sessions[session].queue, metadata.command == .exec else {
             return metadata.flags.contains(.write) || metadata.command.mayWriteByScript
                 || metadata.command == .publish
         }
@@ -142,7 +142,7 @@ enum SpreadCommands {
         if blocks, metadata.command == .xread {
             request.streamRead = ForwardedStreamRead(arguments)
         }
-        let bytes = shard[.sessions][session].queue?.bytes ?? arguments.packedBytes
+        let bytes = shard[.redis].sessions[session].queue?.bytes ?? arguments.packedBytes
         let factor = request.streamRead == nil ? 1 : ForwardedStreamRead.memoryFactor
         guard reserveMemory(bytes * factor, for: request, on: &shard) else {
             return replyAndDiscardTransaction(
@@ -203,7 +203,7 @@ enum SpreadCommands {
         session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
     ) -> [UInt8]? {
-        let watched = shard[.sessions][session].watched
+        let watched = shard[.redis].sessions[session].watched
         // The proxied session is not notified when its client stops watching.
         if watched.isEmpty, metadata.command == .watch || metadata.command == .exec {
             request.add(encoded: ProxyControl.encodeCommand("unwatch"))
@@ -214,10 +214,10 @@ enum SpreadCommands {
                 return RESPTransaction.outOfClientMemory
             }
             let key = Array(arguments[1].extracting(first: Key.bytesMax + 1))
-            shard[.sessions][session].watched.append(
+            shard[.redis].sessions[session].watched.append(
                 WatchedKey(table: link.settings.table, key: key, stamp: link.watchMark))
         }
-        if let queue = shard[.sessions][session].queue {
+        if let queue = shard[.redis].sessions[session].queue {
             guard watched.allSatisfy({ $0.stamp == link.watchMark }) else {
                 return RESPText.nullArray(version: link.settings.version)
             }
@@ -228,7 +228,7 @@ enum SpreadCommands {
                     appendCommand(entry.metadata, $0, to: request, on: &shard)
                 }
             }
-            shard[.sessions][session].discardTransaction()
+            shard[.redis].sessions[session].discardTransaction()
         }
         appendCommand(metadata, arguments, to: request, on: &shard)
         return nil
@@ -270,7 +270,7 @@ enum SpreadCommands {
         }
         let isStrong =
             StrongCommands.consensusRequirement(
-                metadata, arguments, context: shard[.sessions][session].context, on: &shard)
+                metadata, arguments, context: shard[.redis].sessions[session].context, on: &shard)
             != .none
         var bySlot: [UInt16: [Int]] = [:]
         for index in metadata.keyIndices(in: arguments) {

@@ -89,7 +89,7 @@ enum SpreadKeys {
         on shard: inout Shard
     ) -> SpreadUse {
         if metadata.command == .exec { return slotScope(ofTransaction: session, on: &shard) }
-        let context = shard[.sessions][session].context
+        let context = shard[.redis].sessions[session].context
         // Only a replica knows the owner of the topic's record.
         guard metadata.command == .publish, let path = TopicChannels.topic(ofChannel: arguments[1])
         else {
@@ -103,12 +103,12 @@ enum SpreadKeys {
     private static func slotScope(ofTransaction session: RESPSessionID, on shard: inout Shard)
         -> SpreadUse
     {
-        guard var queue = shard[.sessions][session].queue, !queue.isBroken else { return .none }
+        guard var queue = shard[.redis].sessions[session].queue, !queue.isBroken else { return .none }
         Multi.assignContexts(&queue, session, on: &shard)
         var slots = [TableSlot]()
         var hasOthers = false
         var changesSession = false
-        for one in shard[.sessions][session].watched {
+        for one in shard[.redis].sessions[session].watched {
             guard shard.store.isSpread(one.table) else {
                 hasOthers = true
                 continue

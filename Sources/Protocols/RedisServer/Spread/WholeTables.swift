@@ -189,7 +189,7 @@ enum WholeTables {
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
         arguments: RESPArguments, on shard: inout Shard
     ) -> Monitors.HookVerdict? {
-        let context = shard[.sessions][session].context
+        let context = shard[.redis].sessions[session].context
         guard metadata.command == .dbsize || metadata.command == .flushdb,
             shard.store.isSpread(context.table), let groups = shard.store.mapView?.primaryGroups
         else { return nil }

@@ -326,7 +326,7 @@ enum CommandParts {
         -> UInt64
     {
         guard let session = shard.connection(ofTicket: transaction.ticket)?.resp else { return 0 }
-        return shard[.sessions][session].id
+        return shard[.redis].sessions[session].id
     }
 
     // MARK: RANDOMKEY

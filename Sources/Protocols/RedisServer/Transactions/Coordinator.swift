@@ -51,9 +51,9 @@ enum Coordinator {
         _ session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
     ) -> CommandQueue? {
-        let context = shard[.sessions][session].context
+        let context = shard[.redis].sessions[session].context
         if KeyBatches.needsBatches(metadata, arguments),
-            let arrived = shard[.sessions][session].arriving
+            let arrived = shard[.redis].sessions[session].arriving
         {
             shard.replyMemory.dropUnusedTexts(for: CommandQueue.memoryCost(of: arrived))
             var queue = CommandQueue(heldBy: shard.makeMemoryReservation(for: context.caller))
@@ -104,7 +104,7 @@ enum Coordinator {
         transaction.reservedBytes = reservedBytes
         transaction.isMuted = shard[.redis].isReplyMuted
         if let session = connection.resp {
-            transaction.caller = shard[.sessions][session].context.caller
+            transaction.caller = shard[.redis].sessions[session].context.caller
         }
         if kind != .watch { prepareLocking(transaction, on: &shard) }
         // The transaction's messages have a line of their own, so they could overtake.
@@ -705,7 +705,7 @@ enum Coordinator {
                 for index in watched.indices {
                     var one = watched[index]
                     one.stamp = stamps[index] ?? UInt64.max
-                    shard[.sessions][session].watched.append(one)
+                    shard[.redis].sessions[session].watched.append(one)
                 }
             }
             transaction.replies[0] = RESPText.ok

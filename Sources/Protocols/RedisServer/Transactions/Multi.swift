@@ -14,22 +14,22 @@ enum Multi {
     ) -> Bool {
         switch metadata.command {
         case .multi:
-            if shard[.sessions][session].queue != nil {
+            if shard[.redis].sessions[session].queue != nil {
                 shard[.redis].out.writeError("ERR MULTI calls can not be nested")
                 return true
             }
-            shard[.sessions][session].queue = CommandQueue(
+            shard[.redis].sessions[session].queue = CommandQueue(
                 heldBy: Sessions.makeMemoryReservation(for: connection, on: &shard))
             shard[.redis].out.writeOK()
         case .discard:
-            guard shard[.sessions][session].queue != nil else {
+            guard shard[.redis].sessions[session].queue != nil else {
                 shard[.redis].out.writeError("ERR DISCARD without MULTI")
                 return true
             }
-            shard[.sessions][session].discardTransaction()
+            shard[.redis].sessions[session].discardTransaction()
             shard[.redis].out.writeOK()
         case .unwatch:
-            shard[.sessions][session].unwatch()
+            shard[.redis].sessions[session].unwatch()
             shard[.redis].out.writeOK()
         case .watch: return watchKeys(connection, session, arguments: arguments, on: &shard)
         default: return handleExec(connection, session, on: &shard)
@@ -46,47 +46,47 @@ enum Multi {
         case .multi, .exec, .discard, .watch, .quit, .reset: return false
         case .auth, .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe,
             .sunsubscribe, .save, .monitor:
-            shard[.sessions][session].queue?.isBroken = true
+            shard[.redis].sessions[session].queue?.isBroken = true
             shard[.redis].out.writeError("ERR Command not allowed inside a transaction")
             return true
         case .hello:
             for index in 2..<max(2, arguments.count) where arguments[index].equalsOption("auth") {
-                shard[.sessions][session].queue?.isBroken = true
+                shard[.redis].sessions[session].queue?.isBroken = true
                 shard[.redis].out.writeError("ERR Command not allowed inside a transaction")
                 return true
             }
         case .select where RESPDatabases.isTableName(arguments[1]):
-            shard[.sessions][session].queue?.selectsByName += 1
-            if shard[.sessions][session].queue?.selectsByName ?? 0 > CommandQueue.selectsByNameMax {
-                shard[.sessions][session].queue?.isBroken = true
+            shard[.redis].sessions[session].queue?.selectsByName += 1
+            if shard[.redis].sessions[session].queue?.selectsByName ?? 0 > CommandQueue.selectsByNameMax {
+                shard[.redis].sessions[session].queue?.isBroken = true
                 shard[.redis].out.writeError(
                     "ERR a transaction selects at most 1024 tables by name")
                 return true
             }
         default: break
         }
-        let context = shard[.sessions][session].context
+        let context = shard[.redis].sessions[session].context
         if context.caller.isOrdinaryUser,
-            shard[.sessions][session].queue?.entries.count == CostEstimate.commandsMax
+            shard[.redis].sessions[session].queue?.entries.count == CostEstimate.commandsMax
         {
-            shard[.sessions][session].queue?.isBroken = true
+            shard[.redis].sessions[session].queue?.isBroken = true
             shard[.redis].out.writeError("ERR a transaction takes at most 250000 commands")
             return true
         }
         shard.replyMemory.dropUnusedTexts(for: 2 * arguments.packedBytes)
         let isQueued: Bool?
-        if let arrived = shard[.sessions][session].arriving,
+        if let arrived = shard[.redis].sessions[session].arriving,
             arguments.packedBytes >= CommandQueue.adoptedBytesMin
         {
-            isQueued = unsafe shard[.sessions][session].queue?.appendWithoutCopying(
+            isQueued = unsafe shard[.redis].sessions[session].queue?.appendWithoutCopying(
                 metadata, context: context, command: arrived)
         } else {
-            isQueued = shard[.sessions][session].queue?.append(
+            isQueued = shard[.redis].sessions[session].queue?.append(
                 metadata, context: context, arguments: arguments)
         }
         guard isQueued ?? false else {
-            shard[.sessions][session].queue?.isBroken = true
-            writeOutOfMemoryError(shard[.sessions][session].queue?.held, on: &shard)
+            shard[.redis].sessions[session].queue?.isBroken = true
+            writeOutOfMemoryError(shard[.redis].sessions[session].queue?.held, on: &shard)
             return true
         }
         shard[.redis].out.writeSimpleString("QUEUED")
@@ -108,13 +108,13 @@ enum Multi {
         _ connection: Connection, _ session: RESPSessionID, arguments: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
-        if shard[.sessions][session].queue != nil {
+        if shard[.redis].sessions[session].queue != nil {
             shard[.redis].out.writeError("ERR WATCH inside MULTI is not allowed")
             return true
         }
-        let context = shard[.sessions][session].context
+        let context = shard[.redis].sessions[session].context
         guard reserveWatchMemory(connection, session, arguments: arguments, on: &shard) else {
-            writeOutOfMemoryError(shard[.sessions][session].watchedBytes, on: &shard)
+            writeOutOfMemoryError(shard[.redis].sessions[session].watchedBytes, on: &shard)
             return true
         }
         var isLocal = !shard.hasLocks
@@ -143,7 +143,7 @@ enum Multi {
             }
             watched.append(WatchedKey(table: context.table, key: Array(key), stamp: stamp))
         }
-        shard[.sessions][session].watched += watched
+        shard[.redis].sessions[session].watched += watched
         shard[.redis].out.writeOK()
         return true
     }
@@ -160,9 +160,9 @@ enum Multi {
             if count <= Key.bytesMax { bytes += 2 * MemoryLayout<WatchedKey>.stride + 32 + count }
         }
         let held =
-            shard[.sessions][session].watchedBytes
+            shard[.redis].sessions[session].watchedBytes
             ?? Sessions.makeMemoryReservation(for: connection, on: &shard)
-        shard[.sessions][session].watchedBytes = held
+        shard[.redis].sessions[session].watchedBytes = held
         shard.replyMemory.dropUnusedTexts(for: bytes)
         return held.tryGrow(by: bytes)
     }
@@ -173,13 +173,13 @@ enum Multi {
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) -> Bool {
         let state = unsafe shard.stateAddress(of: .redis)
-        guard var queue = shard[.sessions][session].queue else {
+        guard var queue = shard[.redis].sessions[session].queue else {
             shard[.redis].out.writeError("ERR EXEC without MULTI")
             return true
         }
-        let watched = shard[.sessions][session].watched
-        let watchedBytes = shard[.sessions][session].watchedBytes
-        shard[.sessions][session].discardTransaction()
+        let watched = shard[.redis].sessions[session].watched
+        let watchedBytes = shard[.redis].sessions[session].watchedBytes
+        shard[.redis].sessions[session].discardTransaction()
         if queue.isBroken {
             shard[.redis].out.writeError(
                 "EXECABORT Transaction discarded because of previous errors.")
@@ -212,21 +212,21 @@ enum Multi {
                 return true
             }
             // The node is too busy. EXEC is tried again next turn.
-            shard[.sessions][session].queue = queue
-            shard[.sessions][session].watched = watched
-            shard[.sessions][session].watchedBytes = watchedBytes
+            shard[.redis].sessions[session].queue = queue
+            shard[.redis].sessions[session].watched = watched
+            shard[.redis].sessions[session].watchedBytes = watchedBytes
             return false
         }
         for one in watched {
             let stamp = shard.store.watchStamp(
-                of: one.key.bytes, in: one.table, for: shard[.sessions][session].context.caller)
+                of: one.key.bytes, in: one.table, for: shard[.redis].sessions[session].context.caller)
             if stamp != one.stamp {
-                shard[.redis].out.version = shard[.sessions][session].context.version
+                shard[.redis].out.version = shard[.redis].sessions[session].context.version
                 shard[.redis].out.writeNullArray()
                 return true
             }
         }
-        shard[.redis].out.version = shard[.sessions][session].context.version
+        shard[.redis].out.version = shard[.redis].sessions[session].context.version
         shard[.redis].out.beginArray(queue.entries.count)
         shard[.redis].scratch.isInTransaction = true
         defer { shard[.redis].scratch.isInTransaction = false }
@@ -241,9 +241,9 @@ enum Multi {
                         connection, session, metadata: metadata, arguments: arguments, on: &shard)
                 case .unwatch: shard[.redis].out.writeOK()
                 default:
-                    shard[.redis].out.version = shard[.sessions][session].context.version
+                    shard[.redis].out.version = shard[.redis].sessions[session].context.version
                     unsafe Execution.execute(
-                        metadata, arguments, context: shard[.sessions][session].context,
+                        metadata, arguments, context: shard[.redis].sessions[session].context,
                         into: &state.pointee.out, on: &shard)
                 }
             }
@@ -288,7 +288,7 @@ enum Multi {
     static func assignContexts(
         _ queue: inout CommandQueue, _ session: RESPSessionID, on shard: inout Shard
     ) {
-        var context = shard[.sessions][session].context
+        var context = shard[.redis].sessions[session].context
         for index in queue.entries.indices {
             queue.entries[index].context = context
             guard queue.entries[index].metadata.command == .select else { continue }

@@ -2,7 +2,7 @@ import Safety
 
 /// The slots in a shard for the state of modules above the runtime.
 public enum StateSlot: Int, CaseIterable, Sendable, BitwiseCopyable {
-    case http, routes, live, subscribers, redis, sessions
+    case http, routes, live, subscribers, redis
 }
 
 /// Names the state that a module keeps in each shard, as in `shard[.redis]`. Only code that sees the
@@ -23,7 +23,7 @@ public struct StateKey<State: ~Copyable> {
     /// An address in the first page, which is never mapped. So a missing state stops the process.
     private static var missing: UnsafeMutableRawPointer { unsafe .init(bitPattern: 64)! }
 
-    @usableFromInline var addresses = unsafe InlineArray<6, _>(repeating: Self.missing)
+    @usableFromInline var addresses = unsafe InlineArray<5, _>(repeating: Self.missing)
 
     fileprivate mutating func insert<State: ~Copyable>(_ state: consuming State, at slot: StateSlot)
     {
