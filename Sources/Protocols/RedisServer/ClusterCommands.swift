@@ -52,10 +52,11 @@ enum ClusterCommands {
         {
             return verdict
         }
-        let isQueued = shard[.redis].sessions[session].queue != nil
+        let isQueued = shard[.redis].sessions[session].multi.isOpen
         let isReadModifyWrite =
             isQueued
-            ? metadata.command == .exec && shard[.redis].sessions[session].queue?.writes == true
+            ? metadata.command == .exec
+                && shard[.redis].sessions[session].multi.queue?.writes == true
             : Self.isReadModifyWrite(metadata, arguments)
         let writes = isReadModifyWrite || (!isQueued && metadata.flags.contains(.write))
         if writes, let block = shard.peers.leaseWaiters.block, block.refusesAll {
@@ -87,7 +88,8 @@ enum ClusterCommands {
             }
             if writes, shard[.redis].sessions[session].leaderWrites != .overtaken {
                 let isOpen =
-                    isReadModifyWrite || shard[.redis].sessions[session].leaderWrites == .unconfirmed
+                    isReadModifyWrite
+                    || shard[.redis].sessions[session].leaderWrites == .unconfirmed
                 shard[.redis].sessions[session].leaderWrites = isOpen ? .unconfirmed : .none
             }
             return .proceed
@@ -103,19 +105,20 @@ enum ClusterCommands {
         for metadata: CommandMetadata, arguments: RESPArguments, sentBy session: RESPSessionID,
         on shard: inout Shard
     ) -> NeededLeases {
-        guard var queue = shard[.redis].sessions[session].queue else {
+        guard var queue = shard[.redis].sessions[session].multi.queue else {
             return Self.neededLeases(
-                for: metadata, arguments: arguments, in: shard[.redis].sessions[session].context.table,
+                for: metadata, arguments: arguments,
+                in: shard[.redis].sessions[session].context.table,
                 on: &shard)
         }
-        Multi.assignContexts(&queue, session, on: &shard)
+        queue.assignContexts(startingWith: shard[.redis].sessions[session].context, on: &shard)
         return Self.neededLeases(for: queue, on: &shard)
     }
 
     private static func refuseWrite(
         _ session: RESPSessionID, _ block: WriteBlock, on shard: inout Shard
     ) -> Monitors.HookVerdict {
-        if shard[.redis].sessions[session].queue != nil { shard[.redis].sessions[session].discardTransaction() }
+        shard[.redis].sessions[session].multi.discardIfOpen()
         Shard.reportWriteRefusal(block)
         let code =
             switch block {
@@ -153,7 +156,7 @@ enum ClusterCommands {
     /// Whether a long command that writes has been in progress since this time. Such a write needs
     /// this node to stay the write leader.
     static func hasLongWrite(since timeMs: UInt64, on shard: inout Shard) -> Bool {
-        shard[.redis].longCommands.contains {
+        shard[.redis].longCommands.longCommands.contains {
             $0.head.metadata.flags.contains(.write) && $0.sinceMs <= timeMs
         }
     }
@@ -205,8 +208,9 @@ enum ClusterCommands {
             let session = Sessions.session(
                 of: shard.transport.connection(connection), withClientID: id, on: shard)
         else { return 0 }
-        shard[.redis].sessions[session].hasWaited = receipts.count >= min(max(1, wanted), receipts.others)
-        let countMax = shard[.redis].sessions[session].forwarding?.receiptsMax.take() ?? .max
+        shard[.redis].sessions[session].hasWaited =
+            receipts.count >= min(max(1, wanted), receipts.others)
+        let countMax = shard[.redis].sessions[session].proxy.forwarding?.receiptsMax.take() ?? .max
         switch shard[.redis].sessions[session].leaderWrites {
         case .overtaken, .reported:
             shard[.redis].sessions[session].leaderWrites = .reported

@@ -381,7 +381,7 @@ enum CommandMail {
         _ id: SlotID<RESPTransaction>, slot: Int, bytes: RawSpan, parts: [LongText.Part],
         last: CommitPosition, from sender: Int, on shard: inout Shard
     ) {
-        let transaction = shard[.redis].coordinated[id]
+        let transaction = shard[.redis].coordinator.coordinated[id]
         if last > 0 { transaction.recordLastPosition(last, of: sender) }
         if parts.isEmpty, bytes.count <= ReplyMemory.inlineBytesMax {
             let reply = Coordinator.retainReply(

@@ -30,7 +30,8 @@ enum Dispatch {
         // Reads that stand together share one check of the session's ID.
         let hasExpired = shard.turn.wallMs >= shard[.redis].sessions[session].apiKeyEndsAtMs
         let isOrdinary =
-            shard[.redis].sessions[session].isAuthorized && shard[.redis].sessions[session].queue == nil
+            shard[.redis].sessions[session].isAuthorized
+            && !shard[.redis].sessions[session].multi.isOpen
             && !shard[.redis].sessions[session].isSubscribed
         shard[.redis].sessions[session].lastMs = shard.turn.nowMs
         if hasExpired {
@@ -48,7 +49,9 @@ enum Dispatch {
             refuseWrongArity(of: metadata, in: session, on: &shard)
             return true
         }
-        if !isOrdinary, !shard[.redis].sessions[session].isAuthorized, !metadata.flags.contains(.noAuth) {
+        if !isOrdinary, !shard[.redis].sessions[session].isAuthorized,
+            !metadata.flags.contains(.noAuth)
+        {
             shard[.redis].out.writeError(deniedError)
             return true
         }
@@ -153,12 +156,13 @@ enum Dispatch {
         _ session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
-        if shard[.redis].sessions[session].queue != nil,
+        if shard[.redis].sessions[session].multi.isOpen,
             Multi.queueCommand(session, metadata: metadata, arguments: arguments, on: &shard)
         {
             return true
         }
-        guard shard[.redis].sessions[session].isSubscribed, shard[.redis].sessions[session].context.version == 2
+        guard shard[.redis].sessions[session].isSubscribed,
+            shard[.redis].sessions[session].context.version == 2
         else {
             return false
         }
@@ -219,7 +223,9 @@ enum Dispatch {
             shard[.redis].out.removeAll()
             shard.store.revealedWrite = 0
         }
-        if shard[.redis].sessions[session].replies == .skip { shard[.redis].sessions[session].replies = .on }
+        if shard[.redis].sessions[session].replies == .skip {
+            shard[.redis].sessions[session].replies = .on
+        }
         if shard[.redis].sessions[session].replies == .skipNext {
             shard[.redis].sessions[session].replies = .skip
         }
@@ -386,14 +392,14 @@ enum Dispatch {
 
     /// Refuses an EXEC with arguments. As in Redis, this still ends the transaction.
     private static func refuseMalformedExec(_ session: RESPSessionID, on shard: inout Shard) {
-        shard[.redis].sessions[session].discardTransaction()
+        shard[.redis].sessions[session].multi.discard()
         shard[.redis].out.writeError(
             "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command"
         )
     }
 
     static func failOpenTransaction(_ session: RESPSessionID, on shard: inout Shard) {
-        shard[.redis].sessions[session].queue?.isBroken = true
+        shard[.redis].sessions[session].multi.fail()
     }
 
     /// True: the error is written. Commands that log in or give something back still run, and EXEC
@@ -486,7 +492,8 @@ enum Dispatch {
         where !shard[.redis].sessions[session].isSubscribed
             && OptionChanges.parseOptionChange(arguments, on: &shard) != nil:
             return OptionChanges.changeOption(
-                for: connection, as: shard[.redis].sessions[session].context.caller, metadata: metadata,
+                for: connection, as: shard[.redis].sessions[session].context.caller,
+                metadata: metadata,
                 arguments: arguments, on: &shard)
         case .function where FunctionCommand.changesLibraries(arguments):
             // The connection's next command may call a function, so it has to wait for this one.

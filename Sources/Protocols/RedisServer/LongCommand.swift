@@ -180,11 +180,11 @@ enum LongCommands {
         let long = unsafe LongCommand(
             head, memory: memory, caller: sender, lock: lock, work: head.metadata.longWork,
             nowMs: shard.turn.nowMs, countedIn: shard.clientMemory)
-        shard[.redis].longCommands.append(long)
+        shard[.redis].longCommands.longCommands.append(long)
     }
 
     static func hasLongCommands(on shard: inout Shard) -> Bool {
-        !shard[.redis].longCommands.isEmpty
+        !shard[.redis].longCommands.longCommands.isEmpty
     }
 
     /// Whether a long command can take a step in the next turn.
@@ -194,7 +194,8 @@ enum LongCommands {
         guard !shard.turn.isPaused else { return false }
         admitCommandsOfOtherUsers(on: &shard)
         let scheduler = shard.scheduling.scheduler
-        let running = shard[.redis].longCommands.prefix(shard[.redis].runningLongCount)
+        let running = shard[.redis].longCommands.longCommands.prefix(
+            shard[.redis].longCommands.runningLongCount)
         return running.contains { !scheduler.isCoolingDown($0.tenant) }
     }
 
@@ -203,11 +204,11 @@ enum LongCommands {
         guard hasLongCommands(on: &shard), !shard.turn.isPaused else { return }
         let startNs = Clock.monotonicNs()
         admitCommandsOfOtherUsers(on: &shard)
-        var index = shard[.redis].nextLongIndex
+        var index = shard[.redis].longCommands.nextLongIndex
         var throttledCount = 0
         repeat {
-            if index >= shard[.redis].runningLongCount { index = 0 }
-            let tenant = shard[.redis].longCommands[index].tenant
+            if index >= shard[.redis].longCommands.runningLongCount { index = 0 }
+            let tenant = shard[.redis].longCommands.longCommands[index].tenant
             guard shard.mayRunStep(for: tenant) else {
                 throttledCount += 1
                 index += 1
@@ -216,43 +217,47 @@ enum LongCommands {
             throttledCount = 0
             shard.beginTimedStep()
             defer { shard.endTimedStep(of: tenant) }
-            AbandonedCommands.endIfAbandoned(shard[.redis].longCommands[index], on: &shard)
+            AbandonedCommands.endIfAbandoned(
+                shard[.redis].longCommands.longCommands[index], on: &shard)
             shard.metrics.counters.longSteps &+= 1
-            let isDone = continueCommand(shard[.redis].longCommands[index], on: &shard)
+            let isDone = continueCommand(shard[.redis].longCommands.longCommands[index], on: &shard)
             if isDone {
                 endLongCommand(at: index, on: &shard)
                 admitOldestCommands(on: &shard)
             } else {
                 index += 1
             }
-        } while throttledCount < shard[.redis].runningLongCount
+        } while throttledCount < shard[.redis].longCommands.runningLongCount
             && Clock.monotonicNs() &- startNs < slicesNs
-        shard[.redis].nextLongIndex = index
+        shard[.redis].longCommands.nextLongIndex = index
     }
 
     /// Starts the oldest waiting commands, until `concurrentMax` are running.
     private static func admitOldestCommands(on shard: inout Shard) {
-        let minimum = min(shard[.redis].longCommands.count, concurrentMax)
-        shard[.redis].runningLongCount = max(shard[.redis].runningLongCount, minimum)
+        let minimum = min(shard[.redis].longCommands.longCommands.count, concurrentMax)
+        shard[.redis].longCommands.runningLongCount = max(
+            shard[.redis].longCommands.runningLongCount, minimum)
     }
 
     /// Also starts the oldest waiting command of each user who has none running.
     private static func admitCommandsOfOtherUsers(on shard: inout Shard) {
         admitOldestCommands(on: &shard)
         func user(_ index: Int) -> Principal {
-            shard[.redis].longCommands[index].head.context.caller.principal
+            shard[.redis].longCommands.longCommands[index].head.context.caller.principal
         }
-        for index in shard[.redis].runningLongCount..<shard[.redis].longCommands.count {
-            let running = shard[.redis].runningLongCount
+        for index in shard[.redis].longCommands
+            .runningLongCount..<shard[.redis].longCommands.longCommands.count
+        {
+            let running = shard[.redis].longCommands.runningLongCount
             // A snapshot waits for transactions, while commands that wait for it may fill all slots.
             let isAwaited =
                 shard.transactions.blocksLongWriters
-                && shard[.redis].longCommands[index].head.context.ownsLocks
+                && shard[.redis].longCommands.longCommands[index].head.context.ownsLocks
             if !isAwaited, running >= concurrentMax + extraSlotsMax { continue }
             if !isAwaited, (0..<running).contains(where: { user($0) == user(index) }) { continue }
-            let long = shard[.redis].longCommands.remove(at: index)
-            shard[.redis].longCommands.insert(long, at: running)
-            shard[.redis].runningLongCount += 1
+            let long = shard[.redis].longCommands.longCommands.remove(at: index)
+            shard[.redis].longCommands.longCommands.insert(long, at: running)
+            shard[.redis].longCommands.runningLongCount += 1
         }
     }
 
@@ -445,17 +450,19 @@ enum LongCommands {
 
     /// Frees a command, releases its lock, and runs the requests that waited for it.
     private static func endLongCommand(at index: Int, on shard: inout Shard) {
-        invariant(index < shard[.redis].runningLongCount, "a long command ends that has not begun")
-        let lock = shard[.redis].longCommands[index].lock
+        invariant(
+            index < shard[.redis].longCommands.runningLongCount,
+            "a long command ends that has not begun")
+        let lock = shard[.redis].longCommands.longCommands[index].lock
         // The arguments of a long command are counted as client memory until here, because many
         // such commands may wait.
-        let head = shard[.redis].longCommands[index].head
+        let head = shard[.redis].longCommands.longCommands[index].head
         if unsafe head.memory != nil {
             shard.clientMemory.release(Int(head.packedBytes), from: Tenant(head.context.caller))
         }
         // This is the last reference, so the memory is free before the waiting requests run.
-        shard[.redis].longCommands.remove(at: index)
-        shard[.redis].runningLongCount -= 1
+        shard[.redis].longCommands.longCommands.remove(at: index)
+        shard[.redis].longCommands.runningLongCount -= 1
         if lock != 0 { shard.releaseLocks(lock) }
         if head.context.ownsLocks {
             DeferredCommands.unblockQueue(of: head.context.transaction, on: &shard)

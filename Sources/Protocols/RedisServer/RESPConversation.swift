@@ -114,7 +114,7 @@ enum RESPConversation: CommandServer {
             || DeferredCommands.hasAny(on: &shard)
                 && DeferredCommands.hasUnblockedCommands(on: &shard)
         if hasWork { return 0 }
-        if !shard[.redis].stalled.isEmpty { shard.requestRetryTurn() }
+        if !shard[.redis].coordinator.stalled.isEmpty { shard.requestRetryTurn() }
         return Blocking.nextDeadlineMs(on: &shard) ?? .max
     }
 
@@ -139,7 +139,7 @@ enum RESPConversation: CommandServer {
         case .changed(let writer): Tracking.queueInvalidation(changed, writer: writer, on: &shard)
         case .hooked: break
         case .overflow:
-            shard[.redis].waiting.markAllChanged()
+            shard[.redis].blocked.waiting.markAllChanged()
             if shard.store.hasTrackers { shard[.redis].invalidated = .everything }
         }
     }
@@ -216,7 +216,7 @@ enum RESPConversation: CommandServer {
     }
 
     static func retryBlockedCommands(_ tickets: [UInt64], on shard: inout Shard) {
-        shard[.redis].woken += tickets
+        shard[.redis].blocked.woken += tickets
     }
 
     static func hasLongWrite(since sinceMs: UInt64, on shard: inout Shard) -> Bool {
@@ -251,13 +251,13 @@ enum RESPConversation: CommandServer {
     }
 
     static func countLeakedResources(on shard: inout Shard) -> [(kind: String, count: Int)] {
-        shard[.redis].machines = IdleMachines()
+        shard[.redis].scripts.machines = IdleMachines()
         return [
-            ("waiting_writers", shard[.redis].waitingWriters.count),
-            ("long_commands", shard[.redis].longCommands.count),
+            ("waiting_writers", shard[.redis].coordinator.waitingWriters.count),
+            ("long_commands", shard[.redis].longCommands.longCommands.count),
             ("followers", shard[.redis].deferredCommands.count),
-            ("blocked_commands", shard[.redis].waiting.all.count { _ in true }),
-            ("parked_commands", shard[.redis].parked.count),
+            ("blocked_commands", shard[.redis].blocked.waiting.all.count { _ in true }),
+            ("parked_commands", shard[.redis].blocked.parked.count),
         ]
     }
 }

@@ -1,5 +1,4 @@
 import Buffers
-import Cluster
 import Keyspace
 import RedisCommands
 import Safety
@@ -20,17 +19,12 @@ import Wire
     var sessions = Slab<RESPSession>(countMax: Int(Int32.max))
     var out: RESPWriter
     var argumentRanges = RESPArgumentRanges()
-    /// Clients that wait for elements of this shard's keys.
-    var waiting = WaitingClients()
-    /// Blocked commands of this shard's clients that wait on several shards, by reply ticket; and
-    /// the tickets of those that were woken.
-    var parked: [UInt64: ParkedCommand] = [:]
-    var woken: [UInt64] = []
-    var isServingWaiting = false
-    /// Interpreters that are ready for a script.
-    var machines = IdleMachines()
-    /// The script that was asked for last, and the value of `Scripts.generation` at that time.
-    var lastScript: (ScriptText, Int)? = nil
+    var blocked = BlockedClients()
+    var scripts = ShardScripts()
+    var coordinator = CoordinatedTransactions()
+    var longCommands = LongCommandQueue()
+    var deferredCommands: [DeferredCommands] = []
+    var spread = SpreadState()
     /// How many commands this shard had executed when their rate was last computed.
     var commandsAtLastRate: UInt64 = 0
     /// Connections of this shard that have a session, for CLIENT LIST.
@@ -39,22 +33,6 @@ import Wire
     var channels: Channels
     /// A buffer to write a subscriber's message in.
     var pushBuffer = RESPWriter(capacity: 1024)
-    /// The transactions that this shard coordinates, from their beginning to their end.
-    var coordinated = Slab<RESPTransaction>(countMax: Int(Int32.max))
-    /// The users, apart from the admin, whose long transaction is writing.
-    var longUsers = Set<Principal>()
-    /// Writing transactions that wait, without locks, for a snapshot or for their user's long one.
-    var waitingWriters: [RESPTransaction] = []
-    /// Long commands, which run in slices. Those that wait are in the order of their arrival.
-    var longCommands: [LongCommand] = []
-    /// How many commands at the start of `longCommands` are running.
-    var runningLongCount = 0
-    /// Which of them takes the next step. One step may fill a turn, so the next turn goes on here.
-    var nextLongIndex = 0
-    /// One queue for each transaction whose commands wait behind its long command.
-    var deferredCommands: [DeferredCommands] = []
-    /// Transactions that found no free slot for a pending reply, or that ran out of time in a turn.
-    var stalled: [RESPTransaction] = []
     /// Connections that wait for the reply to SAVE.
     var saves: [SaveWaiter] = []
     /// A message to another shard must be sent now, even if the mailbox is full: the command's
@@ -62,9 +40,6 @@ import Wire
     var mustSend = false
     /// The client does not want a reply to the current command.
     var isReplyMuted = false
-    /// Transactions that are complete, in the order of their end records in the journal. The client
-    /// gets the reply once the end record is durable.
-    var committing: [RESPTransaction] = []
     /// The last output confirms a subscription, which CLIENT REPLY does not suppress.
     var wroteConfirmation = false
     /// Connections of this shard that sent CLIENT TRACKING ON.
@@ -77,12 +52,6 @@ import Wire
     var currentConnection: UInt32? = nil
     /// Keys that changed in this turn. Collected only while some client of the node uses tracking.
     var invalidated = InvalidatedKeys()
-    /// Proxied sessions that wait until this node has the writes of all others.
-    var catchUps: [(inout Shard, Bool) -> Void] = []
-    /// How many DBSIZE and FLUSHDB are going through spread tables.
-    var tableWalks = 0
-    /// The groups that have just got a new primary.
-    var recentlyMoved: (groups: GroupSet, untilMs: UInt64) = ([], 0)
 
     init(_ shared: Immortal<SharedRedisState>, for shard: borrowing Shard) {
         sharedState = shared

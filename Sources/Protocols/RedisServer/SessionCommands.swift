@@ -67,7 +67,7 @@ enum SessionCommands {
         Tracking.stopTracking(connection, session, on: &shard)
         Monitors.stopMonitoring(connection, session, on: &shard)
         PubSub.dropSubscriptions(session, on: &shard)
-        shard[.redis].sessions[session].discardTransaction()
+        shard[.redis].sessions[session].multi.discard()
         shard[.redis].sessions[session].name = []
         shard[.redis].sessions[session].user = []
         shard[.redis].sessions[session].apiKey = 0
@@ -127,7 +127,8 @@ enum SessionCommands {
         shard[.redis].sessions[session].user = Array(shard.store.owners.name(of: principal.owner))
         shard[.redis].sessions[session].context.caller = authentication.caller
         shard[.redis].sessions[session].apiKey = principal.credential.low
-        shard[.redis].sessions[session].apiKeyEndsAtMs = shard.credential(of: authentication).endsAtMs
+        shard[.redis].sessions[session].apiKeyEndsAtMs =
+            shard.credential(of: authentication).endsAtMs
         shard[.redis].sessions[session].context.table = table
         Sessions.applyLogin(connection, session, on: &shard)
         out.writeOK()

@@ -79,7 +79,9 @@ enum Sessions {
     static func session(
         of connection: Connection, withClientID id: UInt64, on shard: borrowing Shard
     ) -> RESPSessionID? {
-        guard let session = connection.resp, shard[.redis].sessions[session].id == id else { return nil }
+        guard let session = connection.resp, shard[.redis].sessions[session].id == id else {
+            return nil
+        }
         return session
     }
 
@@ -91,7 +93,7 @@ enum Sessions {
         Tracking.stopTracking(connection, session, on: &shard)
         Monitors.stopMonitoring(connection, session, on: &shard)
         PubSub.dropSubscriptions(session, on: &shard)
-        if let forwarding = shard[.redis].sessions[session].forwarding {
+        if let forwarding = shard[.redis].sessions[session].proxy.forwarding {
             ProxyLinks.stopForwarding(forwarding, on: &shard)
         }
         connection.session = .unknown
@@ -274,7 +276,9 @@ enum Sessions {
         if shard.logsRefusals {
             RefusedCommands.logRefusal(connection, session, ofUnparsed: refusal, on: &shard)
         }
-        if shard[.redis].sessions[session].replies == .skip { shard[.redis].sessions[session].replies = .on }
+        if shard[.redis].sessions[session].replies == .skip {
+            shard[.redis].sessions[session].replies = .on
+        }
         Dispatch.failOpenTransaction(session, on: &shard)
         ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
         var skipper = RESPSkipper()
@@ -291,7 +295,8 @@ enum Sessions {
         _ connection: Connection, _ session: RESPSessionID, bytes: RawSpan, on shard: inout Shard
     ) -> Int {
         let count = bytes.count
-        guard connection.state == .open, let arriving = shard[.redis].sessions[session].arriving else {
+        guard connection.state == .open, let arriving = shard[.redis].sessions[session].arriving
+        else {
             return count
         }
         switch arriving.skipIfRefused(bytes) {
@@ -354,7 +359,9 @@ enum Sessions {
         if connection.deadlineMeaning == .idle {
             // Clients keep idle connections for later use, as Redis allows. A client that is not
             // authenticated has no use for one.
-            guard shard[.redis].sessions[session].isAuthorized else { return shard.close(connection) }
+            guard shard[.redis].sessions[session].isAuthorized else {
+                return shard.close(connection)
+            }
             return shard.setDeadline(connection, .idle, after: shard.settings.idleTimeoutMs)
         }
         if let arriving = shard[.redis].sessions[session].arriving {

@@ -113,9 +113,9 @@ enum StrongCommands {
         arguments: RESPArguments, on shard: inout Shard
     ) -> Monitors.HookVerdict? {
         let context = shard[.redis].sessions[session].context
-        let barrierResult = shard[.redis].sessions[session].barrierResult.take()
+        let barrierResult = shard[.redis].sessions[session].readBarrier.takeResult()
         if shard[.redis].sessions[session].isSubscribed, context.version == 2 { return nil }
-        if shard[.redis].sessions[session].queue != nil {
+        if shard[.redis].sessions[session].multi.isOpen {
             guard metadata.command == .exec else { return nil }
             return admitExec(connection, session, metadata: metadata, on: &shard)
                 ?? awaitOrderedWrites(of: connection, on: &shard)
@@ -172,9 +172,11 @@ enum StrongCommands {
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
         on shard: inout Shard
     ) -> Monitors.HookVerdict? {
-        guard var queue = shard[.redis].sessions[session].queue, !queue.isBroken else { return nil }
-        Multi.assignContexts(&queue, session, on: &shard)
-        let watched = shard[.redis].sessions[session].watched
+        guard var queue = shard[.redis].sessions[session].multi.queue,
+            !shard[.redis].sessions[session].multi.isBroken
+        else { return nil }
+        queue.assignContexts(startingWith: shard[.redis].sessions[session].context, on: &shard)
+        let watched = shard[.redis].sessions[session].multi.watched
         var tables = Set(watched.map(\.table))
         var needsConsensus = tables.contains { shard.store.isStrong($0) }
         var fitsDraft = true
@@ -198,7 +200,7 @@ enum StrongCommands {
         }
         guard needsConsensus else { return nil }
         guard shard.replySlots.hasFreeSlots(.request) else { return waitForReplySlot(on: &shard) }
-        shard[.redis].sessions[session].discardTransaction()
+        shard[.redis].sessions[session].multi.discard()
         InfoCommand.countCommand(metadata, on: &shard)
         guard fitsDraft, tables.isSubset(of: [shard[.redis].sessions[session].context.table]) else {
             return refuseCommand(
@@ -206,7 +208,8 @@ enum StrongCommands {
                 on: &shard)
         }
         return propose(
-            queue, watched: watched, for: connection, context: shard[.redis].sessions[session].context,
+            queue, watched: watched, for: connection,
+            context: shard[.redis].sessions[session].context,
             on: &shard)
     }
 
@@ -224,7 +227,7 @@ enum StrongCommands {
             // If the connection's earlier writes are still in flight, leave the result unset. The
             // command then waits for another round.
             if !isCaughtUp || connection.pendingCount == 0 {
-                shard[.redis].sessions[session].barrierResult = isCaughtUp
+                shard[.redis].sessions[session].readBarrier.finish(isCaughtUp: isCaughtUp)
             }
         }
         guard isWaiting else { return refuseCommand(TransactionJournal.busyError, on: &shard) }
@@ -430,4 +433,14 @@ enum StrongCommands {
     private static func waitForReplySlot(on shard: inout Shard) -> Monitors.HookVerdict {
         shard[.redis].mustSend ? refuseCommand(TransactionJournal.busyError, on: &shard) : .waits
     }
+}
+
+/// The result of a session's wait for this node to catch up with the strong log. The command that
+/// has waited takes it when it is parsed again.
+struct ReadBarrier {
+    private var result: Bool?
+
+    mutating func finish(isCaughtUp: Bool) { result = isCaughtUp }
+
+    mutating func takeResult() -> Bool? { result.take() }
 }

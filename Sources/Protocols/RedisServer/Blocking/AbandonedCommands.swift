@@ -60,7 +60,7 @@ enum AbandonedCommands {
                 to: sender, Message.Abandoned(isQuery: false, ticket: notice.ticket), on: &shard)
         }
         Blocking.unblockWaitingClient(notice.ticket, of: sender, on: &shard)
-        for long in shard[.redis].longCommands
+        for long in shard[.redis].longCommands.longCommands
         where long.caller == sender && long.head.ticket == notice.ticket {
             long.work = .abandoned
         }
@@ -78,7 +78,7 @@ enum AbandonedCommands {
         if let index = shard.mail.pending.index(ofTicket: ticket),
             case .transaction(let id, _) = shard.mail.pending.recipient(at: index)
         {
-            let transaction = shard[.redis].coordinated[SlotID(rawValue: id)]
+            let transaction = shard[.redis].coordinator.coordinated[SlotID(rawValue: id)]
             if transaction.hasBegunWriting { return false }
             ticket = transaction.ticket
         }

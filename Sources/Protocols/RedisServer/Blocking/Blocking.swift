@@ -97,15 +97,15 @@ enum Blocking {
 
     /// Records a change that may unblock a waiting client.
     static func markKeyChanged(_ changed: ChangedKey, on shard: inout Shard) {
-        shard.store.hasBlockedClients = !shard[.redis].waiting.isEmpty
+        shard.store.hasBlockedClients = !shard[.redis].blocked.waiting.isEmpty
         if !shard.store.hasBlockedClients { shard.store.hasBlockedConsumers = false }
-        shard[.redis].waiting.markChanged(.init(table: changed.table, name: changed.key))
+        shard[.redis].blocked.waiting.markChanged(.init(table: changed.table, name: changed.key))
     }
 
     private static func addWaitingClient(_ client: WaitingClients.Client, on shard: inout Shard) {
         shard.store.hasBlockedClients = true
         if client.group != nil { shard.store.hasBlockedConsumers = true }
-        shard[.redis].waiting.add(client)
+        shard[.redis].blocked.waiting.add(client)
         // The key's group may have left while the command was on its way here.
         if shard.store.mapView != nil { ProxiedSessions.unblockIfKeyMoved(client, on: &shard) }
     }
@@ -114,18 +114,19 @@ enum Blocking {
     /// first.
     @inline(__always)
     static func serveBlockedClients(on shard: inout Shard) {
-        if shard[.redis].waiting.hasChanged { serveChangedKeys(on: &shard) }
+        if shard[.redis].blocked.waiting.hasChanged { serveChangedKeys(on: &shard) }
     }
 
     @inline(never)
     private static func serveChangedKeys(on shard: inout Shard) {
-        guard !shard[.redis].isServingWaiting, shard.store.journalRange.transaction == 0 else {
+        guard !shard[.redis].blocked.isServingWaiting, shard.store.journalRange.transaction == 0
+        else {
             return
         }
-        shard[.redis].isServingWaiting = true
+        shard[.redis].blocked.isServingWaiting = true
         var locked: [WaitingClients.WaitingKey] = []
         let endNs = Clock.monotonicNs() + servingNsMax
-        while let key = shard[.redis].waiting.popChangedKey() {
+        while let key = shard[.redis].blocked.waiting.popChangedKey() {
             // No client may take a transaction's writes before the transaction has ended.
             let hash = shard.store.keyspace.hasher.hash(key.table, key.name.bytes)
             guard !(shard.hasLocks && shard.mustWaitForLock(hash)),
@@ -139,11 +140,11 @@ enum Blocking {
             {
                 continue
             }
-            shard[.redis].waiting.markChanged(key)
-            shard[.redis].waiting.postponeChangedKeys()
+            shard[.redis].blocked.waiting.markChanged(key)
+            shard[.redis].blocked.waiting.postponeChangedKeys()
         }
-        for key in locked { shard[.redis].waiting.markChanged(key) }
-        shard[.redis].isServingWaiting = false
+        for key in locked { shard[.redis].blocked.waiting.markChanged(key) }
+        shard[.redis].blocked.isServingWaiting = false
     }
 
     /// In a cluster, only the write leader hands out elements. Any node serves readers.
@@ -151,7 +152,7 @@ enum Blocking {
         -> Bool
     {
         if !shard.store.isInCluster || shard.store.writesNeedMajority(in: key.table) { return true }
-        if shard[.redis].waiting.hasOnlyReaders(key) { return true }
+        if shard[.redis].blocked.waiting.hasOnlyReaders(key) { return true }
         if case .granted = shard.requestLease(
             shard.leaseGroup(of: RecordName(table: key.table, key: key.name)))
         {
@@ -168,8 +169,8 @@ enum Blocking {
         if shard.store.writesNeedMajority(in: key.table) { return true }
         // Elements stay reserved for clients that were already woken, until those decline them.
         var reservedCount = 0
-        for id in shard[.redis].waiting.clientIDs(waitingFor: key) {
-            guard let client = shard[.redis].waiting[id] else { continue }
+        for id in shard[.redis].blocked.waiting.clientIDs(waitingFor: key) {
+            guard let client = shard[.redis].blocked.waiting[id] else { continue }
             let found = unsafe shard.store.keyspace.get(
                 key.name.bytes, in: key.table, at: shard.turn.wallMs)
             guard let found = unsafe found, unsafe found.kind != .log else { return true }
@@ -180,7 +181,7 @@ enum Blocking {
             guard count > reservedCount else { return true }
             if let command = client.command {
                 if runBlockedCommand(command, for: client, on: &shard) {
-                    shard[.redis].waiting.remove(id: id)
+                    shard[.redis].blocked.waiting.remove(id: id)
                     adjustBlockedCount(by: -1, on: shard)
                     if Clock.monotonicNs() > untilNs { return false }
                 }
@@ -188,7 +189,7 @@ enum Blocking {
             }
             reservedCount += 1
             if client.isWoken { continue }
-            shard[.redis].waiting.markWoken(id: id)
+            shard[.redis].blocked.waiting.markWoken(id: id)
             sendWaitNotice(.wake, ticket: client.ticket, keys: [], to: client.caller, on: &shard)
         }
         return true
@@ -205,19 +206,19 @@ enum Blocking {
         if !isStream, !shard.store.hasBlockedConsumers { return true }
         let needsMajority = shard.store.writesNeedMajority(in: key.table)
         var doneGroups = Set<[UInt8]>()
-        for id in shard[.redis].waiting.clientIDs(waitingFor: key) {
-            guard let client = shard[.redis].waiting[id], client.kind == .log,
+        for id in shard[.redis].blocked.waiting.clientIDs(waitingFor: key) {
+            guard let client = shard[.redis].blocked.waiting[id], client.kind == .log,
                 client.group.map({ !needsMajority && !doneGroups.contains($0) }) ?? isStream
             else { continue }
             if let command = client.command {
                 if runBlockedCommand(command, for: client, on: &shard) {
-                    shard[.redis].waiting.remove(id: id)
+                    shard[.redis].blocked.waiting.remove(id: id)
                     adjustBlockedCount(by: -1, on: shard)
                     if Clock.monotonicNs() > untilNs { return false }
                     continue
                 }
             } else if !client.isWoken {
-                shard[.redis].waiting.markWoken(id: id)
+                shard[.redis].blocked.waiting.markWoken(id: id)
                 sendWaitNotice(
                     .wake, ticket: client.ticket, keys: [], to: client.caller, on: &shard)
             }
@@ -326,7 +327,7 @@ enum Blocking {
             unblockWaitingClient(
                 ticket, of: Int(caller), error: arguments.count > 3 ? Array(arguments[3]) : nil,
                 on: &shard)
-        default: shard[.redis].woken.append(ticket)
+        default: shard[.redis].blocked.woken.append(ticket)
         }
     }
 
@@ -334,7 +335,7 @@ enum Blocking {
     static func unblockWaitingClient(
         _ ticket: UInt64, of caller: Int, error: [UInt8]? = nil, on shard: inout Shard
     ) {
-        guard let client = shard[.redis].waiting.remove(caller: caller, ticket: ticket),
+        guard let client = shard[.redis].blocked.waiting.remove(caller: caller, ticket: ticket),
             // The client's reply slot stays reserved until it gets a reply.
             client.command != nil
         else { return }
@@ -347,14 +348,14 @@ enum Blocking {
     static func endWaitsThatNeedMajority(on shard: inout Shard) {
         guard shard.store.isInCluster else { return }
         let error = "-\(StrongCommands.notOnStrongTables)\r\n"
-        for client in Array(shard[.redis].waiting.all) where client.command != nil {
+        for client in Array(shard[.redis].blocked.waiting.all) where client.command != nil {
             guard !client.onlyReads, let table = client.keys.first?.table,
                 shard.store.writesNeedMajority(in: table)
             else { continue }
             unblockWaitingClient(
                 client.ticket, of: client.caller, error: Array(error.utf8), on: &shard)
         }
-        for (ticket, parked) in shard[.redis].parked where parked.queue.writes {
+        for (ticket, parked) in shard[.redis].blocked.parked where parked.queue.writes {
             guard shard.store.writesNeedMajority(in: parked.queue.entries[0].context.table) else {
                 continue
             }
@@ -441,7 +442,7 @@ enum Blocking {
         let ticket = transaction.ticket
         let untilMs = transaction.waitsUntilMs ?? 0
         adjustBlockedCount(by: 1, on: shard)
-        shard[.redis].parked[ticket] = ParkedCommand(
+        shard[.redis].blocked.parked[ticket] = ParkedCommand(
             queue: transaction.queue, shards: transaction.waitsOn,
             untilMs: untilMs, held: transaction.heldForWaiting)
         guard untilMs > 0 else { return }
@@ -465,17 +466,20 @@ enum Blocking {
     /// out.
     static func pollBlockedClients(on shard: inout Shard) {
         Monitors.resumePausedConnections(on: &shard)
-        if shard[.redis].waiting.hasDeparted {
-            shard[.redis].waiting.purgeDepartedClients(keysMax: WaitingClients.purgedKeysPerTurn)
+        if shard[.redis].blocked.waiting.hasDeparted {
+            shard[.redis].blocked.waiting.purgeDepartedClients(
+                keysMax: WaitingClients.purgedKeysPerTurn)
         }
-        if shard[.redis].waiting.hasPostponed { shard[.redis].waiting.resumePostponedKeys() }
+        if shard[.redis].blocked.waiting.hasPostponed {
+            shard[.redis].blocked.waiting.resumePostponedKeys()
+        }
         serveBlockedClients(on: &shard)
-        if !shard[.redis].woken.isEmpty {
-            let called = shard[.redis].woken
-            shard[.redis].woken = []
+        if !shard[.redis].blocked.woken.isEmpty {
+            let called = shard[.redis].blocked.woken
+            shard[.redis].blocked.woken = []
             for ticket in called { retryParkedCommand(ticket, on: &shard) }
         }
-        while let client = shard[.redis].waiting.popTimedOutClient(at: shard.turn.nowMs) {
+        while let client = shard[.redis].blocked.waiting.popTimedOutClient(at: shard.turn.nowMs) {
             if client.caller == timeoutOnlyCaller {
                 endParkedCommand(client.ticket, on: &shard)
             } else {
@@ -485,17 +489,17 @@ enum Blocking {
     }
 
     static func nextDeadlineMs(on shard: inout Shard) -> UInt64? {
-        let due = shard[.redis].waiting.nextDeadlineMs
+        let due = shard[.redis].blocked.waiting.nextDeadlineMs
         guard let endsMs = Monitors.pauseEndsMs(on: &shard) else { return due }
         return min(due ?? endsMs, endsMs)
     }
     static func hasPendingWork(on shard: inout Shard) -> Bool {
-        !shard[.redis].woken.isEmpty || shard[.redis].waiting.hasDeparted
-            || shard[.redis].waiting.hasPostponed
+        !shard[.redis].blocked.woken.isEmpty || shard[.redis].blocked.waiting.hasDeparted
+            || shard[.redis].blocked.waiting.hasPostponed
     }
 
     private static func retryParkedCommand(_ ticket: UInt64, on shard: inout Shard) {
-        guard let parked = shard[.redis].parked[ticket] else { return }
+        guard let parked = shard[.redis].blocked.parked[ticket] else { return }
         if parked.queue.writes {
             switch shard.requestLeases(
                 ClusterCommands.neededLeases(for: parked.queue, on: &shard), isBlindWrite: false)
@@ -508,9 +512,9 @@ enum Blocking {
             case (.refused, _): return shard.peers.leaseWaiters.woken.append(ticket)
             }
         }
-        shard[.redis].parked[ticket] = nil
+        shard[.redis].blocked.parked[ticket] = nil
         adjustBlockedCount(by: -1, on: shard)
-        shard[.redis].waiting.remove(caller: timeoutOnlyCaller, ticket: ticket)
+        shard[.redis].blocked.waiting.remove(caller: timeoutOnlyCaller, ticket: ticket)
         let hasBegun = Coordinator.retryTransaction(parked, ticket: ticket, on: &shard)
         if hasBegun { return }
         leaveWaitQueues(ticket, shards: parked.shards, on: &shard)
@@ -548,7 +552,8 @@ enum Blocking {
         else {
             return false
         }
-        if let session = connection.resp, let forwarding = shard[.redis].sessions[session].forwarding,
+        if let session = connection.resp,
+            let forwarding = shard[.redis].sessions[session].proxy.forwarding,
             ProxyLinks.unblockForwardedCommand(forwarding, error: error, on: &shard)
         {
             return true
@@ -570,11 +575,11 @@ enum Blocking {
     )
         -> Bool
     {
-        guard let parked = shard[.redis].parked.removeValue(forKey: ticket) else {
+        guard let parked = shard[.redis].blocked.parked.removeValue(forKey: ticket) else {
             return false
         }
         adjustBlockedCount(by: -1, on: shard)
-        shard[.redis].waiting.remove(caller: timeoutOnlyCaller, ticket: ticket)
+        shard[.redis].blocked.waiting.remove(caller: timeoutOnlyCaller, ticket: ticket)
         leaveWaitQueues(ticket, shards: parked.shards, on: &shard)
         let version = parked.queue.entries[0].context.version
         sendReply(ticket: ticket, error ?? (version == 3 ? "_\r\n" : "*-1\r\n"), on: &shard)

@@ -102,7 +102,7 @@ enum Tracking {
         guard let tracking = shard[.redis].sessions[session].tracking, metadata.command != .client,
             metadata.command != .multi
         else { return }
-        if let queue = shard[.redis].sessions[session].queue, metadata.command != .discard {
+        if let queue = shard[.redis].sessions[session].multi.queue, metadata.command != .discard {
             guard metadata.command == .exec else { return }
             // CLIENT CACHING may be one of the queued commands.
             let mayCache = queue.entries.contains { $0.metadata.command == .client }
@@ -191,7 +191,8 @@ enum Tracking {
         let trackers = shard[.redis].trackers
         for index in trackers {
             let connection = shard.transport.connection(index)
-            guard let session = connection.resp, let tracking = shard[.redis].sessions[session].tracking,
+            guard let session = connection.resp,
+                let tracking = shard[.redis].sessions[session].tracking,
                 tracking.mayHaveCached
             else { continue }
             let context = shard[.redis].sessions[session].context
@@ -323,7 +324,8 @@ enum Tracking {
         // The connection may have closed or changed its user while the keys were in the mailbox.
         guard let session = Sessions.session(of: connection, withClientID: id, on: shard),
             shard[.redis].sessions[session].context.caller.principal == location.user,
-            shard[.redis].sessions[session].context.version == 3 || shard[.redis].sessions[session].isSubscribed
+            shard[.redis].sessions[session].context.version == 3
+                || shard[.redis].sessions[session].isSubscribed
         else { return }
         // The receiver may have a weaker credential than the client that read the keys.
         let caller = shard[.redis].sessions[session].context.caller

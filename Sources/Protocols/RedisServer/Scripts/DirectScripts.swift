@@ -61,7 +61,7 @@ enum DirectScripts {
             // A write to a strong table is durable only once the end record is synced.
             if shard.store.commitPoint.waitsForDisk { shard.store.holdRepliesUntilSynced() }
             unsafe shard[.redis].out.writeEncodedReply(run.machine.replyBytes.bytes)
-            shard[.redis].machines.release(run.machine)
+            shard[.redis].scripts.machines.release(run.machine)
             Blocking.serveBlockedClients(on: &shard)
         } else {
             run.phase = .handedOver(event)

@@ -101,7 +101,7 @@ enum Scripting {
     > {
         let argument = arguments[1]
         let generation = shard[.redis].shared.scripts.generation.load(ordering: .relaxed)
-        if let (last, known) = shard[.redis].lastScript, known == generation {
+        if let (last, known) = shard[.redis].scripts.lastScript, known == generation {
             let bytes = command.namesScript ? last.name.digits : last.bytes
             if argument.equals(bytes.bytes) {
                 return .success(last)
@@ -121,7 +121,7 @@ enum Scripting {
         }
         guard let found else { return .failure(ScriptHeader.Failure("\(noScript)")) }
         let now = shard[.redis].shared.scripts.generation.load(ordering: .relaxed)
-        shard[.redis].lastScript = (found, now)
+        shard[.redis].scripts.lastScript = (found, now)
         return .success(found)
     }
 
@@ -297,7 +297,7 @@ enum Scripting {
                 _ = transaction.heldReplies.tryGrow(by: reply.count, isNeeded: true)
                 transaction.replies[commandIndex] = reply
                 transaction.script = nil
-                shard[.redis].machines.release(run.machine)
+                shard[.redis].scripts.machines.release(run.machine)
                 return true
             }
         }
@@ -365,7 +365,7 @@ enum Scripting {
         let owner = context.caller.principal
         let generation = shard[.redis].shared.scripts.generation.load(ordering: .relaxed)
         let machine =
-            shard[.redis].machines.acquire(for: owner, generation: generation)
+            shard[.redis].scripts.machines.acquire(for: owner, generation: generation)
             ?? ScriptMachine(owner: owner, generation: generation, countedIn: shard.clientMemory)
         guard let machine else {
             shard.replyMemory.signalMemoryPressure()
@@ -524,7 +524,7 @@ enum Scripting {
             run.recordWrite()
             transaction.hasBegunWriting = true
         }
-        let entry = CommandQueue.Entry(metadata: metadata, context: context)
+        let entry = CommandQueue.Entry(metadata, context)
         let isSent =
             KeyBatches.needsBatches(metadata, arguments)
             ? KeyBatches.continueBatches(

@@ -60,7 +60,7 @@ enum StrongScripts {
                 event = run.machine.resume()
             case .outOfClientMemory: return failDraft(.outOfMemory, on: &shard)
             case .ended:
-                shard[.redis].machines.release(run.machine)
+                shard[.redis].scripts.machines.release(run.machine)
                 return run.machine.reply
             }
         }

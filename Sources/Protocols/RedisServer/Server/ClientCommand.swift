@@ -101,18 +101,20 @@ enum ClientCommand {
     ) -> String {
         let age = (shard.turn.nowMs - shard[.redis].sessions[session].createdMs) / 1000
         let idle = (shard.turn.nowMs - shard[.redis].sessions[session].lastMs) / 1000
-        let queued = shard[.redis].sessions[session].queue.map { $0.entries.count } ?? -1
+        let queued = shard[.redis].sessions[session].multi.queue.map { $0.entries.count } ?? -1
         let user =
             shard[.redis].sessions[session].user.isEmpty
             ? "default" : String(decoding: shard[.redis].sessions[session].user, as: UTF8.self)
         let input = connection.input
-        let multiBytes = shard[.redis].sessions[session].queue?.bytes ?? 0
+        let multiBytes = shard[.redis].sessions[session].multi.queue?.bytes ?? 0
         let arriving = shard[.redis].sessions[session].arriving?.capacity ?? 0
         let outputBytes = Int(connection.blockCount) * BlockPool.blockBytes
         let ownBytes = MemoryLayout<ConnectionSlot>.stride + MemoryLayout<RESPSession>.stride
         let total = ownBytes + Int(input.capacity) + arriving + multiBytes + outputBytes
-        var text = "id=\(shard[.redis].sessions[session].id) addr=\(shard[.redis].sessions[session].address)"
-        text += " laddr=\(shard[.redis].sessions[session].local) fd=\(shard.transport.fd(of: connection))"
+        var text =
+            "id=\(shard[.redis].sessions[session].id) addr=\(shard[.redis].sessions[session].address)"
+        text +=
+            " laddr=\(shard[.redis].sessions[session].local) fd=\(shard.transport.fd(of: connection))"
         text += " name=\(String(decoding: shard[.redis].sessions[session].name, as: UTF8.self))"
         text += " age=\(age) idle=\(idle)"
         var flags = shard[.redis].sessions[session].isSubscribed ? "P" : ""
@@ -140,8 +142,10 @@ enum ClientCommand {
         text += " user=\(user)"
         text += " redir=\(shard[.redis].sessions[session].redirectID)"
         text += " resp=\(shard[.redis].sessions[session].context.version)"
-        text += " lib-name=\(String(decoding: shard[.redis].sessions[session].libName, as: UTF8.self))"
-        text += " lib-ver=\(String(decoding: shard[.redis].sessions[session].libVersion, as: UTF8.self))"
+        text +=
+            " lib-name=\(String(decoding: shard[.redis].sessions[session].libName, as: UTF8.self))"
+        text +=
+            " lib-ver=\(String(decoding: shard[.redis].sessions[session].libVersion, as: UTF8.self))"
         return text
     }
 }

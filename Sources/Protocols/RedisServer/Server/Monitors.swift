@@ -37,7 +37,7 @@ enum Monitors {
             isOverMemoryMax(on: &shard)
         {
             if metadata.command == .exec {
-                shard[.redis].sessions[session].discardTransaction()
+                shard[.redis].sessions[session].multi.discard()
                 shard[.redis].out.writeError(
                     "EXECABORT Transaction discarded because of: OOM command not allowed when used memory > 'maxmemory'."
                 )
@@ -55,7 +55,7 @@ enum Monitors {
             : .proceed
         if verdict == .waits || connection.state != .open { return verdict }
         let isQueued =
-            shard[.redis].sessions[session].queue != nil && metadata.command != .exec
+            shard[.redis].sessions[session].multi.isOpen && metadata.command != .exec
             && metadata.command != .discard && metadata.command != .multi
         if hooks.contains(.monitors), !isQueued {
             showToMonitors(session, metadata: metadata, arguments: arguments, on: &shard)
@@ -69,10 +69,12 @@ enum Monitors {
         _ session: RESPSessionID, _ metadata: CommandMetadata, on shard: borrowing Shard
     ) -> Bool {
         if metadata.flags.contains(.denyoom) { return true }
-        guard metadata.command == .exec, let queue = shard[.redis].sessions[session].queue else {
+        guard metadata.command == .exec, let queue = shard[.redis].sessions[session].multi.queue
+        else {
             return false
         }
-        return !queue.isBroken && queue.entries.contains { $0.metadata.flags.contains(.denyoom) }
+        return !shard[.redis].sessions[session].multi.isBroken
+            && queue.entries.contains { $0.metadata.flags.contains(.denyoom) }
     }
 
     static func isOverMemoryMax(on shard: inout Shard) -> Bool {
@@ -97,7 +99,7 @@ enum Monitors {
         // The client that paused the node must be able to unpause it.
         if metadata.command == .client || metadata.command == .info { return false }
         if shared.value.pausesReads.load(ordering: .relaxed) { return true }
-        guard let queue = shard[.redis].sessions[session].queue else {
+        guard let queue = shard[.redis].sessions[session].multi.queue else {
             return countsAsWriteForPause(metadata, arguments, on: &shard)
         }
         guard metadata.command == .exec else { return false }
@@ -217,7 +219,9 @@ enum Monitors {
         on shard: inout Shard
     ) {
         // The commands of a transaction are shown when they are carried out.
-        if metadata.command == .exec, let queue = shard[.redis].sessions[session].queue, !queue.isBroken {
+        if metadata.command == .exec, let queue = shard[.redis].sessions[session].multi.queue,
+            !shard[.redis].sessions[session].multi.isBroken
+        {
             for index in queue.entries.indices {
                 let entry = queue.entries[index].metadata
                 queue.withArguments(at: index) {

@@ -37,7 +37,7 @@ enum ProxiedSessions {
         else { return shard.refuseFlow(flow) }
         let session = Sessions.makeSession(connection, allowsInline: false, on: &shard)
         connection.session = .resp(session.rawValue)
-        shard[.redis].sessions[session].refusedGroups = []
+        shard[.redis].sessions[session].proxy.acceptAllGroups()
         shard[.redis].sessions[session].context.caller = caller
         shard[.redis].sessions[session].context.table = table
         shard[.redis].sessions[session].apiKey = from.read(UInt64.self)
@@ -75,12 +75,10 @@ enum ProxiedSessions {
             groups = GroupSet(group: shard.store.group(of: arguments[1], in: table))
         case .none, .everything, .refused: break
         }
-        let refused = shard[.redis].sessions[session].refusedGroups ?? []
-        let isServed = groups == .all || groups.isSubset(of: shard.store.mapView?.served ?? .all)
-        guard isServed, refused != .all, groups == .all || !groups.isSubset(of: refused) else {
-            // The commands around a transaction must not bounce without it.
-            if [.multi, .unwatch, .client].contains(metadata.command) { return nil }
-            shard[.redis].sessions[session].refusedGroups = refused.union(groups)
+        let served = shard.store.mapView?.served ?? .all
+        if shard[.redis].sessions[session].proxy.bounces(
+            metadata.command, about: groups, served: served)
+        {
             return SpreadCommands.replyAndDiscardTransaction(
                 session, ProxyControl.notRunReply, on: &shard)
         }
@@ -103,20 +101,20 @@ enum ProxiedSessions {
                 if !hasAll,
                     let session = Sessions.session(of: connection, withClientID: id, on: shard)
                 {
-                    shard[.redis].sessions[session].refusedGroups = .all
+                    shard[.redis].sessions[session].proxy.refuseAllGroups()
                 }
                 sendReply(&shard, RESPText.ok)
             }
             return .handled
         }
         guard let groups = UInt128(String(decoding: arguments[1])) else {
-            shard[.redis].sessions[session].refusedGroups = []
+            shard[.redis].sessions[session].proxy.acceptAllGroups()
             return SpreadCommands.replyAndDiscardTransaction(session, RESPText.ok, on: &shard)
         }
         if shard.store.mapView?.primaryGroups.rawValue == groups {
             return SpreadCommands.replyAndDiscardTransaction(session, RESPText.ok, on: &shard)
         }
-        shard[.redis].sessions[session].refusedGroups = .all
+        shard[.redis].sessions[session].proxy.refuseAllGroups()
         return SpreadCommands.replyAndDiscardTransaction(
             session, ProxyControl.notRunReply, on: &shard)
     }
@@ -126,17 +124,17 @@ enum ProxiedSessions {
     private static func catchUpWithPeers(
         on shard: inout Shard, _ step: @escaping (inout Shard, Bool) -> Void
     ) {
-        shard[.redis].catchUps.append(step)
-        if shard[.redis].catchUps.count == 1 { requestAllWrites(on: &shard) }
+        shard[.redis].spread.catchUps.append(step)
+        if shard[.redis].spread.catchUps.count == 1 { requestAllWrites(on: &shard) }
     }
 
     private static func requestAllWrites(on shard: inout Shard) {
-        let count = shard[.redis].catchUps.count
+        let count = shard[.redis].spread.catchUps.count
         shard.queryPeers(.allWrites) { shard, result in
-            let steps = shard[.redis].catchUps.prefix(count)
+            let steps = shard[.redis].spread.catchUps.prefix(count)
             for step in steps { step(&shard, result != nil) }
-            shard[.redis].catchUps.removeFirst(count)
-            if !shard[.redis].catchUps.isEmpty { requestAllWrites(on: &shard) }
+            shard[.redis].spread.catchUps.removeFirst(count)
+            if !shard[.redis].spread.catchUps.isEmpty { requestAllWrites(on: &shard) }
         }
     }
 
@@ -157,7 +155,9 @@ enum ProxiedSessions {
             || old?.map.exceptions != mapView.map.exceptions
         {
             Tracking.invalidateAllKeys(on: &shard)
-            for client in shard[.redis].waiting.all { unblockIfKeyMoved(client, on: &shard) }
+            for client in shard[.redis].blocked.waiting.all {
+                unblockIfKeyMoved(client, on: &shard)
+            }
         }
         let changed = GroupSet { old?.firstReplica(of: $0) != mapView.firstReplica(of: $0) }
         if !changed.isEmpty { Redirects.recordNewPrimaries(of: changed, on: &shard) }

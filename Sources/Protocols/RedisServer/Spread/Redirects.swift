@@ -35,7 +35,7 @@ enum Redirects {
             let mapView = shard.store.mapView,
             let primary = mapView.firstReplica(of: slot.group), primary != mapView.me
         else { return nil }
-        let recentlyMoved = shard[.redis].recentlyMoved
+        let recentlyMoved = shard[.redis].spread.recentlyMoved
         if shard.turn.nowMs < recentlyMoved.untilMs, recentlyMoved.groups.has(slot.group) {
             return nil
         }
@@ -68,8 +68,8 @@ enum Redirects {
     }
 
     static func recordNewPrimaries(of groups: GroupSet, on shard: inout Shard) {
-        let before = shard[.redis].recentlyMoved
-        shard[.redis].recentlyMoved = (
+        let before = shard[.redis].spread.recentlyMoved
+        shard[.redis].spread.recentlyMoved = (
             shard.turn.nowMs < before.untilMs ? before.groups.union(groups) : groups,
             shard.turn.nowMs + gracePeriodMs
         )

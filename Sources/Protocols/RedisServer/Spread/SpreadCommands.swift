@@ -23,11 +23,12 @@ enum SpreadCommands {
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
         arguments: RESPArguments, on shard: inout Shard
     ) -> Monitors.HookVerdict? {
-        if shard[.redis].sessions[session].isSubscribed && shard[.redis].sessions[session].context.version == 2
+        if shard[.redis].sessions[session].isSubscribed
+            && shard[.redis].sessions[session].context.version == 2
         {
             return nil
         }
-        if shard[.redis].sessions[session].queue != nil, metadata.command != .exec {
+        if shard[.redis].sessions[session].multi.isOpen, metadata.command != .exec {
             return Redirects.redirectQueuedCommand(
                 session, metadata: metadata, arguments: arguments, on: &shard)
         }
@@ -40,10 +41,9 @@ enum SpreadCommands {
             return ProxiedSessions.bounceIfGroupNotServed(
                 connection, session, metadata: metadata, arguments: arguments, use: use, on: &shard)
         }
-        if case .none = use, shard[.redis].sessions[session].forwarding == nil { return nil }
-        let forwarding =
-            shard[.redis].sessions[session].forwarding ?? ForwardedCommands(connection: connection.number)
-        shard[.redis].sessions[session].forwarding = forwarding
+        if case .none = use, shard[.redis].sessions[session].proxy.forwarding == nil { return nil }
+        let forwarding = shard[.redis].sessions[session].proxy.beginForwarding(
+            for: connection.number)
         guard forwarding.bounced.isEmpty,
             forwarding.links.allSatisfy({ $0.flow?.hasCapacity != false }),
             shard.replySlots.hasFreeSlots(.request)
@@ -79,7 +79,7 @@ enum SpreadCommands {
     )
         -> Monitors.HookVerdict
     {
-        if shard[.redis].sessions[session].queue != nil { shard[.redis].sessions[session].discardTransaction() }
+        shard[.redis].sessions[session].multi.discardIfOpen()
         shard[.redis].out.writeEncodedReply(reply.bytes)
         return .handled
     }
@@ -89,7 +89,8 @@ enum SpreadCommands {
     )
         -> Bool
     {
-        guard let queue = shard[.redis].sessions[session].queue, metadata.command == .exec else {
+        guard let queue = shard[.redis].sessions[session].multi.queue, metadata.command == .exec
+        else {
             return metadata.flags.contains(.write) || metadata.command.mayWriteByScript
                 || metadata.command == .publish
         }
@@ -142,7 +143,7 @@ enum SpreadCommands {
         if blocks, metadata.command == .xread {
             request.streamRead = ForwardedStreamRead(arguments)
         }
-        let bytes = shard[.redis].sessions[session].queue?.bytes ?? arguments.packedBytes
+        let bytes = shard[.redis].sessions[session].multi.queue?.bytes ?? arguments.packedBytes
         let factor = request.streamRead == nil ? 1 : ForwardedStreamRead.memoryFactor
         guard reserveMemory(bytes * factor, for: request, on: &shard) else {
             return replyAndDiscardTransaction(
@@ -203,7 +204,7 @@ enum SpreadCommands {
         session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
     ) -> [UInt8]? {
-        let watched = shard[.redis].sessions[session].watched
+        let watched = shard[.redis].sessions[session].multi.watched
         // The proxied session is not notified when its client stops watching.
         if watched.isEmpty, metadata.command == .watch || metadata.command == .exec {
             request.add(encoded: ProxyControl.encodeCommand("unwatch"))
@@ -214,10 +215,11 @@ enum SpreadCommands {
                 return RESPTransaction.outOfClientMemory
             }
             let key = Array(arguments[1].extracting(first: Key.bytesMax + 1))
-            shard[.redis].sessions[session].watched.append(
-                WatchedKey(table: link.settings.table, key: key, stamp: link.watchMark))
+            shard[.redis].sessions[session].multi.watch([
+                WatchedKey(table: link.settings.table, key: key, stamp: link.watchMark)
+            ])
         }
-        if let queue = shard[.redis].sessions[session].queue {
+        if let queue = shard[.redis].sessions[session].multi.queue {
             guard watched.allSatisfy({ $0.stamp == link.watchMark }) else {
                 return RESPText.nullArray(version: link.settings.version)
             }
@@ -228,7 +230,7 @@ enum SpreadCommands {
                     appendCommand(entry.metadata, $0, to: request, on: &shard)
                 }
             }
-            shard[.redis].sessions[session].discardTransaction()
+            shard[.redis].sessions[session].multi.discard()
         }
         appendCommand(metadata, arguments, to: request, on: &shard)
         return nil

@@ -103,12 +103,14 @@ enum SpreadKeys {
     private static func slotScope(ofTransaction session: RESPSessionID, on shard: inout Shard)
         -> SpreadUse
     {
-        guard var queue = shard[.redis].sessions[session].queue, !queue.isBroken else { return .none }
-        Multi.assignContexts(&queue, session, on: &shard)
+        guard var queue = shard[.redis].sessions[session].multi.queue,
+            !shard[.redis].sessions[session].multi.isBroken
+        else { return .none }
+        queue.assignContexts(startingWith: shard[.redis].sessions[session].context, on: &shard)
         var slots = [TableSlot]()
         var hasOthers = false
         var changesSession = false
-        for one in shard[.redis].sessions[session].watched {
+        for one in shard[.redis].sessions[session].multi.watched {
             guard shard.store.isSpread(one.table) else {
                 hasOthers = true
                 continue

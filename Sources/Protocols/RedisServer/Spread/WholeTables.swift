@@ -213,7 +213,7 @@ enum WholeTables {
             return StrongCommands.refuseCommand(RedisError.noPermission, on: &shard)
         }
         // A walk goes on after its client has left, so connections do not bound their number.
-        guard shard[.redis].tableWalks < tableWalksMax else {
+        guard shard[.redis].spread.tableWalks < tableWalksMax else {
             return StrongCommands.refuseCommand(TransactionJournal.busyError, on: &shard)
         }
         guard let sendReply = ProxyLinks.reserveReplyHandler(connection, pauses: true, on: &shard)
@@ -221,9 +221,9 @@ enum WholeTables {
             return .handled
         }
         InfoCommand.countCommand(metadata, on: &shard)
-        shard[.redis].tableWalks += 1
+        shard[.redis].spread.tableWalks += 1
         let finish = { (shard: inout Shard, parts: [PrefixResult]) in
-            shard[.redis].tableWalks -= 1
+            shard[.redis].spread.tableWalks -= 1
             let tally = PrefixResult(joining: parts)
             if let failure = tally.failure {
                 return sendReply(&shard, RESPText.error("ERR \(failure.message)"))

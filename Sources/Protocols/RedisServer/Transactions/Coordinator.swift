@@ -119,7 +119,7 @@ enum Coordinator {
 
     /// Keeps a new transaction until it ends.
     static func register(_ transaction: RESPTransaction, on shard: inout Shard) {
-        guard let id = shard[.redis].coordinated.insert(transaction) else {
+        guard let id = shard[.redis].coordinator.coordinated.insert(transaction) else {
             invariantBroken("more transactions than memory has room for")
         }
         transaction.slotID = id
@@ -260,7 +260,7 @@ enum Coordinator {
         if user.isOrdinaryUser, !shard.mayLock(key, in: table, user: user) {
             // The command fails. It must not write even if the admin changes the rules meanwhile.
             if commandIndex < transaction.queue.entries.count {
-                transaction.queue.entries[commandIndex].context.caller = user.adding(.writesNothing)
+                transaction.queue.denyWrites(at: commandIndex, to: user)
             }
             return
         }
@@ -305,7 +305,7 @@ enum Coordinator {
     static func stallUntilReplyOrNextTurn(_ transaction: RESPTransaction, on shard: inout Shard) {
         guard transaction.pending == 0, !transaction.isStalled else { return }
         transaction.isStalled = true
-        shard[.redis].stalled.append(transaction)
+        shard[.redis].coordinator.stalled.append(transaction)
     }
 
     /// Pauses a transaction that has used up its time. It continues in the next turn.
@@ -320,18 +320,18 @@ enum Coordinator {
     static func resumeTransactions(on shard: inout Shard) {
         shard.transactions.hasUnfinishedWork = false
         if shard.hasLocks { shard.resumeLockWaiters() }
-        if !shard[.redis].stalled.isEmpty { resumeStalledTransactions(on: &shard) }
+        if !shard[.redis].coordinator.stalled.isEmpty { resumeStalledTransactions(on: &shard) }
     }
 
     @inline(never)
     private static func resumeStalledTransactions(on shard: inout Shard) {
-        let stalled = shard[.redis].stalled
-        shard[.redis].stalled.removeAll()
+        let stalled = shard[.redis].coordinator.stalled
+        shard[.redis].coordinator.stalled.removeAll()
         let startNs = Clock.monotonicNs()
         shard.turn.shareStartNs = startNs
         for index in stalled.indices {
             guard !shard.isResumeBudgetUsedUp(since: startNs) else {
-                shard[.redis].stalled.insert(contentsOf: stalled[index...], at: 0)
+                shard[.redis].coordinator.stalled.insert(contentsOf: stalled[index...], at: 0)
                 shard.transactions.hasUnfinishedWork = true
                 break
             }
@@ -703,9 +703,10 @@ enum Coordinator {
             }
             if let session = shard.connection(ofTicket: transaction.ticket)?.resp {
                 for index in watched.indices {
-                    var one = watched[index]
-                    one.stamp = stamps[index] ?? UInt64.max
-                    shard[.redis].sessions[session].watched.append(one)
+                    let one = watched[index]
+                    shard[.redis].sessions[session].multi.watch([
+                        WatchedKey(table: one.table, key: one.key, stamp: stamps[index] ?? .max)
+                    ])
                 }
             }
             transaction.replies[0] = RESPText.ok
@@ -764,7 +765,7 @@ enum Coordinator {
         if !isParked, let connection = shard.connection(ofTicket: ticket) {
             ErrorCounting.countErrors(of: transaction, reply: reply, for: connection, on: &shard)
         }
-        shard[.redis].coordinated.remove(transaction.slotID)
+        shard[.redis].coordinator.coordinated.remove(transaction.slotID)
         var replies = transaction.takeReplies()
         defer { replies.held.shrink(by: replies.held.count) }
         if isParked { return }

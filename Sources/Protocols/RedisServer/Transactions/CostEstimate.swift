@@ -20,7 +20,6 @@ struct CostEstimate {
     /// The effort limit for a transaction that locks a record of another owner, who may have to
     /// wait that long.
     static var foreignEffortUsMax: Int { 100_000 }
-    static var commandsMax: Int { 250_000 }
     /// From here on a transaction counts as long.
     static var longUs: Int { 10_000 }
 
@@ -232,7 +231,8 @@ extension CostEstimate {
         }
         let user = transaction.caller.principal
         let waitsIfLong =
-            shard.transactions.blocksLongWriters || shard[.redis].longUsers.contains(user)
+            shard.transactions.blocksLongWriters
+            || shard[.redis].coordinator.longUsers.contains(user)
         guard transaction.writes,
             shard.transactions.blocksAllWriters || transaction.isLong && waitsIfLong
         else {
@@ -241,7 +241,7 @@ extension CostEstimate {
             return true
         }
         transaction.lockedCount = 0
-        shard[.redis].waitingWriters.append(transaction)
+        shard[.redis].coordinator.waitingWriters.append(transaction)
         for (shardIndex, _) in transaction.lockSets {
             shard.requestLockRelease(transaction.id, of: shardIndex)
         }
@@ -281,7 +281,7 @@ extension CostEstimate {
         shard.transactions.longWriters += 1
         let caller = transaction.caller
         if caller.isOrdinaryUser, !transaction.queue.runsScripts {
-            shard[.redis].longUsers.insert(caller.principal)
+            shard[.redis].coordinator.longUsers.insert(caller.principal)
         }
     }
 
@@ -298,12 +298,12 @@ extension CostEstimate {
         if isWriter {
             invariant(shard.transactions.longWriters > 0, "a long writer ends that was not counted")
             shard.transactions.longWriters -= 1
-            shard[.redis].longUsers.remove(user)
+            shard[.redis].coordinator.longUsers.remove(user)
         }
-        if let index = shard[.redis].waitingWriters.firstIndex(where: {
+        if let index = shard[.redis].coordinator.waitingWriters.firstIndex(where: {
             $0.caller.principal == user
         }) {
-            let next = shard[.redis].waitingWriters.remove(at: index)
+            let next = shard[.redis].coordinator.waitingWriters.remove(at: index)
             Coordinator.yieldUntilNextTurn(next, on: &shard)
         }
     }
@@ -312,8 +312,8 @@ extension CostEstimate {
     static func resumeWritersAfterSnapshot(on shard: inout Shard) {
         shard.transactions.blocksLongWriters = false
         shard.transactions.blocksAllWriters = false
-        let waiting = shard[.redis].waitingWriters
-        shard[.redis].waitingWriters.removeAll()
+        let waiting = shard[.redis].coordinator.waitingWriters
+        shard[.redis].coordinator.waitingWriters.removeAll()
         for transaction in waiting { Coordinator.yieldUntilNextTurn(transaction, on: &shard) }
     }
 }

@@ -55,7 +55,7 @@ extension KeyBatches {
             } else if isSetting, let metadata = shard[.redis].metadata(of: .mset) {
                 // MSETNX continues as MSET. The first round has checked that no key exists, and a
                 // second check would fail for a key that is named twice.
-                one.metadata = metadata
+                one = CommandQueue.Entry(metadata, entry.context)
             }
             batches.isSent = Coordinator.routeCommand(
                 transaction, at: commandIndex, entry: one, context: stepContext, arguments: part,

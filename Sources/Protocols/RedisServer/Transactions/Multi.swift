@@ -14,22 +14,22 @@ enum Multi {
     ) -> Bool {
         switch metadata.command {
         case .multi:
-            if shard[.redis].sessions[session].queue != nil {
+            if shard[.redis].sessions[session].multi.isOpen {
                 shard[.redis].out.writeError("ERR MULTI calls can not be nested")
                 return true
             }
-            shard[.redis].sessions[session].queue = CommandQueue(
+            shard[.redis].sessions[session].multi.begin(
                 heldBy: Sessions.makeMemoryReservation(for: connection, on: &shard))
             shard[.redis].out.writeOK()
         case .discard:
-            guard shard[.redis].sessions[session].queue != nil else {
+            guard shard[.redis].sessions[session].multi.isOpen else {
                 shard[.redis].out.writeError("ERR DISCARD without MULTI")
                 return true
             }
-            shard[.redis].sessions[session].discardTransaction()
+            shard[.redis].sessions[session].multi.discard()
             shard[.redis].out.writeOK()
         case .unwatch:
-            shard[.redis].sessions[session].unwatch()
+            shard[.redis].sessions[session].multi.unwatch()
             shard[.redis].out.writeOK()
         case .watch: return watchKeys(connection, session, arguments: arguments, on: &shard)
         default: return handleExec(connection, session, on: &shard)
@@ -42,54 +42,18 @@ enum Multi {
         _ session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
-        switch metadata.command {
-        case .multi, .exec, .discard, .watch, .quit, .reset: return false
-        case .auth, .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe,
-            .sunsubscribe, .save, .monitor:
-            shard[.redis].sessions[session].queue?.isBroken = true
-            shard[.redis].out.writeError("ERR Command not allowed inside a transaction")
-            return true
-        case .hello:
-            for index in 2..<max(2, arguments.count) where arguments[index].equalsOption("auth") {
-                shard[.redis].sessions[session].queue?.isBroken = true
-                shard[.redis].out.writeError("ERR Command not allowed inside a transaction")
-                return true
-            }
-        case .select where RESPDatabases.isTableName(arguments[1]):
-            shard[.redis].sessions[session].queue?.selectsByName += 1
-            if shard[.redis].sessions[session].queue?.selectsByName ?? 0 > CommandQueue.selectsByNameMax {
-                shard[.redis].sessions[session].queue?.isBroken = true
-                shard[.redis].out.writeError(
-                    "ERR a transaction selects at most 1024 tables by name")
-                return true
-            }
-        default: break
-        }
         let context = shard[.redis].sessions[session].context
-        if context.caller.isOrdinaryUser,
-            shard[.redis].sessions[session].queue?.entries.count == CostEstimate.commandsMax
+        let arrived = shard[.redis].sessions[session].arriving
+        switch shard.states[.redis].sessions[session].multi.enqueue(
+            metadata, arguments, context: context, arrived: arrived,
+            memory: &shard.storage.store.replyMemory)
         {
-            shard[.redis].sessions[session].queue?.isBroken = true
-            shard[.redis].out.writeError("ERR a transaction takes at most 250000 commands")
-            return true
+        case .runsNow: return false
+        case .queued: shard[.redis].out.writeSimpleString("QUEUED")
+        case .refused(let error): shard[.redis].out.writeError(error)
+        case .outOfMemory:
+            writeOutOfMemoryError(shard[.redis].sessions[session].multi.queue?.held, on: &shard)
         }
-        shard.replyMemory.dropUnusedTexts(for: 2 * arguments.packedBytes)
-        let isQueued: Bool?
-        if let arrived = shard[.redis].sessions[session].arriving,
-            arguments.packedBytes >= CommandQueue.adoptedBytesMin
-        {
-            isQueued = unsafe shard[.redis].sessions[session].queue?.appendWithoutCopying(
-                metadata, context: context, command: arrived)
-        } else {
-            isQueued = shard[.redis].sessions[session].queue?.append(
-                metadata, context: context, arguments: arguments)
-        }
-        guard isQueued ?? false else {
-            shard[.redis].sessions[session].queue?.isBroken = true
-            writeOutOfMemoryError(shard[.redis].sessions[session].queue?.held, on: &shard)
-            return true
-        }
-        shard[.redis].out.writeSimpleString("QUEUED")
         return true
     }
 
@@ -108,13 +72,13 @@ enum Multi {
         _ connection: Connection, _ session: RESPSessionID, arguments: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
-        if shard[.redis].sessions[session].queue != nil {
+        if shard[.redis].sessions[session].multi.isOpen {
             shard[.redis].out.writeError("ERR WATCH inside MULTI is not allowed")
             return true
         }
         let context = shard[.redis].sessions[session].context
         guard reserveWatchMemory(connection, session, arguments: arguments, on: &shard) else {
-            writeOutOfMemoryError(shard[.redis].sessions[session].watchedBytes, on: &shard)
+            writeOutOfMemoryError(shard[.redis].sessions[session].multi.watchedBytes, on: &shard)
             return true
         }
         var isLocal = !shard.hasLocks
@@ -143,7 +107,7 @@ enum Multi {
             }
             watched.append(WatchedKey(table: context.table, key: Array(key), stamp: stamp))
         }
-        shard[.redis].sessions[session].watched += watched
+        shard[.redis].sessions[session].multi.watch(watched)
         shard[.redis].out.writeOK()
         return true
     }
@@ -154,17 +118,9 @@ enum Multi {
         _ connection: Connection, _ session: RESPSessionID, arguments: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
-        var bytes = 0
-        for index in 1..<arguments.count {
-            let count = arguments[index].count
-            if count <= Key.bytesMax { bytes += 2 * MemoryLayout<WatchedKey>.stride + 32 + count }
-        }
-        let held =
-            shard[.redis].sessions[session].watchedBytes
-            ?? Sessions.makeMemoryReservation(for: connection, on: &shard)
-        shard[.redis].sessions[session].watchedBytes = held
-        shard.replyMemory.dropUnusedTexts(for: bytes)
-        return held.tryGrow(by: bytes)
+        let tenant = shard.tenant(of: connection)
+        return shard.states[.redis].sessions[session].multi.reserveMemory(
+            toWatch: arguments, for: tenant, in: &shard.storage.store.replyMemory)
     }
 
     // MARK: EXEC
@@ -173,19 +129,18 @@ enum Multi {
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) -> Bool {
         let state = unsafe shard.stateAddress(of: .redis)
-        guard var queue = shard[.redis].sessions[session].queue else {
+        guard var queue = shard[.redis].sessions[session].multi.queue else {
             shard[.redis].out.writeError("ERR EXEC without MULTI")
             return true
         }
-        let watched = shard[.redis].sessions[session].watched
-        let watchedBytes = shard[.redis].sessions[session].watchedBytes
-        shard[.redis].sessions[session].discardTransaction()
-        if queue.isBroken {
+        let taken = shard[.redis].sessions[session].multi.take()
+        let watched = taken.watched
+        if taken.isBroken {
             shard[.redis].out.writeError(
                 "EXECABORT Transaction discarded because of previous errors.")
             return true
         }
-        assignContexts(&queue, session, on: &shard)
+        queue.assignContexts(startingWith: shard[.redis].sessions[session].context, on: &shard)
         // A script needs a coordinated transaction, because it waits for the replies to its
         // commands.
         var isLocal =
@@ -212,14 +167,13 @@ enum Multi {
                 return true
             }
             // The node is too busy. EXEC is tried again next turn.
-            shard[.redis].sessions[session].queue = queue
-            shard[.redis].sessions[session].watched = watched
-            shard[.redis].sessions[session].watchedBytes = watchedBytes
+            shard[.redis].sessions[session].multi.restore(taken)
             return false
         }
         for one in watched {
             let stamp = shard.store.watchStamp(
-                of: one.key.bytes, in: one.table, for: shard[.redis].sessions[session].context.caller)
+                of: one.key.bytes, in: one.table,
+                for: shard[.redis].sessions[session].context.caller)
             if stamp != one.stamp {
                 shard[.redis].out.version = shard[.redis].sessions[session].context.version
                 shard[.redis].out.writeNullArray()
@@ -281,21 +235,5 @@ enum Multi {
 
     static func shardNumber(of watched: WatchedKey, on shard: inout Shard) -> Int {
         shard.store.shard(of: watched.key.bytes, in: watched.table)
-    }
-
-    /// Sets the context of each queued command. A SELECT in the queue applies to the commands after
-    /// it.
-    static func assignContexts(
-        _ queue: inout CommandQueue, _ session: RESPSessionID, on shard: inout Shard
-    ) {
-        var context = shard[.redis].sessions[session].context
-        for index in queue.entries.indices {
-            queue.entries[index].context = context
-            guard queue.entries[index].metadata.command == .select else { continue }
-            let selected = queue.withArguments(at: index) {
-                Databases.table(selectedBy: $0[1], context: context, on: &shard)
-            }
-            if case .table(let table) = selected { context.table = table }
-        }
     }
 }

@@ -78,7 +78,7 @@ enum TransactionJournal {
             }
             return Coordinator.releaseAndReply(transaction, reply: reply, on: &shard)
         }
-        shard[.redis].committing.append(transaction)
+        shard[.redis].coordinator.committing.append(transaction)
         guard shard.store.hasStrongTables else { return }
         // The parts on other shards are synced, but recovery applies them only if the end record is
         // on disk, too.
@@ -104,8 +104,8 @@ enum TransactionJournal {
 
     /// Whether the reply to a committed transaction can be sent.
     static func hasTransactionReadyToFinish(on shard: inout Shard) -> Bool {
-        if shard[.redis].committing.isEmpty { return false }
-        return shard[.redis].committing[0].endPosition <= shard.store.commitPoint.safe
+        if shard[.redis].coordinator.committing.isEmpty { return false }
+        return shard[.redis].coordinator.committing[0].endPosition <= shard.store.commitPoint.safe
             || shard.store.diskProblem == .failed
     }
 
@@ -113,7 +113,7 @@ enum TransactionJournal {
     /// continue, so this must happen before the turn's commit point.
     static func finishCommittedTransactions(on shard: inout Shard) {
         while hasTransactionReadyToFinish(on: &shard) {
-            let first = shard[.redis].committing.removeFirst()
+            let first = shard[.redis].coordinator.committing.removeFirst()
             if first.endPosition <= shard.store.commitPoint.safe {
                 Coordinator.releaseAndReply(first, reply: first.reply, on: &shard)
             } else {

@@ -1,0 +1,131 @@
+import Buffers
+import Keyspace
+import Pools
+import RedisCommands
+import Safety
+import Storage
+import Wire
+
+/// A watched key, and the stamp that its record had at WATCH.
+struct WatchedKey {
+    let table: TableNumber
+    let key: [UInt8]
+    /// 0: the key did not exist.
+    let stamp: UInt64
+}
+
+/// What a session has prepared for EXEC: the commands since MULTI, and the watched keys.
+struct MultiState {
+    enum Verdict {
+        case queued
+        /// The command is not queued, because it ends or concerns the transaction itself.
+        case runsNow
+        case refused(StaticString)
+        case outOfMemory
+    }
+
+    /// EXEC looks up all tables that its SELECT commands name in one turn.
+    private static let selectsByNameMax = 1024
+    /// The most commands in the transaction of an ordinary user.
+    private static let commandsMax = 250_000
+
+    /// nil outside a transaction.
+    private(set) var queue: CommandQueue?
+    /// A command was refused while queueing, so EXEC refuses the whole transaction.
+    private(set) var isBroken = false
+    private var selectsByName = 0
+    private(set) var watched: [WatchedKey] = []
+    /// The client memory that the watched keys use.
+    private(set) var watchedBytes: HeldBytes?
+
+    var isOpen: Bool { queue != nil }
+
+    mutating func begin(heldBy held: HeldBytes) { queue = CommandQueue(heldBy: held) }
+
+    /// Makes EXEC fail, if a transaction is open.
+    mutating func fail() { isBroken = isOpen }
+
+    /// Leaves MULTI, and forgets its commands and the watched keys.
+    mutating func discard() { self = MultiState() }
+
+    /// Like `discard`, but keys stay watched if no transaction is open.
+    mutating func discardIfOpen() {
+        if isOpen { discard() }
+    }
+
+    /// Leaves MULTI, and hands everything to EXEC.
+    mutating func take() -> MultiState { exchange(&self, with: MultiState()) }
+
+    /// Undoes `take`, because EXEC must be tried again.
+    mutating func restore(_ taken: MultiState) { self = taken }
+
+    // MARK: Queueing
+
+    /// Queues a command of an open transaction. `arrived` is its own buffer, if it has one.
+    mutating func enqueue(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
+        arrived: ArrivingCommand?, memory: inout ReplyMemory
+    ) -> Verdict {
+        let notAllowed: StaticString = "ERR Command not allowed inside a transaction"
+        switch metadata.command {
+        case .multi, .exec, .discard, .watch, .quit, .reset: return .runsNow
+        case .auth, .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe,
+            .sunsubscribe, .save, .monitor:
+            return refuse(notAllowed)
+        case .hello:
+            for index in 2..<max(2, arguments.count) where arguments[index].equalsOption("auth") {
+                return refuse(notAllowed)
+            }
+        case .select where RESPDatabases.isTableName(arguments[1]):
+            selectsByName += 1
+            if selectsByName > Self.selectsByNameMax {
+                return refuse("ERR a transaction selects at most 1024 tables by name")
+            }
+        default: break
+        }
+        if context.caller.isOrdinaryUser, queue?.entries.count == Self.commandsMax {
+            return refuse("ERR a transaction takes at most 250000 commands")
+        }
+        memory.dropUnusedTexts(for: 2 * arguments.packedBytes)
+        let isQueued: Bool?
+        if let arrived, arguments.packedBytes >= CommandQueue.adoptedBytesMin {
+            isQueued = unsafe queue?.appendWithoutCopying(
+                metadata, context: context, command: arrived)
+        } else {
+            isQueued = queue?.append(metadata, context: context, arguments: arguments)
+        }
+        if isQueued == true { return .queued }
+        fail()
+        return .outOfMemory
+    }
+
+    private mutating func refuse(_ error: StaticString) -> Verdict {
+        fail()
+        return .refused(error)
+    }
+
+    // MARK: Watching
+
+    /// Reserves client memory for the keys of a WATCH. False: client memory is full. A name that is
+    /// too long for a key can never exist or change, so nothing is stored for it.
+    mutating func reserveMemory(
+        toWatch arguments: RESPArguments, for tenant: Tenant, in memory: inout ReplyMemory
+    ) -> Bool {
+        var bytes = 0
+        for index in 1..<arguments.count {
+            let count = arguments[index].count
+            if count <= Key.bytesMax { bytes += 2 * MemoryLayout<WatchedKey>.stride + 32 + count }
+        }
+        let held = watchedBytes ?? HeldBytes(countedIn: memory.client, keptBy: tenant)
+        watchedBytes = held
+        memory.dropUnusedTexts(for: bytes)
+        return held.tryGrow(by: bytes)
+    }
+
+    mutating func watch(_ keys: [WatchedKey]) { watched += keys }
+
+    mutating func unwatch() {
+        watched = []
+        watchedBytes = nil
+    }
+}
