@@ -133,8 +133,10 @@ enum HTTPConversation: RequestServer {
         Listings.listing(of: connection, on: shard)?.credential
     }
 
-    static func arrivingBodyBytes(of connection: Connection, on shard: inout Shard) -> Int? {
-        connection.arriving.map { shard[.http].arriving[$0].bodyCapacity }
+    static func arrivingBodyBytes(of connection: Connection, in states: borrowing ModuleStates)
+        -> Int?
+    {
+        connection.arriving.map { states[.http].arriving[$0].bodyCapacity }
     }
 
     static func replyBufferBytes(of connection: Connection, on shard: inout Shard) -> Int {
@@ -180,8 +182,8 @@ enum HTTPConversation: RequestServer {
         )
     }
 
-    static func replyTicket(of request: UInt32, on shard: inout Shard) -> UInt64 {
-        shard[.http].awaitedKeys[SlotID(rawValue: request)].ticket
+    static func replyTicket(of request: UInt32, in states: borrowing ModuleStates) -> UInt64 {
+        states[.http].awaitedKeys[SlotID(rawValue: request)].ticket
     }
 
     static func produceOutput(for connection: Connection, on shard: inout Shard) {

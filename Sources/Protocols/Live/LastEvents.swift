@@ -20,7 +20,7 @@ extension LastEvents {
     static func hasReceivedFinalEvents(on shard: inout Shard) -> Bool {
         guard let wait = shard[.live].lastEvents else {
             if shard[.subscribers].count == 0,
-                shard.commandServer?.hasSubscribers(on: &shard) != true
+                shard.commandServer?.hasSubscribers(in: shard.states) != true
             {
                 return true
             }

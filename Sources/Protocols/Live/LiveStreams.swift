@@ -21,8 +21,8 @@ enum LiveStreams: StreamServer {
         Streams.closeIfPeerEnded(connection, on: &shard)
     }
 
-    static func hasUnsentEvents(_ stream: SubscriberID, on shard: inout Shard) -> Bool {
-        shard[.subscribers][stream].firstPiece != .null
+    static func hasUnsentEvents(_ stream: SubscriberID, in states: borrowing ModuleStates) -> Bool {
+        states[.subscribers][stream].firstPiece != .null
     }
 
     static func flush(_ stream: SubscriberID, to connection: Connection, on shard: inout Shard) {
@@ -49,8 +49,9 @@ enum LiveStreams: StreamServer {
         unsafe Streams.sendHeartbeats(in: session, on: &shard)
     }
 
-    static func summary(of stream: SubscriberID, on shard: inout Shard) -> StreamSummary {
-        let subscriber = shard[.subscribers][stream]
+    static func summary(of stream: SubscriberID, in states: borrowing ModuleStates) -> StreamSummary
+    {
+        let subscriber = states[.subscribers][stream]
         return StreamSummary(
             credential: subscriber.credential, network: subscriber.network,
             subscriptionCount: Int(subscriber.subscriptionCount),
@@ -58,9 +59,11 @@ enum LiveStreams: StreamServer {
             lastEventMs: subscriber.lastEventMs, hasEnded: subscriber.flags.contains(.ended))
     }
 
-    static func topics(of stream: SubscriberID, limit: Int, on shard: inout Shard) -> [Topic] {
+    static func topics(of stream: SubscriberID, limit: Int, in states: borrowing ModuleStates)
+        -> [Topic]
+    {
         var topics: [Topic] = []
-        shard[.subscribers].forEachTopic(of: stream, limit: limit) { topics.append($0) }
+        states[.subscribers].forEachTopic(of: stream, limit: limit) { topics.append($0) }
         return topics
     }
 
@@ -82,7 +85,7 @@ enum LiveStreams: StreamServer {
 
     static func endTurn(on shard: inout Shard) -> Bool {
         if !shard.store.heldTables.isEmpty { Streams.releaseHeldTables(on: &shard) }
-        let frameBytes = frameBytes(on: &shard)
+        let frameBytes = frameBytes(in: shard.states)
         if frameBytes != shard[.subscribers].countedFrameBytes {
             shard.clientMemory.holdBuffer(frameBytes - shard[.subscribers].countedFrameBytes)
             shard[.subscribers].countedFrameBytes = frameBytes
@@ -92,7 +95,7 @@ enum LiveStreams: StreamServer {
             shard.clientMemory.holdBuffer(storeBytes - shard[.live].countedStoreBytes)
             shard[.live].countedStoreBytes = storeBytes
         }
-        return hasSpareMemory(on: &shard)
+        return hasSpareMemory(in: shard.states)
     }
 
     static func nextWorkDueMs(on shard: inout Shard) -> UInt64 {
@@ -108,23 +111,17 @@ enum LiveStreams: StreamServer {
         FanOut.hasPendingEvents(on: &shard)
     }
 
-    static func queuedEventCount(on shard: inout Shard) -> Int {
-        let sorted = shard[.subscribers].queues.all.reduce(0) { $0 + $1.count }
-        return shard[.subscribers].queue.count + sorted
+    static func queuedEventCount(in states: borrowing ModuleStates) -> Int {
+        let sorted = states[.subscribers].queues.all.reduce(0) { $0 + $1.count }
+        return states[.subscribers].queue.count + sorted
     }
 
     static func deliveryBudget(on shard: inout Shard) -> Int {
         FanOut.fanOutBudget(on: shard)
     }
 
-    static func hasPausedTopics(on shard: inout Shard) -> Bool {
-        !shard[.subscribers].paused.isEmpty
-    }
-
-    static func resumePausedTopics(on shard: inout Shard) {
-        for queue in shard[.subscribers].paused.endPauseAndTakeQueues() {
-            shard[.subscribers].schedule(queue)
-        }
+    static func hasPausedTopics(in states: borrowing ModuleStates) -> Bool {
+        !states[.subscribers].paused.isEmpty
     }
 
     // MARK: Messages
@@ -183,48 +180,33 @@ enum LiveStreams: StreamServer {
         SlowedPublishers.throttle(publisher, of: scope, forBytes: bytes, on: &shard)
     }
 
-    static func isThrottled(_ publisher: Principal, in channel: RawSpan, on shard: inout Shard)
+    static func isThrottled(
+        _ publisher: Principal, in channel: RawSpan, in states: borrowing ModuleStates
+    )
         -> Bool
     {
-        shard[.live].shared.fullTopics.isFull(channel: channel, for: publisher)
+        states[.live].shared.fullTopics.isFull(channel: channel, for: publisher)
     }
 
     // MARK: The node and its cluster
 
-    static func didLoad(on shard: inout Shard) {
-        Streams.resumeStreamsAfterLoad(on: &shard)
-    }
-
-    static func rulesDidChange(after generation: Int, on shard: inout Shard) {
-        Streams.recheckStreams(forRulesAfter: generation, on: &shard)
-    }
-
-    static func loginsWereRevoked(on shard: inout Shard) {
-        StreamTokens.endRevokedSessions(on: &shard)
-    }
-
-    static func didJoinCluster(on shard: inout Shard) {
-        KeyPresence.recheckAllPresences(on: &shard)
-    }
-
-    static func mapDidChange(from former: MapView?, on shard: inout Shard) {
-        FeedSources.updateSources(after: former, on: &shard)
-    }
-
-    static func disconnectSubscribers(on shard: inout Shard) {
-        Interruptions.disconnectSubscribers(on: &shard)
-    }
-
-    static func deliverRemoteMessage(_ message: TopicMessage, on shard: inout Shard) {
-        Messages.deliverBroadcastMessage(message, on: &shard)
-    }
-
-    static func reportLostMessages(_ counts: MessageCounts, on shard: inout Shard) {
-        Interruptions.reportLostMessages(counts, on: &shard)
-    }
-
-    static func shedStreams(on shard: inout Shard) {
-        Shedding.shedStreams(on: &shard)
+    static func handle(_ notice: StreamNotice, on shard: inout Shard) {
+        switch notice {
+        case .loaded: Streams.resumeStreamsAfterLoad(on: &shard)
+        case .rulesChanged(let generation):
+            Streams.recheckStreams(forRulesAfter: generation, on: &shard)
+        case .loginsRevoked: StreamTokens.endRevokedSessions(on: &shard)
+        case .pauseEnded:
+            for queue in shard[.subscribers].paused.endPauseAndTakeQueues() {
+                shard[.subscribers].schedule(queue)
+            }
+        case .joinedCluster: KeyPresence.recheckAllPresences(on: &shard)
+        case .mapChanged(let former): FeedSources.updateSources(after: former, on: &shard)
+        case .notReady: Interruptions.disconnectSubscribers(on: &shard)
+        case .remoteMessage(let message): Messages.deliverBroadcastMessage(message, on: &shard)
+        case .remoteMessagesLost(let counts): Interruptions.reportLostMessages(counts, on: &shard)
+        case .shedding: Shedding.shedStreams(on: &shard)
+        }
     }
 
     static func hasReceivedFinalEvents(on shard: inout Shard) -> Bool {
@@ -239,13 +221,13 @@ enum LiveStreams: StreamServer {
     }
 
     static func countBuffers(
-        of stream: SubscriberID, into count: inout BufferCount, on shard: inout Shard
+        of stream: SubscriberID, into count: inout BufferCount, in states: borrowing ModuleStates
     ) {
-        let subscriber = shard[.subscribers][stream]
+        let subscriber = states[.subscribers][stream]
         var unsent = Int(subscriber.heldBytes)
         var next = subscriber.firstPiece
         for _ in 0..<countedPiecesMax where next != .null {
-            let piece = shard[.subscribers].pieces[next]
+            let piece = states[.subscribers].pieces[next]
             if let long = piece.frame.shared {
                 count.add(long, to: subscriber.connection)
                 unsent -= Int(piece.end - piece.start)
@@ -255,16 +237,16 @@ enum LiveStreams: StreamServer {
         count.add(eventBytes: unsent, to: subscriber.connection)
     }
 
-    static func frameBytes(on shard: inout Shard) -> Int {
-        shard[.subscribers].frames.value.bytesInUse
+    static func frameBytes(in states: borrowing ModuleStates) -> Int {
+        states[.subscribers].frames.value.bytesInUse
     }
 
-    static func subscriptionExcess(on shard: inout Shard) -> Pool.Excess? {
-        shard[.subscribers].extraTopics.excess
+    static func subscriptionExcess(in states: borrowing ModuleStates) -> Pool.Excess? {
+        states[.subscribers].extraTopics.excess
     }
 
-    static func hasSpareMemory(on shard: inout Shard) -> Bool {
-        shard[.subscribers].frames.value.hasSurplusFrames
+    static func hasSpareMemory(in states: borrowing ModuleStates) -> Bool {
+        states[.subscribers].frames.value.hasSurplusFrames
     }
 
     static func releaseSpareFrames(limit: Int, on shard: inout Shard) -> Bool {

@@ -80,7 +80,7 @@ enum Messages {
     ) {
         guard
             shard.shardCount > 1 || shard.store.isInCluster
-                || shard.commandServer?.hasSubscribers(on: &shard) == true
+                || shard.commandServer?.hasSubscribers(in: shard.states) == true
         else {
             let message = unsafe BorrowedMessage(
                 table: shard.store.tableName(work.table).bytes, key: work.key.bytes,

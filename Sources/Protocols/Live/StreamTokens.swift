@@ -95,7 +95,8 @@ public enum StreamTokens {
                 }
             }
 
-            if let credential = shard.commandServer?.session(of: connection, on: &shard)?.credential
+            if let credential = shard.commandServer?.session(of: connection, in: shard.states)?
+                .credential
             {
                 if isRevoked(credential, by: ends, on: shard) { shard.close(connection) }
             }

@@ -54,7 +54,9 @@ enum RESPConversation: CommandServer {
         return true
     }
 
-    static func hasClients(on shard: borrowing Shard) -> Bool { shard[.redis].sessions.count > 0 }
+    static func hasClients(in states: borrowing ModuleStates) -> Bool {
+        states[.redis].sessions.count > 0
+    }
 
     @inline(always)
     static func hashOfFirstKey(
@@ -67,8 +69,10 @@ enum RESPConversation: CommandServer {
         return shard.store.keyspace.hasher.hash(table, bytes.extracting(key))
     }
 
-    static func session(of connection: Connection, on shard: inout Shard) -> CommandSession? {
-        connection.resp.map { shard[.redis].sessions[$0].summary }
+    static func session(of connection: Connection, in states: borrowing ModuleStates)
+        -> CommandSession?
+    {
+        connection.resp.map { states[.redis].sessions[$0].summary }
     }
 
     static func loginDidComplete(
@@ -122,14 +126,6 @@ enum RESPConversation: CommandServer {
         LongCommands.hasLongCommands(on: &shard)
     }
 
-    static func secondDidBegin(_ second: Int64, afterS elapsedS: Int64, on shard: inout Shard) {
-        InfoCommand.updateCommandRate(overS: elapsedS, atS: second, on: &shard)
-    }
-
-    static func didWake(on shard: inout Shard) {
-        SaveCommands.replyToFinishedSaves(on: &shard)
-    }
-
     // MARK: Keys and locks
 
     static func keyDidChange(_ changed: ChangedKey, on shard: inout Shard) {
@@ -144,15 +140,6 @@ enum RESPConversation: CommandServer {
         }
     }
 
-    static func rulesDidChange(after generation: Int, on shard: inout Shard) {
-        // Any user can make a table ordered, which must not empty the caches of all clients.
-        let tables = 0..<TableNumber(shard.store.tables.count)
-        if tables.contains(where: { shard.store.tables[$0].readRuleGeneration > generation }) {
-            Tracking.invalidateAllKeys(on: &shard)
-        }
-        Blocking.endWaitsThatNeedMajority(on: &shard)
-    }
-
     static func serveBlockedClients(on shard: inout Shard) {
         Blocking.serveBlockedClients(on: &shard)
     }
@@ -163,10 +150,6 @@ enum RESPConversation: CommandServer {
         // The reply is empty, or one byte if the lock set is foreign.
         let reply: [UInt8] = locks.isForeign ? [1] : []
         CommandMail.postReply(reply.bytes, revealing: 0, to: caller, ticket: ticket, on: &shard)
-    }
-
-    static func unblockWriters(on shard: inout Shard) {
-        CostEstimate.resumeWritersAfterSnapshot(on: &shard)
     }
 
     // MARK: Messages
@@ -194,8 +177,8 @@ enum RESPConversation: CommandServer {
         unsafe message.assumingMemoryBound(to: Message.CommandReply.self).pointee.isWithheld = true
     }
 
-    static func hasSubscribers(on shard: inout Shard) -> Bool {
-        !shard[.redis].channels.isEmpty
+    static func hasSubscribers(in states: borrowing ModuleStates) -> Bool {
+        !states[.redis].channels.isEmpty
     }
 
     static func deliverTopicMessage(
@@ -204,45 +187,46 @@ enum RESPConversation: CommandServer {
         TopicChannels.deliverToChannel(message, in: table, by: owner, on: &shard)
     }
 
-    // MARK: The cluster
+    // MARK: The node and its cluster
 
-    static func membershipDidChange(on shard: inout Shard) {
-        shard[.redis].shared.setHooks(.cluster, enabled: shard.store.isInCluster)
-        Blocking.endWaitsThatNeedMajority(on: &shard)
-    }
-
-    static func mapDidChange(from former: MapView?, on shard: inout Shard) {
-        ProxiedSessions.handleMapChange(replacing: former, on: &shard)
-    }
-
-    static func retryBlockedCommands(_ tickets: [UInt64], on shard: inout Shard) {
-        shard[.redis].blocked.woken += tickets
+    static func handle(_ notice: CommandNotice, on shard: inout Shard) {
+        switch notice {
+        case .secondBegan(let second, let elapsedS):
+            InfoCommand.updateCommandRate(overS: elapsedS, atS: second, on: &shard)
+        case .woken: SaveCommands.replyToFinishedSaves(on: &shard)
+        case .rulesChanged(let generation):
+            // Any user can make a table ordered, which must not empty the caches of all clients.
+            let tables = 0..<TableNumber(shard.store.tables.count)
+            if tables.contains(where: { shard.store.tables[$0].readRuleGeneration > generation }) {
+                Tracking.invalidateAllKeys(on: &shard)
+            }
+            Blocking.endWaitsThatNeedMajority(on: &shard)
+        case .writersUnblocked: CostEstimate.resumeWritersAfterSnapshot(on: &shard)
+        case .membershipChanged:
+            shard[.redis].shared.setHooks(.cluster, enabled: shard.store.isInCluster)
+            Blocking.endWaitsThatNeedMajority(on: &shard)
+        case .mapChanged(let former): ProxiedSessions.handleMapChange(replacing: former, on: &shard)
+        case .leasesChanged(let tickets): shard[.redis].blocked.woken += tickets
+        case .leasesOvertaken(let groups):
+            ClusterCommands.markWritesOvertaken(of: groups, on: &shard)
+        case .remoteMessage(let message, let channel, let isSharded):
+            PubSub.deliverFromOtherNode(
+                channel: channel.bytes, message: message.bytes, isSharded: isSharded, on: &shard)
+        case .librariesChanged(let texts):
+            FunctionLibraries.activate(
+                texts, in: shard[.redis].shared.scripts, countedIn: shard.clientMemory,
+                log: shard.log)
+        }
     }
 
     static func hasLongWrite(since sinceMs: UInt64, on shard: inout Shard) -> Bool {
         ClusterCommands.hasLongWrite(since: sinceMs, on: &shard)
     }
 
-    static func leasesWereOvertaken(of groups: GroupSet?, on shard: inout Shard) {
-        ClusterCommands.markWritesOvertaken(of: groups, on: &shard)
-    }
-
-    static func deliverRemoteMessage(
-        _ message: RawSpan, to channel: RawSpan, isSharded: Bool, on shard: inout Shard
-    ) {
-        PubSub.deliverFromOtherNode(
-            channel: channel, message: message, isSharded: isSharded, on: &shard)
-    }
-
-    static func loadFunctionLibraries(_ texts: [[UInt8]], on shard: inout Shard) {
-        FunctionLibraries.activate(
-            texts, in: shard[.redis].shared.scripts, countedIn: shard.clientMemory, log: shard.log)
-    }
-
     // MARK: Memory
 
-    static func patternSubscriptionExcess(on shard: inout Shard) -> Pool.Excess? {
-        shard[.redis].channels.excessOfPatterns
+    static func patternSubscriptionExcess(in states: borrowing ModuleStates) -> Pool.Excess? {
+        states[.redis].channels.excessOfPatterns
     }
 
     static func shrinkSessions(on shard: inout Shard) -> Int {

@@ -22,7 +22,7 @@ package struct RedisFeature: ShardModule, @unchecked Sendable {
         shard.commandServer = RESPConversation.self
         shard.extensions.acceptFlows(of: .redis, with: ProxiedSessions.acceptProxiedSession)
         shard.extensions.observe(.membersChanged, with: ServerCommands.publishTopology)
-        RESPConversation.membershipDidChange(on: &shard)
+        RESPConversation.handle(.membershipChanged, on: &shard)
     }
 
     package func didLoad(_ stored: StoredValues, memory: ClientMemory) {

@@ -32,7 +32,8 @@ enum TopicChannels {
         let caller = shard[.redis].sessions[session].context.caller
         let delay =
             metadata.command == .publish ? messageDelay(of: arguments, by: caller, on: &shard) : nil
-        let isSlowed = shard.streamServer.isThrottled(caller.author, in: arguments[1], on: &shard)
+        let isSlowed = shard.streamServer.isThrottled(
+            caller.author, in: arguments[1], in: shard.states)
         let waitMs =
             delay == nil
             ? ShardSettings.publisherPauseNsMax / 1_000_000 : ShardSettings.messageWaitMs

@@ -18,7 +18,7 @@ extension Shard {
         if blocks.longWriters {
             (transactions.blocksLongWriters, transactions.blocksAllWriters) = blocks
         } else if transactions.blocksLongWriters {
-            commandServer?.unblockWriters(on: &self)
+            commandServer?.handle(.writersUnblocked, on: &self)
         }
         if !isLoading, let startNs = store.continueDump() { countSnapshotSlice(since: startNs) }
     }

@@ -111,7 +111,7 @@ extension Shard {
         switch mail.pending.recipient(at: index) {
         case .operation(let id): return transport.connection(mail.operations[id].connection)
         case .part(let request, _):
-            return connection(ofTicket: requestServer.replyTicket(of: request, on: &self))
+            return connection(ofTicket: requestServer.replyTicket(of: request, in: states))
         default: return connection(ofTicket: ticket)
         }
     }

@@ -65,9 +65,9 @@ extension Shard {
                     failAllStrongRequests()
                 } else if case .readinessChanged = clusterMessage {
                     peers.isNotReady = notReadyReason != nil
-                    if peers.isNotReady { streamServer.disconnectSubscribers(on: &self) }
+                    if peers.isNotReady { streamServer.handle(.notReady, on: &self) }
                 } else if case .missed(let counts) = clusterMessage {
-                    streamServer.reportLostMessages(counts, on: &self)
+                    streamServer.handle(.remoteMessagesLost(counts), on: &self)
                 } else if case .guardsApplied = clusterMessage {
                     peers.retryMs = 0
                 } else if case .hooks = clusterMessage {
@@ -157,7 +157,7 @@ extension Shard {
             break
         case .overtaken(let groups):
             peers.overtakenCount += 1
-            commandServer?.leasesWereOvertaken(of: groups, on: &self)
+            commandServer?.handle(.leasesOvertaken(groups), on: &self)
         case .silent(let origin, let sinceMs): peers.absences[origin] = sinceMs ... .max
         case .returned(let origin, let atMs):
             guard let sinceMs = peers.absences[origin]?.lowerBound else { break }
@@ -193,13 +193,13 @@ extension Shard {
             sendSubscriberCount(table: table, key: key, id: id, to: caller)
         case .message(let message):
             peers.exchange.mergingBytes.subtract(message.byteCount, ordering: .relaxed)
-            streamServer.deliverRemoteMessage(message, on: &self)
+            streamServer.handle(.remoteMessage(message), on: &self)
         case .published(let channel, let message, let isSharded):
             peers.exchange.mergingBytes.subtract(
                 ClusterExchange.publishedBytes(channel: channel, message: message),
                 ordering: .relaxed)
-            commandServer?.deliverRemoteMessage(
-                message.bytes, to: channel.bytes, isSharded: isSharded, on: &self)
+            commandServer?.handle(
+                .remoteMessage(message, channel: channel, isSharded: isSharded), on: &self)
         }
         return true
     }
@@ -207,11 +207,11 @@ extension Shard {
     private mutating func beginReplicating(as origin: Origin, after stamp: Stamp, isNew: Bool) {
         store.beginReplicating(as: origin, after: stamp)
         updateTableConsistency()
-        commandServer?.membershipDidChange(on: &self)
+        commandServer?.handle(.membershipChanged, on: &self)
         peers.isNew = isNew
         // Markers from the time as a single node name no member, so the others would end the
         // presences.
-        streamServer.didJoinCluster(on: &self)
+        streamServer.handle(.joinedCluster, on: &self)
     }
 
     /// The first full copy has arrived.
@@ -221,7 +221,7 @@ extension Shard {
         store.updateTables()
         updateTableConsistency()
         updateKeyspaceMetrics()
-        streamServer.didLoad(on: &self)
+        streamServer.handle(.loaded, on: &self)
     }
 
     private mutating func pollClusterFileIsWritten(number: UInt64) -> Bool {
@@ -370,7 +370,7 @@ extension Shard {
     private mutating func applySetting(_ key: [UInt8], value: [UInt8], at stamp: Stamp) {
         if key == StoredSetting.functionsName {
             guard let texts = try? RDBPayload.decodeLibraries(value.bytes) else { return }
-            commandServer?.loadFunctionLibraries(texts, on: &self)
+            commandServer?.handle(.librariesChanged(texts: texts), on: &self)
         } else if let (option, text) = SharedOption.parseStored(key: key.bytes, value: value.bytes)
         {
             applyOption(option, value: text, at: stamp)

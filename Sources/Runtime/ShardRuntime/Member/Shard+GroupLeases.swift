@@ -138,7 +138,7 @@ extension Shard {
         resumeLeaseWaiters(of: GroupSet { leaseRefusal(ofGroup: $0) != nil })
         // A blind write goes on without a slow lease, and a command may belong to another node now.
         wakeConnectionsAwaitingGroupLease { connection, _ in connection.sendsCommands }
-        commandServer?.retryBlockedCommands(peers.leaseWaiters.woken, on: &self)
+        commandServer?.handle(.leasesChanged(tickets: peers.leaseWaiters.woken), on: &self)
         peers.leaseWaiters.woken = []
     }
 

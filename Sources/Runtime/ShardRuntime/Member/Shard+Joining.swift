@@ -48,7 +48,7 @@ extension Shard {
     /// Makes this shard one of a single node, and releases all that waits for other members.
     mutating func stopReplicating() {
         store.stopReplicating()
-        commandServer?.membershipDidChange(on: &self)
+        commandServer?.handle(.membershipChanged, on: &self)
         store.pendingChanges.changes = []
         peers.uncommittedChanges = []
         store.pendingChanges.unsafeBytes = 0

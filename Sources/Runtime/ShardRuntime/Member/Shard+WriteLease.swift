@@ -182,7 +182,7 @@ extension Shard {
         if peers.leaseWaiters.refusal != nil {
             runLeaseWaiters(hasMajority: false)
         } else {
-            commandServer?.retryBlockedCommands(peers.leaseWaiters.woken, on: &self)
+            commandServer?.handle(.leasesChanged(tickets: peers.leaseWaiters.woken), on: &self)
             peers.leaseWaiters.woken = []
         }
         wakeConnectionsAwaitingLease()

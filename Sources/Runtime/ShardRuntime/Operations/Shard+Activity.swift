@@ -136,7 +136,7 @@ extension Shard {
         if let handler = streamHandler(of: connection) {
             guard !handler.isEnding else { return }
         } else if case .events(let stream) = connection.stream {
-            guard !streamServer.summary(of: stream, on: &self).hasEnded else { return }
+            guard !streamServer.summary(of: stream, in: states).hasEnded else { return }
         } else {
             guard hasChannelSubscriptions(connection) else { return }
         }
@@ -169,7 +169,7 @@ extension Shard {
         if let address = handler(of: connection)?.describeClient(of: connection).address {
             event = ActivityEvent(from: address)
         } else if case .events(let stream) = connection.stream {
-            event = ActivityEvent(network: streamServer.summary(of: stream, on: &self).network)
+            event = ActivityEvent(network: streamServer.summary(of: stream, in: states).network)
         } else {
             event = ActivityEvent(from: PeerAddress.read(ofSocket: transport.fd(of: connection)))
         }
@@ -207,9 +207,9 @@ extension Shard {
             return handler.credential
         }
         if case .events(let stream) = connection.stream {
-            return streamServer.summary(of: stream, on: &self).credential
+            return streamServer.summary(of: stream, in: states).credential
         }
-        return commandServer?.session(of: connection, on: &self)?.credential
+        return commandServer?.session(of: connection, in: states)?.credential
     }
 
     /// Who has signed in on the connection, even if the token has expired since.
@@ -241,7 +241,7 @@ extension Shard {
 
     mutating func subscribedTopics(of connection: Connection, limit: Int) -> [Topic] {
         guard case .events(let number) = connection.stream else { return [] }
-        return streamServer.topics(of: number, limit: limit, on: &self)
+        return streamServer.topics(of: number, limit: limit, in: states)
     }
 }
 

@@ -115,7 +115,7 @@ extension Shard {
         ])
         var topicCount = 0
         if case .events(let stream) = connection.stream {
-            let subscriber = streamServer.summary(of: stream, on: &self)
+            let subscriber = streamServer.summary(of: stream, in: states)
             let expiresMs = subscriber.credential.endsAtMs
             topicCount = subscriber.subscriptionCount
             let ageMs = 1000 * (turn.nowMs / 1000 - subscriber.openedS)

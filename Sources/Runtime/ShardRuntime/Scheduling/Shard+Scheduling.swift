@@ -40,7 +40,7 @@ extension Shard {
         }
         turn.isPaused = scheduling.pause.untilNs != nil
         if wasPaused, !turn.isPaused {
-            streamServer.resumePausedTopics(on: &self)
+            streamServer.handle(.pauseEnded, on: &self)
         }
         // A pause is like one turn, or a flood of requests would use the time that it saves.
         scheduling.scheduler.beginTurn(atNs: nowNs, renewsBudgets: !wasPaused || !turn.isPaused)
@@ -55,7 +55,7 @@ extension Shard {
         if let untilNs = scheduling.pause.untilNs {
             if scheduler.hasReadyWork(where: \.isFromNewClient) { return 0 }
             let isAwaited =
-                scheduler.count > 0 || streamServer.hasPausedTopics(on: &self) || hasSnapshotWork
+                scheduler.count > 0 || streamServer.hasPausedTopics(in: states) || hasSnapshotWork
                 || commandServer?.hasLongCommands(on: &self) == true
             return isAwaited ? Self.remainingMs(untilNs: untilNs) : nil
         }

@@ -13,7 +13,8 @@ package protocol CommandServer: ConnectionServer, KeyFinder {
     static func beginSession(of connection: Connection, allowsInline: Bool, on shard: inout Shard)
         -> Bool
     /// nil: the connection has another protocol.
-    static func session(of connection: Connection, on shard: inout Shard) -> CommandSession?
+    static func session(of connection: Connection, in states: borrowing ModuleStates)
+        -> CommandSession?
     static func loginDidComplete(
         _ reply: LoginReply, for connection: Connection, on shard: inout Shard)
     /// A blocked client has sent more than the shard keeps for it.
@@ -34,22 +35,15 @@ package protocol CommandServer: ConnectionServer, KeyFinder {
     static func nextWorkDueMs(on shard: inout Shard) -> UInt64
     /// Whether commands run that take many turns.
     static func hasLongCommands(on shard: inout Shard) -> Bool
-    /// The shard has its first turn in `second`. It was last awake `elapsedS` seconds before.
-    static func secondDidBegin(_ second: Int64, afterS elapsedS: Int64, on shard: inout Shard)
-    /// Another thread has woken the shard.
-    static func didWake(on shard: inout Shard)
 
     // MARK: Keys and locks
 
     static func keyDidChange(_ changed: ChangedKey, on shard: inout Shard)
-    static func rulesDidChange(after generation: Int, on shard: inout Shard)
     /// Serves the blocked clients whose keys may have elements now.
     static func serveBlockedClients(on shard: inout Shard)
     /// Completes `Shard.requestLocks`.
     static func locksWereGranted(
         _ locks: KeyLocks.LockSet, to caller: Int, ticket: UInt64, on shard: inout Shard)
-    /// A snapshot keeps transactions from writing no longer.
-    static func unblockWriters(on shard: inout Shard)
 
     // MARK: Messages
 
@@ -60,37 +54,49 @@ package protocol CommandServer: ConnectionServer, KeyFinder {
     /// Makes an error of a `commandReply` whose write did not reach the journal.
     static func replaceReplyWithDiskError(at message: UnsafeMutableRawPointer)
     /// Whether a client subscribes to a channel.
-    static func hasSubscribers(on shard: inout Shard) -> Bool
+    static func hasSubscribers(in states: borrowing ModuleStates) -> Bool
     /// Delivers a message of a topic to the channel of that topic.
     static func deliverTopicMessage(
         _ message: TopicMessage, in table: TableNumber, by owner: RecordOwner, on shard: inout Shard
     )
 
-    // MARK: The cluster
+    // MARK: The node and its cluster
 
-    /// `Store.isInCluster` has changed.
-    static func membershipDidChange(on shard: inout Shard)
-    static func mapDidChange(from former: MapView?, on shard: inout Shard)
-    /// Lets the blocked commands of these tickets ask for their leases again.
-    static func retryBlockedCommands(_ tickets: [UInt64], on shard: inout Shard)
+    static func handle(_ notice: CommandNotice, on shard: inout Shard)
     /// Whether a command that began before this time is still writing.
     static func hasLongWrite(since sinceMs: UInt64, on shard: inout Shard) -> Bool
-    /// Another node has taken the leases of these groups, or with nil the common one. So their recent writes may be lost.
-    static func leasesWereOvertaken(of groups: GroupSet?, on shard: inout Shard)
-    /// Delivers a message that a client of another node has published.
-    static func deliverRemoteMessage(
-        _ message: RawSpan, to channel: RawSpan, isSharded: Bool, on shard: inout Shard)
-    /// Another node has changed the libraries of functions.
-    static func loadFunctionLibraries(_ texts: [[UInt8]], on shard: inout Shard)
 
     // MARK: Memory
 
     /// Who holds too many subscriptions of patterns.
-    static func patternSubscriptionExcess(on shard: inout Shard) -> Pool.Excess?
+    static func patternSubscriptionExcess(in states: borrowing ModuleStates) -> Pool.Excess?
     /// Frees the slots of sessions if it can, and returns the memory of the free ones that stay.
     static func shrinkSessions(on shard: inout Shard) -> Int
     /// Drops its caches, and counts the work that is left. Called at the end of a drain.
     static func countLeakedResources(on shard: inout Shard) -> [(kind: String, count: Int)]
+}
+
+/// What happens now and then to a shard, and concerns its commands.
+package enum CommandNotice {
+    /// The shard has its first turn in this second. It was last awake `elapsedS` seconds before.
+    case secondBegan(Int64, elapsedS: Int64)
+    /// Another thread has woken the shard.
+    case woken
+    case rulesChanged(afterGeneration: Int)
+    /// A snapshot keeps transactions from writing no longer.
+    case writersUnblocked
+    /// `Store.isInCluster` has changed.
+    case membershipChanged
+    case mapChanged(from: MapView?)
+    /// The blocked commands of these tickets may ask for their leases again.
+    case leasesChanged(tickets: [UInt64])
+    /// Another node has taken the leases of these groups, or with nil the common one. So their recent
+    /// writes may be lost.
+    case leasesOvertaken(GroupSet?)
+    /// A client of another node has published this.
+    case remoteMessage([UInt8], channel: [UInt8], isSharded: Bool)
+    /// Another node has changed the libraries of functions.
+    case librariesChanged(texts: [[UInt8]])
 }
 
 /// What the runtime knows of a connection that sends commands.

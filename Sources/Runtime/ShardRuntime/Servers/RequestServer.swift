@@ -14,7 +14,8 @@ package protocol RequestServer: ConnectionServer, KeyFinder {
     /// Who gets the long reply that is in progress, if a revocation must end it.
     static func credential(of connection: Connection, on shard: inout Shard) -> Credential?
     /// The memory of the body that is arriving; nil if there is none.
-    static func arrivingBodyBytes(of connection: Connection, on shard: inout Shard) -> Int?
+    static func arrivingBodyBytes(of connection: Connection, in states: borrowing ModuleStates)
+        -> Int?
     /// The memory of the long reply that is in progress.
     static func replyBufferBytes(of connection: Connection, on shard: inout Shard) -> Int
 
@@ -42,7 +43,7 @@ package protocol RequestServer: ConnectionServer, KeyFinder {
         _ reply: WorkReply, long: SharedBytes?, asPart index: Int, of request: UInt32,
         on shard: inout Shard)
     /// The ticket of the reply to a request that has parts.
-    static func replyTicket(of request: UInt32, on shard: inout Shard) -> UInt64
+    static func replyTicket(of request: UInt32, in states: borrowing ModuleStates) -> UInt64
     /// Continues a reply that is produced while its client reads it.
     static func produceOutput(for connection: Connection, on shard: inout Shard)
     /// Writes the head of a reply whose body is a stream of events.

@@ -9,12 +9,14 @@ package import Storage
 
 /// What the runtime asks of the server of event streams, which is `Live`. A connection that has a
 /// stream sends that stream's events, instead of blocks of its own.
+///
+/// A question gets only the modules' states, and so can change nothing.
 package protocol StreamServer {
     // MARK: One stream
 
     /// Does the work of `Shard.updateState` for a connection that only receives events.
     static func updateState(of connection: Connection, on shard: inout Shard)
-    static func hasUnsentEvents(_ stream: SubscriberID, on shard: inout Shard) -> Bool
+    static func hasUnsentEvents(_ stream: SubscriberID, in states: borrowing ModuleStates) -> Bool
     /// Starts the stream's next send, unless one is in flight.
     static func flush(_ stream: SubscriberID, to connection: Connection, on shard: inout Shard)
     static func didSend(_ stream: SubscriberID, to connection: Connection, on shard: inout Shard)
@@ -25,8 +27,9 @@ package protocol StreamServer {
     static func didClose(_ connection: Connection, on shard: inout Shard)
     /// Sends the heartbeats that are due on the streams of an HTTP/2 connection.
     static func sendHeartbeats(in session: HTTP2Session, on shard: inout Shard)
-    static func summary(of stream: SubscriberID, on shard: inout Shard) -> StreamSummary
-    static func topics(of stream: SubscriberID, limit: Int, on shard: inout Shard) -> [Topic]
+    static func summary(of stream: SubscriberID, in states: borrowing ModuleStates) -> StreamSummary
+    static func topics(of stream: SubscriberID, limit: Int, in states: borrowing ModuleStates)
+        -> [Topic]
 
     // MARK: A turn
 
@@ -39,12 +42,11 @@ package protocol StreamServer {
     /// Whether events wait for the end of this turn.
     static func hasEventsToDeliver(on shard: inout Shard) -> Bool
     /// The events that have arrived on this shard and were not delivered yet.
-    static func queuedEventCount(on shard: inout Shard) -> Int
+    static func queuedEventCount(in states: borrowing ModuleStates) -> Int
     /// How much work `PacedTopic.deliverEvents` may do in this turn.
     static func deliveryBudget(on shard: inout Shard) -> Int
     /// Whether topics wait for the end of a pause for the CPU quota.
-    static func hasPausedTopics(on shard: inout Shard) -> Bool
-    static func resumePausedTopics(on shard: inout Shard)
+    static func hasPausedTopics(in states: borrowing ModuleStates) -> Bool
 
     // MARK: Messages
 
@@ -76,26 +78,14 @@ package protocol StreamServer {
     /// Makes a publisher pause, because these bytes of its messages wait for the link.
     static func throttle(
         _ publisher: Principal, in scope: TopicScope, forBytes bytes: Int, on shard: inout Shard)
-    static func isThrottled(_ publisher: Principal, in channel: RawSpan, on shard: inout Shard)
+    static func isThrottled(
+        _ publisher: Principal, in channel: RawSpan, in states: borrowing ModuleStates
+    )
         -> Bool
 
     // MARK: The node and its cluster
 
-    /// The shard has its records, and serves them.
-    static func didLoad(on shard: inout Shard)
-    static func rulesDidChange(after generation: Int, on shard: inout Shard)
-    /// Logins were revoked: ends what they have opened.
-    static func loginsWereRevoked(on shard: inout Shard)
-    static func didJoinCluster(on shard: inout Shard)
-    static func mapDidChange(from former: MapView?, on shard: inout Shard)
-    /// The node is not ready to serve, so its subscribers must go elsewhere.
-    static func disconnectSubscribers(on shard: inout Shard)
-    /// Delivers a message that a client of another node has published.
-    static func deliverRemoteMessage(_ message: TopicMessage, on shard: inout Shard)
-    /// Such messages were lost.
-    static func reportLostMessages(_ counts: MessageCounts, on shard: inout Shard)
-    /// Ends the next streams of a long drain.
-    static func shedStreams(on shard: inout Shard)
+    static func handle(_ notice: StreamNotice, on shard: inout Shard)
     /// Whether the events from before a drain have arrived, so that the streams may end.
     static func hasReceivedFinalEvents(on shard: inout Shard) -> Bool
 
@@ -105,17 +95,36 @@ package protocol StreamServer {
     static func isCharged(_ stream: SubscriberID, to tenant: Tenant, on shard: inout Shard) -> Bool
     /// Counts the events that the stream has not sent yet.
     static func countBuffers(
-        of stream: SubscriberID, into count: inout BufferCount, on shard: inout Shard)
+        of stream: SubscriberID, into count: inout BufferCount, in states: borrowing ModuleStates)
     /// The memory of the frames that all streams share.
-    static func frameBytes(on shard: inout Shard) -> Int
+    static func frameBytes(in states: borrowing ModuleStates) -> Int
     /// Who holds too many subscriptions.
-    static func subscriptionExcess(on shard: inout Shard) -> Pool.Excess?
+    static func subscriptionExcess(in states: borrowing ModuleStates) -> Pool.Excess?
     /// Whether `releaseSpareFrames` has something to release.
-    static func hasSpareMemory(on shard: inout Shard) -> Bool
+    static func hasSpareMemory(in states: borrowing ModuleStates) -> Bool
     /// Frees up to `limit` unused frames. Returns whether more remain.
     static func releaseSpareFrames(limit: Int, on shard: inout Shard) -> Bool
     /// What is left at the end of a drain.
     static func countLeakedResources(on shard: inout Shard) -> Leftovers
+}
+
+/// What happens now and then to a shard, and concerns its streams.
+package enum StreamNotice {
+    /// The shard has its records, and serves them.
+    case loaded
+    case rulesChanged(afterGeneration: Int)
+    case loginsRevoked
+    /// A pause for the CPU quota is over.
+    case pauseEnded
+    case joinedCluster
+    case mapChanged(from: MapView?)
+    /// The node is not ready to serve, so its subscribers must go elsewhere.
+    case notReady
+    /// A client of another node has published this.
+    case remoteMessage(TopicMessage)
+    case remoteMessagesLost(MessageCounts)
+    /// A long drain goes on, and the next streams may end.
+    case shedding
 }
 
 /// Stands for the state of a stream, which the runtime doesn't see.

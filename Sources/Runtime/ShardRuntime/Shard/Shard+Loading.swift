@@ -31,7 +31,7 @@ extension Shard {
         if store.keyspace.recordCount(of: ReservedTable.hooks) > 0 || hooks.isInUse {
             hooks.wakeService()
         }
-        if !isLoading { streamServer.didLoad(on: &self) }
+        if !isLoading { streamServer.handle(.loaded, on: &self) }
         notifyObservers(of: .recordsArrived)
     }
 }

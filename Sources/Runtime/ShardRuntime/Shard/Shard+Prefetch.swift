@@ -29,7 +29,7 @@ extension Shard {
 /// `consumeNextRequest`.
 @usableFromInline package protocol KeyFinder {
     /// False spares the loop over a batch.
-    static func hasClients(on shard: borrowing Shard) -> Bool
+    static func hasClients(in states: borrowing ModuleStates) -> Bool
 
     /// nil: the connection has another protocol, or the key is not cheap to find.
     static func hashOfFirstKey(
@@ -42,13 +42,13 @@ extension Shard {
 }
 
 extension KeyFinder {
-    @inlinable package static func hasClients(on shard: borrowing Shard) -> Bool { true }
+    @inlinable package static func hasClients(in states: borrowing ModuleStates) -> Bool { true }
 
     @inlinable @inline(always)
     package static func collectKeyHashes(
         in batch: Span<Completion>, count: inout Int, on shard: inout Shard
     ) {
-        guard hasClients(on: shard) else { return }
+        guard hasClients(in: shard.states) else { return }
         for index in 0..<batch.count where count < Shard.prefetchedKeysMax {
             let completion = batch[index]
             guard completion.kind == .received else { continue }

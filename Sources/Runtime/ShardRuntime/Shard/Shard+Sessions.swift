@@ -190,6 +190,6 @@ extension Shard {
     /// Whether the connection sends commands, and has subscribed with one.
     @inline(never)
     package mutating func hasChannelSubscriptions(_ connection: Connection) -> Bool {
-        (commandServer?.session(of: connection, on: &self)?.subscriptionCount ?? 0) > 0
+        (commandServer?.session(of: connection, in: states)?.subscriptionCount ?? 0) > 0
     }
 }

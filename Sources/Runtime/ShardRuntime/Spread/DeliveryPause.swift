@@ -12,7 +12,7 @@ struct DeliveryPause: ShardJob {
     mutating func step(on shard: inout Shard) -> JobStep<Bool> {
         let endMs = endMs ?? shard.turn.nowMs + Self.waitMsMax
         self.endMs = endMs
-        let isShort = shard.streamServer.queuedEventCount(on: &shard) <= Self.queuedMax
+        let isShort = shard.streamServer.queuedEventCount(in: shard.states) <= Self.queuedMax
         return isShort || shard.turn.nowMs >= endMs ? .done(isShort) : .waits
     }
 }

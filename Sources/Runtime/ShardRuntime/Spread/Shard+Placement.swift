@@ -7,10 +7,10 @@ extension Shard {
         recordOwnWrites(beforeApplying: mapView)
         let former = store.mapView
         store.mapView = mapView
-        streamServer.mapDidChange(from: former, on: &self)
+        streamServer.handle(.mapChanged(from: former), on: &self)
         recheckGroupLeaseWaiters()
         reassignHookSender()
         notifyObservers(of: .mapChanged)
-        commandServer?.mapDidChange(from: former, on: &self)
+        commandServer?.handle(.mapChanged(from: former), on: &self)
     }
 }

@@ -206,7 +206,7 @@ extension Shard {
     /// A client that has sent its last command still wants those to run that wait in its input.
     @inline(never)
     private mutating func isWaitingToPublish(_ connection: Connection) -> Bool {
-        commandServer?.session(of: connection, on: &self)?.waitsToPublish == true
+        commandServer?.session(of: connection, in: states)?.waitsToPublish == true
     }
 
     /// Whether the client waits for a reply from the node. The connection does not time out then.
@@ -393,7 +393,7 @@ extension Shard {
         guard case .events(let stream) = connection.stream else {
             return false
         }
-        return streamServer.hasUnsentEvents(stream, on: &self)
+        return streamServer.hasUnsentEvents(stream, in: states)
     }
 
     /// A client that has half-closed its connection may still read, or may be gone: the two cases

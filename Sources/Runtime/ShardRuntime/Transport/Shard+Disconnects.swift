@@ -85,16 +85,19 @@ extension Shard {
         case .requestBodies:
             disconnectExcess(nodeState.bodies.withLock { $0.excess }, in: name) {
                 shard, connection in
-                if let bytes = shard.requestServer.arrivingBodyBytes(of: connection, on: &shard) {
+                if let bytes = shard.requestServer.arrivingBodyBytes(
+                    of: connection, in: shard.states)
+                {
                     return 1 + bytes
                 }
                 if let handler = shard.handler(of: connection) {
                     return handler.usage(of: name, heldBy: connection)
                 }
-                return shard.commandServer?.session(of: connection, on: &shard)?.bodyBytes ?? 0
+                return shard.commandServer?.session(of: connection, in: shard.states)?.bodyBytes
+                    ?? 0
             }
         case .subscriptions:
-            disconnectExcess(streamServer.subscriptionExcess(on: &self), in: name) {
+            disconnectExcess(streamServer.subscriptionExcess(in: states), in: name) {
                 $0.subscriptionCount(of: $1) - 1
             }
         case .awaitedTables:
@@ -102,9 +105,10 @@ extension Shard {
                 $0.subscriptionCount(of: $1)
             }
         case .patterns:
-            disconnectExcess(commandServer?.patternSubscriptionExcess(on: &self), in: name) {
+            disconnectExcess(commandServer?.patternSubscriptionExcess(in: states), in: name) {
                 shard, connection in
-                shard.commandServer?.session(of: connection, on: &shard)?.subscriptionCount ?? 0
+                shard.commandServer?.session(of: connection, in: shard.states)?.subscriptionCount
+                    ?? 0
             }
         // Features have these.
         case .ftpPorts: break
@@ -131,7 +135,7 @@ extension Shard {
 
     private mutating func subscriptionCount(of connection: Connection) -> Int {
         guard case .events(let stream) = connection.stream else { return 0 }
-        return streamServer.summary(of: stream, on: &self).subscriptionCount
+        return streamServer.summary(of: stream, in: states).subscriptionCount
     }
 
     /// What a client took before its last login is still charged to the tenant of that time.
@@ -143,7 +147,7 @@ extension Shard {
         if case .events(let number) = connection.stream {
             return streamServer.isCharged(number, to: tenant, on: &self)
         }
-        if let tenants = commandServer?.session(of: connection, on: &self)?.tenants {
+        if let tenants = commandServer?.session(of: connection, in: states)?.tenants {
             return tenants.subscriptions == tenant || tenants.watchedKeys == tenant
         }
         return false
@@ -294,7 +298,7 @@ extension Shard {
             let connection = transport.connection(number)
             if connection.state != .free { countBuffers(of: connection, into: &count) }
         }
-        let ofConnections = count.bytesByConnection(frameBytes: streamServer.frameBytes(on: &self))
+        let ofConnections = count.bytesByConnection(frameBytes: streamServer.frameBytes(in: states))
         var ofTenants: [Tenant: Int] = [:]
         for (number, bytes) in ofConnections {
             ofTenants[transport.charges[Int(number)].tenant, default: 0] += bytes
@@ -351,7 +355,7 @@ extension Shard {
         }
         count.add(ownBytes: own, to: connection.number)
         if case .events(let stream) = connection.stream {
-            streamServer.countBuffers(of: stream, into: &count, on: &self)
+            streamServer.countBuffers(of: stream, into: &count, in: states)
         }
     }
 

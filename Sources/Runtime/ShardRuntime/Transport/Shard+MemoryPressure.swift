@@ -254,7 +254,7 @@ extension Shard {
     /// Whether a connection buffers more output than the small amount that is always allowed.
     private mutating func hasLongOutput(_ connection: Connection) -> Bool {
         if case .events(let stream) = connection.stream {
-            let held = streamServer.summary(of: stream, on: &self).heldBytes
+            let held = streamServer.summary(of: stream, in: states).heldBytes
             if held > ReplyMemory.copiedBytesMax { return true }
         }
         return connection.blockCount >= ShardSettings.streamBlocksMax
