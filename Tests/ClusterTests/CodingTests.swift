@@ -52,8 +52,6 @@ import Testing
                 origin: 0, nodeID: "", address: "n\(number)", engineAddress: "", engineName: "")
             _ = membership.add(member, at: 0)
         }
-        // Version 1.2.0 wrote no flag.
-        #expect(Membership(packed: membership.packed.dropLast()) == membership)
         var forced = membership
         forced.removeByForce([3], at: 0)
         #expect(!forced.expectsThree)

@@ -5,7 +5,7 @@ import Testing
 @Suite("Guards come before the data of other nodes") struct GuardOrderTests {
     private static func stamp(_ number: UInt64) -> Stamp { Stamp(rawValue: number) }
 
-    @Test func `a message carries its stamp, and one of an earlier version has none`() {
+    @Test func `a message carries its stamp, and one of 1_3_0 has none`() {
         let message = GuardedMessage([1, 2, 3], guardStamp: Self.stamp(7))
         #expect(GuardedMessage(packed: message.packed) == message)
         let bare = GuardedMessage(packed: [1, 2, 3])

@@ -78,15 +78,6 @@ import Testing
         #expect(node.proposes() == false)
     }
 
-    @Test func `the log of an older release goes on`() throws {
-        let old = try #require(Proposal(packed: Self.second.packed.dropLast(8)))
-        var node = Node()
-        node.records.position = LogPosition(sequence: 1, hash: LogPosition.unknownHash)
-        node.take(old, as: 2)
-        node.take(Self.proposal(of: 2, after: old), as: 3)
-        #expect(node.records.sequence == 3 && !node.group.isForked)
-    }
-
     // MARK: The monitor
 
     /// The monitor of member 2 of three, after it has received these members' reports for some

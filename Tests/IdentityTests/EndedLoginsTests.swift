@@ -123,12 +123,14 @@ import Testing
         #expect(!here.lets(login(1)))
     }
 
-    @Test func `logouts and used refresh tokens of the last version still count`() {
+    @Test func `a logout without its user is of a version before 1_3_0`() {
         let door = Door()
+        door.logsOut(login(1))
         let text = Array(#"{"until":\#(noonS + 100)}"#.utf8)
-        door.reads(login(1).login, text)
-        door.reads(login(2, of: 2).token, text)
-        #expect(!door.lets(login(1)) && door.judges(login(2, of: 2)) == .reused)
+        let isOlder = [text, door.stored[0].encoded].map {
+            EndedLogins.End.isOfOlderVersion($0.span.bytes)
+        }
+        #expect(isOlder == [true, false])
     }
 
     @Test func `what was stored holds after a restart, in whatever order it is read`() {
@@ -195,7 +197,7 @@ import Testing
         }
     }
 
-    @Test func `logins of an earlier version, and of accounts not heard of yet, go on`() {
+    @Test func `logins without a tag, and of accounts not heard of yet, go on`() {
         let door = Door()
         _ = door.learnsPassword(salt: 1)
         #expect(door.lets(claims()))

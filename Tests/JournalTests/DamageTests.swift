@@ -140,7 +140,7 @@ import Testing
             bytes[8] = 1
             disk.putFile(path, bytes)
             let failure = #expect(throws: JournalFailure.self) { try recovered(disk) }
-            #expect(failure?.description.contains("before 1.0.0") == true, "\(path)")
+            #expect(failure?.description.contains("before 1.3.0") == true, "\(path)")
         }
     }
 

@@ -68,14 +68,6 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         #expect(node.eviction == .lru)
     }
 
-    @Test func `an upgraded cluster keeps every record on every node`() throws {
-        var node = try configuration([])
-        let saved = node.rulesAfterRestart(saved: ["--signup open"])
-        #expect(
-            node.applyClusterRules(SharedOption.rulesWithLegacyDefaults(ofCluster: saved)) == nil)
-        #expect(node.replicas == .all)
-    }
-
     @Test func `auto survives the loss of any half of the nodes`() {
         #expect((1...8).map(Replicas.auto.replicaCount) == [1, 2, 3, 3, 3, 4, 4, 5])
     }

@@ -103,8 +103,8 @@ private let arrows: [String: Set<String>] = [
     ],
     "Node": [
         "Accounts", "Buffers", "FeatureKit", "Files", "Glibc", "HTTP2", "HTTPAPI", "HookDelivery",
-        "Keyspace", "Machine", "Monitoring", "Options", "Pusher", "Replication", "ShardRuntime",
-        "Storage", "Synchronization", "Wire",
+        "Hooks", "Keyspace", "Machine", "Monitoring", "Options", "Pusher", "Replication",
+        "ShardRuntime", "Storage", "Synchronization", "Wire",
     ],
     "Subcommands": [
         "Replication", "Accounts", "Storage", "Files", "Hooks", "HTTPAPI", "Machine", "Keyspace",

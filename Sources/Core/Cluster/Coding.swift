@@ -170,8 +170,7 @@ extension Proposal {
             origin: from.read(Origin.self), epoch: from.read(UInt32.self),
             number: from.read(UInt64.self))
         entries = from.readEntries()
-        // A proposal of version 1.2.0 ends here.
-        predecessorHash = from.remainingBytes > 0 ? from.read(UInt64.self) : LogPosition.unknownHash
+        predecessorHash = from.read(UInt64.self)
         guard from.isValid, from.remainingBytes == 0 else { return nil }
     }
 }

@@ -9,7 +9,7 @@ public struct LogPosition: Equatable, Sendable {
     /// See `Proposal.hash`.
     public var hash: UInt64
 
-    /// The hash of an empty log, and of a position that version 1.2.0 has saved.
+    /// The hash of an empty log. It matches any other.
     public static let unknownHash: UInt64 = 0
     public static let start = LogPosition(sequence: 0, hash: unknownHash)
 

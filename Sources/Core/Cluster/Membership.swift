@@ -127,8 +127,7 @@ public struct Membership: Equatable, Sendable {
         for _ in 0..<from.readCount(bytesMin: 9) {
             former.append(Former(origin: from.read(Origin.self), sinceMs: from.read(Int64.self)))
         }
-        // A document of version 1.2.0 ends here.
-        expectsThree = from.remainingBytes > 0 ? from.readFlag() : members.count >= 3
+        expectsThree = from.readFlag()
         guard from.isValid else { return nil }
     }
 }

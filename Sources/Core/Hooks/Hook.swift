@@ -93,7 +93,7 @@ public struct Hook: Equatable, Sendable {
         packer.put(creator.grants != nil)
         packer.put(varint: creator.era.password)
         packer.put(varint: creator.era.loggedOutS)
-        // Later versions added these, so a hook without them stays readable for earlier ones.
+        // Most hooks have none of these, and end here.
         if creator.session != nil || parallel != nil || isOnlyForUnread {
             packer.put(varint: creator.session?.high ?? 0)
             packer.put(varint: creator.session?.low ?? 0)
@@ -143,6 +143,16 @@ extension Hook {
         }
         isOnlyForUnread = reader.remainingBytes > 0 && reader.readFlag()
         guard reader.isValid else { return nil }
+    }
+
+    /// Whether a credential with all rights of the admin has put it.
+    public var isOfAdmin: Bool {
+        Caller.Rights(rawValue: creator.rights).contains(.admin) && creator.grants == nil
+            && !isForPusher
+    }
+
+    @Sendable public static func isOfAdmin(encoded: [UInt8]) -> Bool {
+        Hook(encoded: encoded)?.isOfAdmin == true
     }
 }
 

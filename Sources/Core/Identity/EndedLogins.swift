@@ -14,10 +14,9 @@ public struct EndedLogins: ~Copyable {
     public static let ofUserMax = 1024
 
     public struct Login: Equatable, Sendable, BitwiseCopyable {
-        /// The `sid`. Earlier versions also stored the `jti` of each used refresh token.
+        /// The `sid`.
         public var id: Identifier
-        /// nil in the records of earlier versions.
-        public var user: Identifier?
+        public var user: Identifier
         /// No token of the login was issued after this time.
         var atS: UInt64
         /// The entry can be dropped after this time.
@@ -38,15 +37,15 @@ public struct EndedLogins: ~Copyable {
     private struct Entry { var atS: UInt64 = 0, untilS: UInt64 = 0, renewals: UInt64 = 0 }
 
     /// The entries of each user, by the keys of their records.
-    private var entries: [Identifier?: [Identifier: Entry]] = [:]
+    private var entries: [Identifier: [Identifier: Entry]] = [:]
     private var issuedUpToS: [Identifier: UInt64] = [:]
     /// The tag of each account's present password.
     private var passwordTags: [Identifier: UInt32] = [:]
     private var inactiveUsers: Set<Identifier> = []
     /// The tags of `ADMIN_PASSWORD`. New logins get the first.
     private var adminTags: [UInt32] = []
-    /// Begins the id of a login that has a tag and a time. The ids of earlier versions have only a
-    /// tag, or are random throughout.
+    /// Begins the id of a login that has a tag and a time. The ids of 1.3.0 have only a tag.
+    /// An id is random throughout if the node did not know the password.
     private static let marker: UInt64 = 0x9d3a_51c8
     private static let undatedMarker: UInt64 = 0x9d3a_51c7
     /// How many entries may be written before the expired ones are removed.
@@ -58,7 +57,7 @@ public struct EndedLogins: ~Copyable {
 
     /// Whether the login of a verified token is still active.
     public func isInForce(_ claims: Claims) -> Bool {
-        guard entries[claims.subject]?[claims.login] == nil, entries[nil]?[claims.login] == nil,
+        guard entries[claims.subject]?[claims.login] == nil,
             !inactiveUsers.contains(claims.subject)
         else { return false }
         if let tag = Self.tag(of: claims.login), tag != passwordTags[claims.subject] ?? tag {
@@ -76,7 +75,7 @@ public struct EndedLogins: ~Copyable {
             ? UInt32(truncatingIfNeeded: login.high) : nil
     }
 
-    /// A login of an earlier version has no tag. It ends, because its password is unknown.
+    /// A login without a tag ends, because its password is unknown.
     private func hasPresentAdminPassword(_ claims: Claims) -> Bool {
         if adminTags.isEmpty || claims.token.isForLocalAdmin { return true }
         return Self.tag(of: claims.login).map(adminTags.contains) ?? false
@@ -146,9 +145,7 @@ public struct EndedLogins: ~Copyable {
         let id = claims.login
         let user = claims.subject
         let number = claims.token.high == id.high ? claims.token.low : 0
-        guard number >= entries[user]?[id.counterKey]?.renewals ?? 0,
-            entries[nil]?[claims.token] == nil
-        else { return .reused }
+        guard number >= entries[user]?[id.counterKey]?.renewals ?? 0 else { return .reused }
         guard hasCapacity(for: id, of: user, nowS: nowS) else { return .tooMany }
         return .renewed(
             .renewed(makeLogin(id, of: user, nowS: nowS, lifetimeS: lifetimeS), count: number &+ 1),
@@ -245,8 +242,8 @@ extension EndedLogins.End {
     public var encoded: [UInt8] {
         func json(for login: EndedLogins.Login, renewals: (any JSONWritable)?) -> JSONText {
             JSONText([
-                "until": login.untilS, "at": login.user == nil ? nil : login.atS,
-                "user": login.user?.text, "renewals": renewals,
+                "until": login.untilS, "at": login.atS, "user": login.user.text,
+                "renewals": renewals,
             ])
         }
         return switch self {
@@ -259,6 +256,12 @@ extension EndedLogins.End {
                 "user": revocation.user.text, "by": revocation.sparesPrivileged ? "backend" : nil,
             ]).bytes
         }
+    }
+
+    /// Whether a version before 1.3.0 has stored this end of a login, without its user.
+    public static func isOfOlderVersion(_ encoded: RawSpan) -> Bool {
+        JSONText(object: Array(encoded)).map { $0.hasField("until") && !$0.hasField("user") }
+            ?? false
     }
 
     public init?(_ identifier: Identifier, encoded: RawSpan) {
@@ -279,7 +282,7 @@ extension EndedLogins.End {
             }
             return
         }
-        guard let untilS = object.seconds("until") else { return nil }
+        guard let user, let untilS = object.seconds("until") else { return nil }
         let count = object.seconds("renewals")
         let login = EndedLogins.Login(
             id: count == nil ? identifier : identifier.counterKey,

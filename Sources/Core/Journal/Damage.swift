@@ -20,7 +20,7 @@ public struct Damage: Error, Hashable, Sendable, CustomStringConvertible {
         let (writer, remedy) =
             version > expected
             ? ("a newer version", Damage.newer)
-            : ("a build before 1.0.0", "start version 1.0.0 on it, and POST /admin/snapshot")
+            : (Damage.olderVersion, Damage.older)
         self.init(file, at: 8, "it was made by \(writer) (format \(version))", remedy: remedy)
     }
 
@@ -32,6 +32,10 @@ public struct Damage: Error, Hashable, Sendable, CustomStringConvertible {
         "the other nodes have the records: move this directory aside, and start the node with an "
         + "empty --dir and the address of another node"
     static let newer = "start it with the version that wrote it, or a newer one"
+    /// Those versions were never published.
+    public static let olderVersion = "a version before 1.3.0, whose data this one does not read"
+    public static let older =
+        "run 'needletail export' of that version, and import the file into an empty --dir"
 
     /// The same damage, in the directory of a cluster's member.
     public var ofMember: Damage {

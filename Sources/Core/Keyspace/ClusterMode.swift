@@ -91,7 +91,7 @@ extension Keyspace {
         isOverfull = true
         defer { ignoresMemoryLimit = false }
         let applied = unsafe apply(incoming, splicing: splice, on: base, at: now, isJournaled: true)
-        if applied == .applied, unsafe grownInOldJournal.remove(incoming.key.hash) == nil {
+        if applied == .applied {
             spliced = SplicedChange(position: position, base: base, splice: splice)
         }
         return applied

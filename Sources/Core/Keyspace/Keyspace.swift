@@ -123,9 +123,6 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     public private(set) var changeCount = 0
     /// The most recent splice. Its bytes are valid as long as those of the command.
     public internal(set) var spliced = SplicedChange.none
-    /// The hashes of strings that got a full header by a splice in a journal of an earlier version.
-    /// Their next expiry is journaled with the value. See `spliceBytes`.
-    var grownInOldJournal = Set<UInt64>()
     /// Live records of all tables.
     public internal(set) var count = 0
     /// Cleared tables that still have records to remove, in stamp order.

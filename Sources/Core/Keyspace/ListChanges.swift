@@ -136,7 +136,6 @@ extension Keyspace {
             : unsafe ListEncoding(live.value).canApply(splice)
         guard fits else { return .baseMismatch }
         var head = unsafe live.head
-        let hadFullHeader = unsafe head.hasFullHeader(valueBytes: live.valueCount)
         head.stamp = unsafe incoming.stamp
         head.version = unsafe min(incoming.version, Record.versionMax)
         let written =
@@ -145,9 +144,6 @@ extension Keyspace {
             : writeSplicedList(
                 splice, head: head, key: key, over: ref, live: live, obeysQuota: false)
         guard let record = unsafe written else { return .outOfMemory }
-        if isOfBytes, !hadFullHeader, unsafe head.hasFullHeader(valueBytes: record.valueCount) {
-            grownInOldJournal.insert(key.hash)
-        }
         unsafe recordChange(
             .updated, record, version: head.version, stamp: head.stamp, journaled: isJournaled)
         return .applied

@@ -72,9 +72,7 @@ extension Keyspace {
         head.stamp = clock.next(at: now)
         head.version = min(head.version + 1, Record.versionMax)
         head.expiresAt = unsafe resolveExpiry(command.expiry, live: live)
-        if unsafe head.hasFullHeader(valueBytes: live.valueCount), unsafe live.hasExpiryFields,
-            unsafe grownInOldJournal.remove(command.key.hash) == nil
-        {
+        if unsafe head.hasFullHeader(valueBytes: live.valueCount), unsafe live.hasExpiryFields {
             // The value is neither moved nor journaled.
             let base = unsafe live.stamp
             _ = unsafe setExpiry(ref, of: command.key, to: head.expiresAt)

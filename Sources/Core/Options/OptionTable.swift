@@ -235,8 +235,7 @@ extension Option {
         Option(
             "replicas", .cluster, .replicas { $0.replicas = $1 }, default: .value("auto"),
             doc: "The number of replicas of each record in a spread table. auto is more than half "
-                + "of the nodes, and at least 3. A cluster upgraded from a version without this "
-                + "option uses all." + sharedNote),
+                + "of the nodes, and at least 3." + sharedNote),
         Option(
             "heal-after", .cluster, .duration(1000...604_800_000) { $0.healAfterMs = $1 },
             default: .value("10m"),

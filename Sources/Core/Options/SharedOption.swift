@@ -56,11 +56,6 @@ public enum SharedOption: String, Sendable, CaseIterable {
         return Option.table.first { $0.name == rawValue }?.parser.expects ?? ""
     }
 
-    /// A cluster's rules. One that began before `--replicas` existed keeps every record everywhere.
-    public static func rulesWithLegacyDefaults(ofCluster saved: [String]) -> [String] {
-        saved.contains(where: replicas.isSet) ? saved : saved + [replicas.rule(forValue: "all")]
-    }
-
     public func rule(forValue value: String?) -> String {
         value.map { "--\(rawValue) \($0)" } ?? "no --\(rawValue)"
     }

@@ -4,6 +4,7 @@ import Files
 import Glibc
 import HTTPAPI
 import HookDelivery
+import Hooks
 import Keyspace
 public import Machine
 import Monitoring
@@ -168,7 +169,7 @@ public struct Node {
             setup.disk, in: setup.path, shardCount: setup.shardCount, keyspace: setup.keyspace,
             registry: shardStart.registry, owners: shardStart.owners,
             contentTypes: shardStart.contentTypes, parseSettings: TableSettingsBody.readStored,
-            log: log)
+            isAdminHook: Hook.isOfAdmin(encoded:), log: log)
         loading.signals = signals
         loading.memberEnds = setup.cluster?.journalEnds
         let loaded = try loading.load(

@@ -2,6 +2,7 @@ import Cluster
 import Files
 import Glibc
 import HTTPAPI
+import Hooks
 import Journal
 import Keyspace
 import Machine
@@ -102,7 +103,7 @@ final class UnpackedBackup {
         for (index, part) in parts.enumerated() {
             var loading = Loading(
                 part.disk, in: part.path, keyspace: Keyspace.Settings(seed: Randomness.uint64()),
-                parseSettings: TableSettingsBody.readStored,
+                parseSettings: TableSettingsBody.readStored, isAdminHook: Hook.isOfAdmin(encoded:),
                 log: Logger(level: tables == nil ? .info : .warn, format: .text))
             loading.onlyTables = tables
             let loader = try loading.loadReadOnly()[0]

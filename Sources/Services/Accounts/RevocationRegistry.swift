@@ -16,8 +16,7 @@ enum RevocationEvent: Hashable {
     /// One of the keys in `--token-keys` was withdrawn. The node does not track which key signed
     /// which token, so all application tokens are verified again.
     case applicationKey
-    /// Stands for dropped revocations that are very old, or that an earlier version stored without
-    /// their user.
+    /// Stands for dropped revocations that are very old.
     case everybody
 }
 
@@ -87,9 +86,7 @@ public final class RevocationRegistry: Sendable {
         state.withLock { state in
             switch end {
             case .one(let login):
-                recordRevocation(
-                    .login(login.id.low), wider: login.user.map { .user($0) } ?? .everybody,
-                    in: &state)
+                recordRevocation(.login(login.id.low), wider: .user(login.user), in: &state)
             case .all(let user, _): recordRevocation(.user(user), wider: .user(user), in: &state)
             case .application(let revoked):
                 guard state.revocations.add(revoked, nowS: nowS) else { break }

@@ -18,23 +18,6 @@ public struct HookOperation: Sendable {
         case pushKey
     }
 
-    private struct Page {
-        var hooks: [StoredHook] = []
-        /// The cursor of the next page.
-        var next: String?
-
-        /// Hooks of one name stay on one page, because the cursor is a name.
-        mutating func mergeByName(_ others: [StoredHook], limit: Int) {
-            hooks += others
-            hooks.sort { HookService.hookName(fromID: $0.id) < HookService.hookName(fromID: $1.id) }
-            if hooks.count > limit {
-                let last = HookService.hookName(fromID: hooks[limit - 1].id)
-                next = min(next ?? last, last)
-            }
-            if let next { hooks.removeAll { HookService.hookName(fromID: $0.id) > next } }
-        }
-    }
-
     public typealias HTTPReply = (status: HTTPStatus, body: ReplyBody)
 
     /// What `decideChange` has decided.
@@ -61,7 +44,7 @@ public struct HookOperation: Sendable {
 
     public var verb: Verb
     /// The hook's id; for a list, what all ids begin with.
-    private var id: [UInt8]
+    private let id: [UInt8]
     public let caller: Caller
     /// It came to `/admin/hooks`.
     let isOfAll: Bool
@@ -87,22 +70,6 @@ public struct HookOperation: Sendable {
         case .put(let hook): unsafe hook.isPush && store.hookRecord(.pushKey) == nil
         default: false
         }
-    }
-
-    /// All credentials of the admin own the same hooks.
-    private var isForAdminHooks: Bool { caller.mayAdminister && !isOfAll }
-
-    /// Does a slice of the work that must precede `run`. False: call it again in the next turn.
-    public func continuePreparing(with service: HookService, in store: inout Store) -> Bool {
-        !caller.mayAdminister || service.legacyAdminHooks.scanMore(in: &store)
-    }
-
-    /// Call once `continuePreparing` is done.
-    public mutating func resolveID(with service: HookService, in store: inout Store) {
-        guard isForAdminHooks else { return }
-        let user = store.owners.identifier(of: caller.principal.rawValue)
-        let name = Array(HookService.hookName(fromID: id).utf8)
-        id = service.legacyAdminHooks.id(named: name, for: user, in: &store)
     }
 
     /// The guard that the operation changes, by `decideChange`. nil: `run` does the operation.
@@ -328,47 +295,32 @@ public struct HookOperation: Sendable {
         let prefix = HookRecord.hook(id: id).key
         var position = after.isEmpty ? [] : prefix + after
         func listed(_ id: [UInt8]) -> StoredHook? {
-            guard owner == nil || owner == ownerName(ofHook: id, service: service, in: &store),
+            guard owner == nil || owner == store.ownerName(ofHook: id),
                 let stored = service.hookUnlessRevoked(store.hook(id), in: &store),
                 isVisible(stored.hook, in: &store)
             else { return nil }
             return stored
         }
-        var page = Page()
+        var hooks: [StoredHook] = []
         var left = owner == nil ? limit : Self.skippedMax
-        while left > 0, page.hooks.count < limit,
+        while left > 0, hooks.count < limit,
             let keys = store.nextHookKeys(
-                withPrefix: prefix, after: &position, count: limit - page.hooks.count)
+                withPrefix: prefix, after: &position, count: limit - hooks.count)
         {
-            left -= limit - page.hooks.count
+            left -= limit - hooks.count
             for key in keys {
                 guard case .hook(let id) = HookRecord(key), let stored = listed(id) else {
                     continue
                 }
-                page.hooks.append(stored)
+                hooks.append(stored)
             }
         }
         let last = String(decoding: position.dropFirst(prefix.count), as: UTF8.self)
-        if !position.isEmpty,
-            store.nextHookKeys(withPrefix: prefix, after: &position, count: 1) != nil
-        {
-            page.next = last
-        }
-        if isForAdminHooks {
-            let cursor = String(decoding: after, as: UTF8.self)
-            let later = service.legacyAdminHooks.ids.filter {
-                HookService.hookName(fromID: $0) > cursor
-            }
-            page.mergeByName(later.compactMap { listed($0) }, limit: limit)
-        }
-        let texts = page.hooks.map { json(for: $0, service: service, in: &store) }
-        return JSONText(["hooks": texts, "next": JSONText(value: page.next)])
-    }
-
-    private func ownerName(ofHook id: [UInt8], service: HookService, in store: inout Store)
-        -> [UInt8]?
-    {
-        service.legacyAdminHooks.ids.contains(id) ? Self.adminName : store.ownerName(ofHook: id)
+        let hasMore =
+            !position.isEmpty
+            && store.nextHookKeys(withPrefix: prefix, after: &position, count: 1) != nil
+        let texts = hooks.map { json(for: $0, service: service, in: &store) }
+        return JSONText(["hooks": texts, "next": JSONText(value: hasMore ? last : nil)])
     }
 
     private func json(for stored: StoredHook, service: HookService, in store: inout Store)

@@ -62,7 +62,6 @@ public final class HookService {
     var indexes = [HookIndex(), HookIndex()]
     /// The push hooks of each browser's subscription.
     var browsers = HookIndex()
-    var legacyAdminHooks = LegacyAdminHooks()
     var queue = DeliveryQueue()
     var inFlight: [UInt64: InFlightAttempt] = [:]
     var lastAttemptNumber: UInt64 = 0
@@ -203,7 +202,6 @@ public final class HookService {
 
     /// Follows a record that was loaded, written or deleted.
     public func applyRecordChange(key: [UInt8], in store: inout Store) {
-        legacyAdminHooks.applyRecordChange(key: key, in: &store)
         guard let filter, let name = HookRecord(key) else { return }
         switch name {
         case .hook(let id):

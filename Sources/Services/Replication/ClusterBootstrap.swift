@@ -75,9 +75,7 @@ public struct ClusterBootstrap {
         // The last survivor ignores its former join address.
         if isAlone { alone = known }
         let cluster = isAlone ? nil : try rejoinOrJoin(known)
-        savedRules =
-            cluster.map { SharedOption.rulesWithLegacyDefaults(ofCluster: $0.rules) } ?? known?
-            .rules ?? []
+        savedRules = (cluster ?? known)?.rules ?? []
         let fixed = SharedOption.allCases.filter { !$0.canChange }
         if let conflict = configuration.applyClusterRules(savedRules, of: fixed) {
             throw SystemError("open \(directory)", EINVAL, hint: conflict)
@@ -265,7 +263,6 @@ public struct ClusterBootstrap {
     /// because a member that never starts makes a majority harder to reach.
     private func incompatibilityReason(under rules: [String]) -> String? {
         var adopted = configuration
-        let rules = SharedOption.rulesWithLegacyDefaults(ofCluster: rules)
         if let conflict = engineConflictReason(under: rules) ?? adopted.applyClusterRules(rules) {
             return conflict
         }

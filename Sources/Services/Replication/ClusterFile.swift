@@ -12,8 +12,7 @@ import Safety
 public struct ClusterFile: Equatable, Sendable {
     static let name = "cluster"
     private static let signature = Array("NTLCLUS2".utf8)
-    /// Versions up to 1.2.0 wrote fewer fields, and no checksum.
-    private static let firstSignature = Array("NTLCLUS1".utf8)
+    private static let olderSignature = Array("NTLCLUS1".utf8)
 
     var clusterID = ""
     public var origin: Origin = 0
@@ -134,12 +133,10 @@ public struct ClusterFile: Equatable, Sendable {
     }
 
     private init?(packed bytes: [UInt8]) {
-        let isFirstFormat = bytes.starts(with: Self.firstSignature)
-        let body = isFirstFormat ? bytes : Array(bytes.dropLast(MemoryLayout<UInt32>.size))
-        guard
-            isFirstFormat
-                || (body.starts(with: Self.signature) && Self.appendingChecksum(to: body) == bytes)
-        else { return nil }
+        let body = Array(bytes.dropLast(MemoryLayout<UInt32>.size))
+        guard body.starts(with: Self.signature), Self.appendingChecksum(to: body) == bytes else {
+            return nil
+        }
         var from = Unpacker(body[Self.signature.count...])
         clusterID = from.readText()
         origin = from.read(Origin.self)
@@ -170,13 +167,11 @@ public struct ClusterFile: Equatable, Sendable {
         lock = from.readText()
         refusal = from.readText()
         isAlone = from.readFlag()
-        if !isFirstFormat {
-            formerEngines = from.readTexts()
-            committed.hash = from.read(UInt64.self)
-            journalEnds.epoch = from.read(UInt64.self)
-            journalEnds.positions = (0..<from.readCount(bytesMin: 8)).map { _ in
-                from.read(UInt64.self)
-            }
+        formerEngines = from.readTexts()
+        committed.hash = from.read(UInt64.self)
+        journalEnds.epoch = from.read(UInt64.self)
+        journalEnds.positions = (0..<from.readCount(bytesMin: 8)).map { _ in
+            from.read(UInt64.self)
         }
         if from.remainingBytes > 0 {
             guard let inventory = Inventory(from: &from) else { return nil }
@@ -194,6 +189,12 @@ public struct ClusterFile: Equatable, Sendable {
         do throws(SystemError) { bytes = try FileBytes.read(path, followsLink: false) } catch {
             guard error.code == ENOENT else { throw error }
             return nil
+        }
+        guard !bytes.starts(with: olderSignature) else {
+            throw SystemError(
+                "read \(path)", EPROTO,
+                hint: "it was made by \(Damage.olderVersion); take a backup with that version, "
+                    + "and restore it into an empty --dir with this one")
         }
         guard let file = ClusterFile(packed: bytes) else {
             throw SystemError(

@@ -143,7 +143,7 @@ extension ClusterThread {
             if !loss.isCounted {
                 return sendJoinReply(
                     to: request,
-                    .wait("the nodes are counting their files; update any that runs 1.0.0")
+                    .wait("the nodes are counting their files")
                 )
             }
         }

@@ -110,7 +110,7 @@ extension Store {
         let hash = unsafe keyspace.hasher.hash(change.table, change.record.key.bytes)
         let isSplice = change.position == keyspace.spliced.position
         let splice = keyspace.spliced.splice
-        // A member of an earlier version misreads a splice that only changes a string's expiry.
+        // A string's new expiry travels with its value, which may have expired on a member.
         if unsafe change.record.kind.isString, unsafe splice.inserted.isEmpty {
             return unsafe deferReplication(of: change)
         }

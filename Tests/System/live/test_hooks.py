@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing, suppress
 
 import pytest
 
-from harness import TIMEOUT_S, TOP, until
+from harness import TIMEOUT_S, until
 from harness.http1 import Connection, encode_request
 from harness.machine import engine
 from harness.members import ADMIN, Member
@@ -172,29 +172,27 @@ def test_a_webhook_gets_each_later_event_of_its_topics_and_is_signed(scene):
     assert scene.events("all", 7)[6:] == [("Updated", "heard")]
 
 
-def test_all_credentials_of_the_admin_own_the_same_hooks_also_those_of_an_older_version(scene):
-    """In the backup, a login has put b and twice, `token --admin` a and twice, and an admin with the sub root c."""
-
+def test_all_credentials_of_the_admin_own_the_same_hooks(scene):
     def names(token, cursor=""):
         page = scene.request(200, "GET", "/hooks?limit=2" + cursor, token=token).json
         return [hook["name"] for hook in page["hooks"]] + (
             names(token, "&cursor=" + page["next"]) if page["next"] else []
         )
 
-    backup = TOP + "/Tests/Support/Fixtures/admin-hooks-1.2.0.backup"
-    subprocess.run([binary(), "restore", backup, scene.home + "/data"], check=True, capture_output=True)
     scene.start()
     key = scene.request(201, "POST", "/apikeys", {"name": "k", "scopes": ["read", "write", "admin"]}).json["key"]
     admins = [scene.signed("admin", "--admin"), scene.admin, key, scene.signed("root", "--admin")]
+    for scene.admin, name in zip(admins, "abcd"):
+        scene.webhook(name, "t/*")
     for scene.admin in admins:
         scene.webhook("new", "t/*", status=201 if scene.admin == admins[0] else 200)
         assert [scene.webhook(name, "t/*", status=200)["owner"] for name in "abc"] == ["admin"] * 3
-        assert names(scene.admin) == ["a", "b", "c", "new", "twice", "twice"]
-    assert len(scene.request(200, "GET", "/admin/hooks?owner=admin").json["hooks"]) == 6
+        assert names(scene.admin) == ["a", "b", "c", "d", "new"]
+    assert len(scene.request(200, "GET", "/admin/hooks?owner=admin").json["hooks"]) == 5
     assert [names(scene.signed("admin")), names(scene.signed("root", "--admin", "--read", "t/*"))] == [[], []]
     scene.put("/t/key/k", 1)
     assert scene.events("a", 1) == [("Updated", "k")]
-    for name in "a", "new", "twice", "twice":
+    for name in "a", "d", "new":
         scene.request(204, "DELETE", "/hooks/" + name)
     scene.restart()
     assert names(key) == ["b", "c"]

@@ -477,12 +477,14 @@ def test_a_cluster_of_three_comes_back_from_one_backup(sandbox):
     assert two.expect(200, "GET", "/bank", None, admin).json["consistency"] == "strong"
 
 
-def in_first_format(cluster_file, shards):
-    """The file `cluster` as 1.2.0 wrote it: without the last fields, and without the checksum that would refuse a change."""
-    # Before its first sync, a node has no ends of journals to save.
-    has_ends = cluster_file[-8 - 8 * shards :][:4] == shards.to_bytes(4, "little")
-    added_bytes = 28 + (8 * shards if has_ends else 0)
-    return b"NTLCLUS1" + cluster_file[8:-added_bytes]
+def with_checksum(body):
+    """Appends the CRC-32C with which the file `cluster` ends."""
+    crc = 0xFFFFFFFF
+    for byte in body:
+        crc ^= byte
+        for _ in range(8):
+            crc = crc >> 1 ^ (0x82F63B78 if crc & 1 else 0)
+    return body + (crc ^ 0xFFFFFFFF).to_bytes(4, "little")
 
 
 def test_a_member_that_lacks_records_gives_no_backup_and_a_refused_one_warns(sandbox):
@@ -492,11 +494,11 @@ def test_a_member_that_lacks_records_gives_no_backup_and_a_refused_one_warns(san
     two.start(one.start().wait_ready()).wait_ready()
     one.drain()
     path = os.path.join(one.directory, "cluster")
-    saved = in_first_format(sandbox.read(path), shards=2)
+    saved = sandbox.read(path)[:-4]
 
     def back_up_with(contents):
         with open(path, "wb") as file:
-            file.write(contents)
+            file.write(with_checksum(contents))
         return sandbox.run("backup", one.directory, "backup")
 
     # ClusterFile.packed has the layout: three fields with a length, each followed by fixed ones, and then isNew.
@@ -504,7 +506,11 @@ def test_a_member_that_lacks_records_gives_no_backup_and_a_refused_one_warns(san
     for fixed in [1, 0, 12]:
         at += 4 + int.from_bytes(saved[at : at + 4], "little") + fixed
     refused(back_up_with(saved[:at] + b"\1" + saved[at + 1 :]), "has not received all records")
-    refused(back_up_with(saved[:-5] + b"\3\0\0\0why" + saved[-1:]), "may be out of date", 0)
+    # The reason of a refusal precedes isAlone, formerEngines, a hash, an epoch, and the ends of the journals.
+    # Before its first sync, a node has no such ends.
+    has_ends = saved[-20:-16] == (2).to_bytes(4, "little")
+    end = -25 - (16 if has_ends else 0)
+    refused(back_up_with(saved[: end - 4] + b"\3\0\0\0why" + saved[end:]), "may be out of date", 0)
 
 
 @pytest.mark.manual

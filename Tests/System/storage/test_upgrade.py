@@ -1,4 +1,4 @@
-"""The data of version 1.3.0 opens, and each table that has a log becomes ordered.
+"""The data of version 1.3.0 opens, and each table that has a log becomes ordered. Older data is refused.
 
 1.3.0 has written the fixtures with `fill`, and has stopped cleanly. The tests with the marker `manual` run that version:
 
@@ -8,6 +8,7 @@
 import os
 import shutil
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -21,6 +22,8 @@ from harness.spread import stable_map
 from harness.subscribers import SIGNING_KEY, make_token
 
 FIXTURE = TOP + "/Tests/Support/Fixtures/node-1.3.0"
+#: A token with the sub root has put a hook of the admin.
+OLDER_BACKUP = TOP + "/Tests/Support/Fixtures/admin-hooks-1.2.0.backup"
 ADMIN = make_token("admin", 86400, needletail="admin")
 #: Each table's rules in 1.3.0, and its consistency now. Each has a value and a log.
 TABLES = {
@@ -127,6 +130,44 @@ def test_a_backup_is_restored(home, target):
             restore(f"http://{node.address}", "--dir", node.directory)
         check_opened(node)
         check_goes_on(node)
+
+
+def run(*arguments):
+    environment = {"JWT_SECRET": SIGNING_KEY}
+    return subprocess.run([binary(), *arguments], env=environment, capture_output=True, text=True, timeout=60)
+
+
+def check_refused(directory, remedy):
+    """Every start first takes the lock, and gives the node an id."""
+
+    def contents():
+        files = [path for path in Path(directory).rglob("*") if path.is_file()]
+        return {path: path.read_bytes() for path in files if path.name not in ("lock", "node-id")}
+
+    before = contents()
+    ended = run("--dir", directory, "--shards", "2", "127.0.0.1:0")
+    reason = ended.stderr.splitlines()[-1]
+    assert ended.returncode == 1 and "a version before 1.3.0" in reason and remedy in reason, ended.stderr
+    assert contents() == before
+
+
+def test_a_member_of_an_older_version_is_refused(home):
+    directory = shutil.copytree(FIXTURE, home + "/data")
+    Path(directory, "cluster").write_bytes(b"NTLCLUS1" + bytes(200))
+    check_refused(directory, "take a backup with that version")
+
+
+def test_hooks_that_an_older_version_kept_for_the_admin_are_refused(home):
+    assert run("restore", OLDER_BACKUP, home + "/data").returncode == 0
+    check_refused(home + "/data", "delete the admin's hooks")
+
+
+def test_a_running_node_is_not_filled_with_such_hooks(home):
+    with single_node(home) as node:
+        node.start().wait_ready()
+        ended = run("restore", OLDER_BACKUP, f"http://{node.address}", "--dir", node.directory)
+        assert ended.returncode == 1 and "a version before 1.3.0" in ended.stderr
+        assert node.expect(200, "GET", "/admin/hooks", None, ADMIN).json["hooks"] == []
 
 
 @pytest.fixture

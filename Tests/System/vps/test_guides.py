@@ -452,18 +452,6 @@ def test_upgrade_refuses_no_connection(guest):
     is_served_during(guest, "bash -ec " + shlex.quote(commands))
 
 
-def test_upgrade_replaces_a_unit_that_does_not_wait_for_the_node(guest):
-    """As that of version 1.1.0."""
-    guest.become(serving)
-    guest.do("""sudo systemctl stop needletail
-        sudo sed -i -E '/^(Type|NotifyAccess|FileDescriptorStoreMax|KillMode)=/d' /usr/lib/systemd/system/needletail.service
-        sudo systemctl daemon-reload
-        sudo systemctl start needletail""")
-    guest.eventually("curl -sf 127.0.0.1:6660/ready")
-    guest.play(PRODUCTION, "Upgrade")
-    is_served_during(guest, "sudo systemctl restart needletail")
-
-
 def test_upgrade_says_that_the_node_did_not_start_and_leaves_dpkg_in_order(guest):
     guest.become(serving)
     add_settings(guest, "NEEDLETAIL_FSYNC=allways")

@@ -63,11 +63,20 @@ enum HookRoutes {
         return (principal, shard.credential(of: .user(principal)).caller(atMs: shard.turn.wallMs))
     }
 
+    /// All credentials of the admin own the same hooks.
+    private static func hookID(
+        named name: [UInt8], of principal: Identity.Principal, as caller: Caller
+    )
+        -> [UInt8]
+    {
+        HookRecord.id(user: caller.mayAdminister ? .admin : principal.user, name: name)
+    }
+
     private static func list(
         _ call: Call, request: borrowing Request, isOfAll: Bool, on shard: inout Shard
     ) throws {
         let (principal, caller) = try requireCaller(of: request, on: &shard)
-        let id = isOfAll ? [] : HookRecord.id(user: principal.user, name: [])
+        let id = isOfAll ? [] : hookID(named: [], of: principal, as: caller)
         let verb = try parseListQuery(request)
         let operation = HookOperation(verb: verb, id: id, caller: caller, isOfAll: isOfAll)
         try submit(operation, for: call, on: &shard)
@@ -87,7 +96,7 @@ enum HookRoutes {
             case .delete: .delete
             default: .get
             }
-        let id = HookRecord.id(user: principal.user, name: name)
+        let id = hookID(named: name, of: principal, as: caller)
         let operation = HookOperation(verb: verb, id: id, caller: caller, isOfAll: false)
         try submit(operation, for: call, on: &shard)
     }
@@ -200,13 +209,6 @@ enum HookRoutes {
                 execute(operation, by: author, on: &shard, then: then)
             }
         }
-        guard operation.continuePreparing(with: shard.hooks.service, in: &shard.store) else {
-            return shard.runLater(onShard: 0) {
-                execute(operation, by: author, on: &$0, then: then)
-            }
-        }
-        var operation = operation
-        operation.resolveID(with: shard.hooks.service, in: &shard.store)
         if let name = operation.changedGuard {
             return changeHook(name, by: operation, author: author, on: &shard, then: then)
         }

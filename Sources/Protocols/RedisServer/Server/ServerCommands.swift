@@ -114,7 +114,7 @@ enum ServerCommands {
             )
         } else if !isForced, !loss.isCounted {
             return out.writeError(
-                "TRYAGAIN The other nodes are still counting their files. Version 1.0.0 cannot: update it, or add FORCE"
+                "TRYAGAIN The other nodes are still counting their files: try again, or add FORCE"
             )
         }
         if hasMajority {

@@ -21,6 +21,8 @@ public import Options
 public struct Loading: Sendable {
     /// Reads the stored settings of a table; nil: they are invalid.
     public typealias SettingsParser = @Sendable ([UInt8]) -> TableSettings?
+    /// Whether the admin has put this stored hook.
+    public typealias HookTest = @Sendable ([UInt8]) -> Bool
 
     private let disk: FileDisk
     private let directory: String
@@ -30,6 +32,7 @@ public struct Loading: Sendable {
     public let owners: OwnerNumbers
     public let contentTypes: ContentTypes
     private let parseSettings: SettingsParser
+    private let isAdminHook: HookTest
     private let log: Logger
     /// nil: signals are not blocked.
     public var signals: Signals?
@@ -42,7 +45,8 @@ public struct Loading: Sendable {
         _ disk: FileDisk, in directory: String, shardCount: Int = 1, keyspace: Keyspace.Settings,
         registry: TableRegistry = TableRegistry(seed: 0), owners: OwnerNumbers = .make(),
         contentTypes: ContentTypes = ContentTypes(seed: 0),
-        parseSettings: @escaping SettingsParser, log: Logger
+        parseSettings: @escaping SettingsParser,
+        isAdminHook: @escaping HookTest = { _ in false }, log: Logger
     ) {
         self.disk = disk
         self.directory = directory
@@ -52,6 +56,7 @@ public struct Loading: Sendable {
         self.owners = owners
         self.contentTypes = contentTypes
         self.parseSettings = parseSettings
+        self.isAdminHook = isAdminHook
         self.log = log
     }
 
@@ -208,7 +213,8 @@ public struct Loading: Sendable {
             do throws(ReservationRefused) {
                 let loader = ShardLoader(
                     number: number, keyspace: try Keyspace.make(keyspace), registry: registry,
-                    owners: owners, contentTypes: contentTypes, parseSettings: parseSettings)
+                    owners: owners, contentTypes: contentTypes, parseSettings: parseSettings,
+                    isAdminHook: isAdminHook)
                 loaders.append(MoveBox(loader))
             } catch {
                 throw LoadFailure("\(error)")

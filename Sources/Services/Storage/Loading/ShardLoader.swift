@@ -36,6 +36,7 @@ public struct ShardLoader: ~Copyable {
     private let owners: OwnerNumbers
     private let contentTypes: ContentTypes
     private let parseSettings: Loading.SettingsParser
+    private let isAdminHook: Loading.HookTest
     private(set) var accounts: [Account] = []
     /// Tables that an earlier run cleared. Some of their records may not be deleted yet.
     private(set) var clearings: [ClearingRecord] = []
@@ -54,7 +55,8 @@ public struct ShardLoader: ~Copyable {
 
     init(
         number: Int, keyspace: consuming Keyspace, registry: TableRegistry, owners: OwnerNumbers,
-        contentTypes: ContentTypes, parseSettings: @escaping Loading.SettingsParser
+        contentTypes: ContentTypes, parseSettings: @escaping Loading.SettingsParser,
+        isAdminHook: @escaping Loading.HookTest
     ) {
         self.number = number
         tables = Tables(seed: 0)
@@ -63,6 +65,7 @@ public struct ShardLoader: ~Copyable {
         self.owners = owners
         self.contentTypes = contentTypes
         self.parseSettings = parseSettings
+        self.isAdminHook = isAdminHook
         for table in protectedTables() { self.keyspace.setEvictionExempt(table, to: true) }
     }
 
@@ -190,7 +193,20 @@ public struct ShardLoader: ~Copyable {
             loader, key, value in
             if let id = Identifier(key), let end = EndedLogins.End(id, encoded: value) {
                 loader.found.endedLogins.append(end)
+            } else if EndedLogins.End.isOfOlderVersion(value) {
+                loader.failure = LoadFailure(
+                    "a logout was stored by \(Damage.olderVersion); \(Damage.older)")
             }
+        }
+        let adminPrefix = HookRecord.id(user: .admin, name: [])
+        forEachRecord(in: ReservedTable.hooks, at: nowMs) { loader, key, value in
+            // No request of the admin would find a hook under the `sub` of a token.
+            guard case .hook(let id) = HookRecord(Array(key)), !id.starts(with: adminPrefix),
+                loader.isAdminHook(Array(value))
+            else { return }
+            loader.failure = LoadFailure(
+                "a hook of the admin was stored by \(Damage.olderVersion); delete the admin's "
+                    + "hooks with that version, and put them again with this one")
         }
         forEachRecord(in: ReservedTable.apiKeys, at: nowMs) { loader, _, value in
             guard let key = StoredKey(encoded: Array(value)) else {
