@@ -156,12 +156,12 @@ struct MemoryTests {
         var stored = 0
         while shard.put("k\(stored)", value, table: 1).status == .created { stored += 1 }
         var accounts = 0
-        shard.space.sparesReserve = true
-        while shard.put("account\(accounts)", value).status == .created { accounts += 1 }
+        while shard.run(
+            .put, Array("account\(accounts)".utf8), value: Array(value.utf8), sparesReserve: true
+        ).status == .created { accounts += 1 }
         #expect(accounts > 50)
         #expect(accounts < 200)
         // The other half is the admin's.
-        shard.space.sparesReserve = false
         while shard.put("account\(accounts)", value).status == .created { accounts += 1 }
         #expect((200..<400).contains(accounts))
         #expect(shard.memoryBytes <= 4 << 20)

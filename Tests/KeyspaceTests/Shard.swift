@@ -65,16 +65,18 @@ final class Shard {
     func run(
         _ kind: Command.Kind, _ key: [UInt8], table: TableNumber = 0, by owner: UInt32 = 2,
         value: [UInt8] = [], as valueKind: ValueKind = .json, contentType: UInt16 = 0,
-        expiry: Expiry = .never, if condition: Condition = .none, reach: OwnerSet? = nil
+        expiry: Expiry = .never, if condition: Condition = .none, reach: OwnerSet? = nil,
+        sparesReserve: Bool = false
     ) -> Reply {
         key.withUnsafeBytes { key in
             value.withUnsafeBytes { value in
-                space.execute(
-                    Command(
-                        kind, Key(table, key, hasher: space.hasher), by: Principal(rawValue: owner),
-                        writableOwners: reach,
-                        value: Value(valueKind, value, contentType: contentType), expiry: expiry,
-                        condition: condition), at: now)
+                var command = Command(
+                    kind, Key(table, key, hasher: space.hasher), by: Principal(rawValue: owner),
+                    writableOwners: reach,
+                    value: Value(valueKind, value, contentType: contentType), expiry: expiry,
+                    condition: condition)
+                command.sparesReserve = sparesReserve
+                return space.execute(command, at: now)
             }
         }
     }

@@ -132,6 +132,8 @@ public enum Condition: Equatable, Sendable, BitwiseCopyable {
     public var condition: Condition
     /// The command is part of a write that fits the quota as a whole, so the quota does not refuse it.
     public var isContinuation = false
+    /// A put into one of the node's own tables leaves half of their reserve to the admin.
+    public var sparesReserve = false
     public var splice = ListSplice.none
 
     @inlinable

@@ -145,9 +145,8 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     /// A member's records up to this stamp are from an earlier run, and count as agreed until its
     /// clock is known to be right. A wrong one would remove them here alone.
     var loadedStamp = Stamp(rawValue: 0)
-    /// While this is set, a write to one of the node's own tables leaves half of their reserve.
-    public var sparesReserve = false
-    /// The client whose request runs, for the quota and the memory limit.
+    /// The client whose request runs, for the quota and the memory limit. It is state, because an
+    /// argument would pass through every function of SET and PUT, which rarely need it.
     public var writer = Caller.nobody
     /// Memory elsewhere in the node that counts against this keyspace's limit.
     public var outsideBytes = 0

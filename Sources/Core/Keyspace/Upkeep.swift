@@ -124,11 +124,9 @@ extension Keyspace {
         settings.memoryBytesMax / (sparing ? 64 : 32)
     }
 
-    private var internalReserveBytes: Int { reserveBytes(sparing: sparesReserve) }
-
     /// The bytes loaded at startup beyond the limit. Until they are freed, writes are refused or
     /// cause evictions.
-    public var excessBytes: Int { max(0, arena.live - liveBytesMax - internalReserveBytes) }
+    public var excessBytes: Int { max(0, arena.live - liveBytesMax - reserveBytes(sparing: false)) }
 
     /// How many more live bytes fit without evicting anything.
     public var freeBytes: Int { max(0, liveBytesMax - arena.live) }
@@ -139,7 +137,7 @@ extension Keyspace {
         return isUser && !canEvict ? settings.memoryBytesMax / 32 : 0
     }
 
-    /// Whether `bytes` more live bytes fit in one of the node's own tables. See `sparesReserve`.
+    /// Whether `bytes` more live bytes fit in one of the node's own tables. See `Command.sparesReserve`.
     public func hasInternalCapacity(for bytes: Int, sparingReserve: Bool) -> Bool {
         bytes <= 0 || settings.memoryBytesMax == 0 || canEvict
             || arena.live + bytes <= liveBytesMax + reserveBytes(sparing: sparingReserve)
@@ -151,10 +149,12 @@ extension Keyspace {
     /// At startup everything fits, because acknowledged writes must be restored. They may exceed
     /// the limit: records are distributed and packed differently than before, and the limit may
     /// have been lowered.
-    @unsafe mutating func evictToFit(_ bytes: Int, in table: TableNumber, sparing ref: Ref) -> Bool
-    {
+    @unsafe mutating func evictToFit(
+        _ bytes: Int, in table: TableNumber, sparing ref: Ref, sparesReserve: Bool = false
+    ) -> Bool {
         guard settings.memoryBytesMax > 0, !ignoresMemoryLimit || evicts else { return true }
-        let beyond = isInternal(table) ? internalReserveBytes : -bytesWithheld(from: writer)
+        let beyond =
+            isInternal(table) ? reserveBytes(sparing: sparesReserve) : -bytesWithheld(from: writer)
         var left = Keyspace.removalsPerCallMax - changeCount
         while bytes > 0, arena.live + bytes > liveBytesMax + beyond {
             if isLoading {

@@ -29,7 +29,7 @@ extension Keyspace {
         head.expiresAt = unsafe resolveExpiry(command.expiry, live: live)
         let new = unsafe store(
             head, hash: command.key.hash, key: command.key.bytes, value: command.value.bytes,
-            over: ref)
+            over: ref, sparesReserve: command.sparesReserve)
         guard new != 0 else { return unsafe Reply(.outOfMemory) }
         if head.kind == .hash { unsafe scheduleEarliestField(of: new, keyHash: command.key.hash) }
         let record = unsafe records[new]
@@ -221,7 +221,7 @@ extension Keyspace {
     @inline(always)
     mutating func store(
         _ head: Record.Head, hash: UInt64, key: UnsafeRawBufferPointer,
-        value: UnsafeRawBufferPointer, over ref: Ref
+        value: UnsafeRawBufferPointer, over ref: Ref, sparesReserve: Bool = false
     ) -> Ref {
         let bytes = head.blockBytes(keyBytes: key.count, valueBytes: value.count)
         let table = Int(head.table)
@@ -253,16 +253,18 @@ extension Keyspace {
             }
         }
         return unsafe storeInNewBlock(
-            of: bytes, head: head, hash: hash, key: key, value: value, over: ref)
+            of: bytes, head: head, hash: hash, key: key, value: value, over: ref,
+            sparesReserve: sparesReserve)
     }
 
     @inline(never)
     private mutating func storeInNewBlock(
         of bytes: Int, head: Record.Head, hash: UInt64, key: UnsafeRawBufferPointer,
-        value: UnsafeRawBufferPointer, over ref: Ref
+        value: UnsafeRawBufferPointer, over ref: Ref, sparesReserve: Bool = false
     ) -> Ref {
         var ref = ref
-        let new = unsafe allocateBlock(bytes, in: head.table, over: &ref)
+        let new = unsafe allocateBlock(
+            bytes, in: head.table, over: &ref, sparesReserve: sparesReserve)
         guard new != 0 else { return 0 }
         unsafe records[new].write(head, recency: recency, key: key, value: value)
         unsafe linkRecord(new, over: ref, hash: hash, head: head)
@@ -335,12 +337,12 @@ extension Keyspace {
     /// short. Deletions that free memory may push out the oldest tombstone. If that was `ref`,
     /// `ref` becomes 0.
     @unsafe @inline(__always)
-    private mutating func allocateBlock(_ bytes: Int, in table: TableNumber, over ref: inout Ref)
-        -> Ref
-    {
+    private mutating func allocateBlock(
+        _ bytes: Int, in table: TableNumber, over ref: inout Ref, sparesReserve: Bool = false
+    ) -> Ref {
         let freed = unsafe ref == 0 ? 0 : records[ref].blockBytes
         guard pages.canAllocate(Keyspace.pagesPerInsertion),
-            unsafe evictToFit(bytes - freed, in: table, sparing: ref)
+            unsafe evictToFit(bytes - freed, in: table, sparing: ref, sparesReserve: sparesReserve)
         else { return 0 }
         if ref != 0, unsafe records[ref].isDead { ref = 0 }
         // Compute the limit only when a new segment is needed: that costs more than all the rest.

@@ -143,7 +143,7 @@ public struct LogHandle {
         }
         let name = Array(key.table.utf8)
         let tenant = shard.tenant(of: connection)
-        guard let table = Streams.findOrAwaitTable(named: name.bytes, for: tenant, on: &shard)
+        guard let table = shard.store.catalog.findOrAwaitTable(named: name.bytes, for: tenant)
         else {
             throw Refusal(.serviceUnavailable, text: .tooManyTables)
         }

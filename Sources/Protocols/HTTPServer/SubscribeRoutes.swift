@@ -97,8 +97,8 @@ enum SubscribeRoutes {
         for topic in query.topics {
             let number =
                 privateTable
-                ?? Streams.findOrAwaitTable(
-                    named: topic.table.bytes, for: shard.tenant(of: connection), on: &shard)
+                ?? shard.store.catalog.findOrAwaitTable(
+                    named: topic.table.bytes, for: shard.tenant(of: connection))
             guard let table = number else { return (nil, subscriber) }
             if shard.store.rules(of: table).read != .open {
                 let access = shard.store.readAccess(
@@ -278,8 +278,7 @@ enum SubscribeRoutes {
         var work = unsafe TableWork(kind: .listeners, key: path.key.unsafeBuffer)
         work.caller = KeyRoute.authenticatedCaller(of: request, on: &shard) ?? .nobody
         guard
-            let table = shard.store.registry.number(
-                includingAwaited: path.table, updating: &shard.store.tables)
+            let table = shard.store.catalog.number(includingAwaited: path.table)
         else {
             if shard.store.isInCluster {
                 return countSubscribersInCluster(
@@ -333,8 +332,7 @@ enum SubscribeRoutes {
         table name: [UInt8], key: [UInt8], caller: Caller, adding others: Int, ticket: UInt64,
         on shard: inout Shard
     ) -> Submitted {
-        let table = shard.store.registry.number(
-            includingAwaited: name.bytes, updating: &shard.store.tables)
+        let table = shard.store.catalog.number(includingAwaited: name.bytes)
         if shard.isServedElsewhere(KeyName(table: name, key: key)) {
             forwardCount(
                 KeyName(table: name, key: key), table: table, caller: caller, adding: others,

@@ -81,7 +81,7 @@ enum FeedOutlets {
         guard space == .shared else {
             return shard.store.findOrAddTable(in: space, named: name.bytes)
         }
-        return Streams.findOrAwaitTable(named: name.bytes, for: .address(UInt64(peer)), on: &shard)
+        return shard.store.catalog.findOrAwaitTable(named: name.bytes, for: .address(UInt64(peer)))
     }
 
     private static func addTopic(

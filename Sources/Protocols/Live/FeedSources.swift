@@ -39,8 +39,7 @@ enum FeedSources {
         if mapView?.served != former?.served { KeyPresence.recheckAllPresences(on: &shard) }
         guard let old = former?.map, let new = mapView?.map else { return }
         for name in old.exceptions.symmetricDifference(new.exceptions) {
-            let table = shard.store.registry.number(
-                includingAwaited: name.bytes, updating: &shard.store.tables)
+            let table = shard.store.catalog.number(includingAwaited: name.bytes)
             guard let table else { continue }
             announceSourceChange(
                 SourceChange(feeds.router.groups.subtracting(feeds.router.local), table: table),

@@ -84,7 +84,7 @@ enum LiveStreams: StreamServer {
     }
 
     static func endTurn(on shard: inout Shard) -> Bool {
-        if !shard.store.heldTables.isEmpty { Streams.releaseHeldTables(on: &shard) }
+        if !shard.store.catalog.heldTables.isEmpty { shard.store.catalog.releaseHeldTables() }
         let frameBytes = frameBytes(in: shard.states)
         if frameBytes != shard[.subscribers].countedFrameBytes {
             shard.clientMemory.holdBuffer(frameBytes - shard[.subscribers].countedFrameBytes)

@@ -13,7 +13,7 @@ public enum StreamTopics {
 
     /// The number of a table that exists, or that a subscription waits for.
     public static func subscribedTable(named name: RawSpan, on shard: inout Shard) -> TableNumber? {
-        shard.store.registry.number(includingAwaited: name, updating: &shard.store.tables)
+        shard.store.catalog.number(includingAwaited: name)
     }
 
     /// How many of this shard's streams and WebSockets subscribe to anything in each table.

@@ -3,7 +3,7 @@ import HTTP2
 public import HTTPAPI
 public import Keyspace
 import Monitoring
-public import Pools
+import Pools
 public import Safety
 public import ShardRuntime
 import Storage
@@ -316,34 +316,6 @@ public enum Streams {
             connection.flags.remove(.awaitsLoading)
             if connection.state == .open { shard.makeRunnable(connection) }
         }
-    }
-
-    /// The number of a table that need not exist yet: a subscription can wait for it.
-    public static func findOrAwaitTable(
-        named name: RawSpan, for tenant: Tenant, on shard: inout Shard
-    )
-        -> TableNumber?
-    {
-        if let known = shard.store.tables.number(of: name, in: .shared),
-            !shard.store.tables[known].isAwaited
-        {
-            return known
-        }
-        let number = shard.store.registry.findOrAwaitNumber(
-            of: name, for: tenant, updating: &shard.store.tables)
-        if let number, shard.store.tables[number].isAwaited {
-            shard.store.heldTables.append(number)
-        }
-        return number
-    }
-
-    /// Releases the tables that this turn's requests named. From now on, only subscriptions hold
-    /// them.
-    static func releaseHeldTables(on shard: inout Shard) {
-        for table in shard.store.heldTables {
-            shard.store.registry.countSubscriber(of: table, begins: false)
-        }
-        shard.store.heldTables.removeAll(keepingCapacity: shard.store.heldTables.count < 1024)
     }
 
     // MARK: Heads

@@ -136,7 +136,7 @@ public import Wire
         store.counts.hits &+= 1
         // A reply that reveals a record must wait until the record is on disk.
         if store.commitPoint.waitsForDisk, unsafe record.stamp > store.commitPoint.syncedStamp {
-            store.revealedWrite = store.keyspace.position
+            store.commitPoint.reveal(upTo: store.keyspace.position)
         }
         return unsafe .record(record)
     }
@@ -217,7 +217,7 @@ public import Wire
         let reply = unsafe store.execute(command)
         switch reply.status {
         case .created, .updated, .deleted:
-            store.revealedWrite = reply.position
+            store.commitPoint.reveal(upTo: reply.position)
             if let event {
                 unsafe store.notifyKeyEvent(event, for: command.key.bytes.bytes, in: context.table)
             }

@@ -222,7 +222,7 @@ extension Call {
     @unsafe private func spliceAtomically(_ key: RawSpan, first: ListSplice, second: ListSplice)
         -> Bool
     {
-        let isAlone = store.journalRange.transaction == 0
+        let isAlone = store.transactions.current == 0
         if isAlone { store.beginAtomicWrites() }
         var command = unsafe makeCommand(.splice, key)
         command.splice = first

@@ -103,6 +103,6 @@ extension Call {
             unsafe write(deletion, event: nil)
             refuseLogWrite(status)
         }
-        store.revealedWrite = store.keyspace.position
+        store.commitPoint.reveal(upTo: store.keyspace.position)
     }
 }

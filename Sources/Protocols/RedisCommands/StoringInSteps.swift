@@ -38,7 +38,7 @@ extension Call {
         // delete now.
         if store.hasJournalCapacity(changes: 2, valueBytes: requested),
             store.reserveJournalSpace(
-                Store.journalBytesMax(changes: 1), for: store.journalRange.transaction)
+                Store.journalBytesMax(changes: 1), for: store.transactions.current)
         {
             return true
         }
@@ -96,7 +96,7 @@ extension Call {
         var deletion = unsafe makeCommand(.delete, key)
         deletion.writableOwners = .all
         let reply = unsafe store.executeInReservedSpace(deletion)
-        if reply.status == .deleted { store.revealedWrite = reply.position }
+        if reply.status == .deleted { store.commitPoint.reveal(upTo: reply.position) }
     }
 
     // MARK: Collections

@@ -213,11 +213,9 @@ enum CommandMail {
     ) {
         let state = unsafe shard.stateAddress(of: .redis)
         let start = shard[.redis].out.count
-        let revealedBefore = shard.store.revealedWrite
-        shard.store.revealedWrite = 0
+        let revealedBefore = shard.store.commitPoint.takeRevealed()
         shard[.redis].out.version = head.context.version
-        let range = shard.store.journalRange
-        shard.store.journalRange = JournalRange(transaction: head.context.transaction)
+        let range = shard.store.transactions.enter(head.context.transaction)
         // An earlier step has reserved journal space for this one. Release it, so that this step
         // can use it.
         if head.context.ownsLocks { shard.store.releaseJournalSpace(for: head.context.transaction) }
@@ -229,21 +227,21 @@ enum CommandMail {
         if let wait = shard[.redis].scratch.waits {
             shard[.redis].scratch.waits = nil
             Blocking.blockClient(head, arguments: arguments, wait: wait, from: sender, on: &shard)
-            shard.store.journalRange = range
-            shard.store.revealedWrite = revealedBefore
+            shard.store.transactions.leave(for: range)
+            shard.store.commitPoint.reveal(upTo: revealedBefore)
             return freeArguments(head, on: &shard)
         }
-        let last = shard.store.journalRange.last
-        shard.store.markUncommitted(shard.store.journalRange)
-        shard.store.journalRange = range
+        let last = shard.store.transactions.markUncommitted()
+        shard.store.transactions.leave(for: range)
         let reply = unsafe shard[.redis].out.written.bytes.extracting(droppingFirst: start)
         if head.ticket != 0 {
             postReply(
                 reply, parts: LongReplies.referencedParts(of: shard[.redis].out, from: start),
-                revealing: shard.store.revealedWrite, last: last, to: sender, ticket: head.ticket,
+                revealing: shard.store.commitPoint.revealed, last: last, to: sender,
+                ticket: head.ticket,
                 on: &shard)
         }
-        shard.store.revealedWrite = revealedBefore
+        shard.store.commitPoint.reveal(upTo: revealedBefore)
         if start == 0 {
             shard[.redis].out.removeAll()
         } else {

@@ -221,7 +221,7 @@ enum Dispatch {
             connection, of: ErrorCounting.lastCommand(of: connection, on: shard), on: &shard)
         if shard[.redis].sessions[session].replies != .on, !shard[.redis].wroteConfirmation {
             shard[.redis].out.removeAll()
-            shard.store.revealedWrite = 0
+            shard.store.commitPoint.takeRevealed()
         }
         if shard[.redis].sessions[session].replies == .skip {
             shard[.redis].sessions[session].replies = .on

@@ -25,7 +25,7 @@ enum Execution {
         let start = out.count
         let ticks = Clock.cycleCount()
         LongReplies.limitReplySize(metadata, context: context, into: &out, on: &shard)
-        shard.store.commandClient = context.client
+        shard.store.watchers.beginCommand(of: context.client)
         if context.step == .whole {
             let startNs = Durations.shouldTime(metadata, on: shard) ? Clock.monotonicNs() : 0
             let isAtomic =
@@ -58,7 +58,7 @@ enum Execution {
             CommandParts.executeCoordinatorStep(
                 metadata, arguments, context: context, into: &out, on: &shard)
         }
-        shard.store.commandClient = Store.noCommand
+        shard.store.watchers.endCommand()
         shard.chargeTime(to: context.caller, since: ticks, for: metadata.command)
         finishCommand(metadata, from: start, into: &out, on: &shard)
     }
@@ -132,7 +132,7 @@ enum Execution {
         _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         into out: inout RESPWriter, on shard: inout Shard, _ body: (Call) -> Result
     ) -> Result {
-        shard.store.writer = context.caller
+        shard.store.beginWrites(by: context.caller)
         return unsafe withUnsafeMutablePointer(to: &out) {
             body(
                 unsafe Call(

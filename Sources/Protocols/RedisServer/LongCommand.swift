@@ -173,7 +173,7 @@ enum LongCommands {
             let lockSet = CommandLocks.lockSet(
                 head.metadata, arguments, context: head.context, on: &shard)
             if !lockSet.isEmpty {
-                lock = shard.store.nextTransactionID()
+                lock = shard.store.transactions.nextID()
                 shard.transactions.locks.lock(lockSet, for: lock)
             }
         }
@@ -270,19 +270,16 @@ enum LongCommands {
             shard.chargeTime(to: head.context.caller, since: start, for: head.metadata.command)
         }
         guard prepareStep(long, on: &shard) else { return false }
-        let revealedBefore = shard.store.revealedWrite
-        shard.store.revealedWrite = 0
-        shard.store.commandClient = head.context.client
-        let range = shard.store.journalRange
-        shard.store.journalRange = JournalRange(
-            transaction: long.isWriting ? long.lock : head.context.transaction)
+        let revealedBefore = shard.store.commitPoint.takeRevealed()
+        shard.store.watchers.beginCommand(of: head.context.client)
+        let range = shard.store.transactions.enter(
+            long.isWriting ? long.lock : head.context.transaction)
         long.out.version = head.context.version
         if !head.metadata.returnsRemovedValues { long.out.countMax = .max }
         let step = runStep(long, on: &shard)
         long.out.countMax = 0
         let isDone = step.isDone || long.out.isFull
-        shard.store.markUncommitted(shard.store.journalRange)
-        long.last = max(long.last, shard.store.journalRange.last)
+        long.last = max(long.last, shard.store.transactions.markUncommitted())
         // The reply may resume a transaction, whose next command must not overtake these events.
         shard.announceKeyChangesIfAny()
         if isDone {
@@ -297,13 +294,13 @@ enum LongCommands {
             if head.ticket != 0 {
                 unsafe CommandMail.postReply(
                     long.out.written.bytes, parts: LongReplies.referencedParts(of: long.out),
-                    revealing: shard.store.revealedWrite, last: last, to: long.caller,
+                    revealing: shard.store.commitPoint.revealed, last: last, to: long.caller,
                     ticket: head.ticket, on: &shard)
             }
         }
-        shard.store.journalRange = range
-        shard.store.commandClient = Store.noCommand
-        shard.store.revealedWrite = revealedBefore
+        shard.store.transactions.leave(for: range)
+        shard.store.watchers.endCommand()
+        shard.store.commitPoint.reveal(upTo: revealedBefore)
         return isDone
     }
 

@@ -404,12 +404,12 @@ enum Sessions {
             unsafe LongReplies.moveToClientMemory(
                 &state.pointee.out, from: 0, isNeeded: true, on: &shard)
         }
-        let revealed = shard.store.revealedWrite
+        let revealed = shard.store.commitPoint.revealed
         if shard.store.commitPoint.waitsForDisk,
             shard.store.commitPoint.mustDelayReply(revealing: revealed)
         {
             guard let slot = shard.reserveReplySlot(orDisconnect: connection) else {
-                shard.store.revealedWrite = 0
+                shard.store.commitPoint.takeRevealed()
                 return shard[.redis].out.removeAll()
             }
             let ticket = shard.enqueuePendingReply(connection, format: [], in: slot)
@@ -429,7 +429,7 @@ enum Sessions {
                     parts: LongReplies.referencedParts(of: shard[.redis].out))
             if !isSent { shard.close(connection) }
         }
-        shard.store.revealedWrite = 0
+        shard.store.commitPoint.takeRevealed()
         shard[.redis].out.removeAll()
     }
 

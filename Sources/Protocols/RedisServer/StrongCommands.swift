@@ -351,7 +351,7 @@ enum StrongCommands {
         }
         if watched != nil { out.beginArray(queue.entries.count) }
         // The reply waits until the engines have stored the write, not for this shard's journal.
-        let revealed = shard.store.revealedWrite
+        let revealed = shard.store.commitPoint.revealed
         var steps = 0
         for (index, entry) in queue.entries.enumerated() {
             let start = out.count
@@ -368,7 +368,7 @@ enum StrongCommands {
                 LongReplies.accountForLongReply(entry.metadata, from: start, in: &out, on: &shard)
             }
         }
-        shard.store.revealedWrite = revealed
+        shard.store.commitPoint.reveal(upTo: revealed)
         return LongText(unsafe Array(out.written), LongReplies.referencedParts(of: out))
     }
 

@@ -132,10 +132,9 @@ public final class HookExchange: @unchecked Sendable {
             }
         }
         var missed = MissedChanges()
-        for (owner, sinceMs) in store.hooked.missed {
+        for (owner, sinceMs) in store.hooked.takeMissed() {
             missed.add(MissedChanges(of: store.hookTenant(for: owner), sinceMs: sinceMs))
         }
-        store.hooked.missed = [:]
         guard !triggers.isEmpty || !missed.isEmpty else { return ownKeys }
         let filter = store.hooked.filter
         let bytesMax = store.replyMemory.client.bytesMax / 4

@@ -65,7 +65,7 @@ public struct NodeSnapshot {
         slices = histogram { $0.addSliceHistogram(to: &$1) }
         pushes = histogram { $0.addPushHistogram(to: &$1) }
         // Other shards may have made tables since.
-        store.registry.refreshCopy(&store.tables)
+        store.catalog.refresh()
         // Every node also has the table `pusher`.
         tables = store.tables.count - Int(ReservedTable.count) - 1 - store.tables.ownSpaces
         clientBytes = store.replyMemory.client.heldBytes

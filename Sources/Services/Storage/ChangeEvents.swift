@@ -91,7 +91,7 @@ extension Store {
         let memory = unsafe events.recent.append(
             RecentChanges.Entry(
                 kind, stamp: stamp, position: 0, hash: hash, table: table, owner: owner,
-                interest: interest.shards, atNs: turnStartNs, keyCount: key.count,
+                interest: interest.shards, atNs: turn.startNs, keyCount: key.count,
                 textCount: textCount, skipped: skipped))
         var writer = unsafe ByteWriter(
             memory.assumingMemoryBound(to: UInt8.self), capacity: key.count + textCount)
@@ -155,7 +155,7 @@ extension Store {
             RecentChanges.Entry(
                 change.kind, stamp: change.stamp, position: change.position, hash: hash,
                 table: change.table, owner: change.record.owner, interest: interest.shards,
-                atNs: turnStartNs, keyCount: key.count, textCount: textCount, skipped: skipped))
+                atNs: turn.startNs, keyCount: key.count, textCount: textCount, skipped: skipped))
         var writer = unsafe ByteWriter(
             memory.assumingMemoryBound(to: UInt8.self), capacity: key.count + textCount)
         unsafe writer.write(key)
@@ -193,7 +193,7 @@ extension Store {
 
     /// Writes the events of long values that changed, as far as their share of the time allows.
     public mutating func writeDeferredEvents() {
-        guard !events.deferred.isEmpty, events.deferred.dueNs <= turnStartNs else {
+        guard !events.deferred.isEmpty, events.deferred.dueNs <= turn.startNs else {
             return
         }
         let startNs = Clock.monotonicNs()

@@ -30,10 +30,16 @@ public struct CommitPoint {
     public private(set) var waitsForDisk = false
     /// `waitsForDisk` ends when this position is synced: never with `--fsync always`.
     private var awaited: CommitPosition = 0
+    /// `--fsync always`: a sync is in flight and its result has not been collected.
+    public private(set) var isSyncing = false
+    /// The last write that the unsent Redis replies reveal; 0: none. It is state, because a pipeline's
+    /// replies leave together, and a result would pass through every command. Only `reveal` and
+    /// `takeRevealed` change it, and they are inlined into SET.
+    @usableFromInline var revealedPosition: CommitPosition = 0
 
-    @usableFromInline var held: [HeldMessage] = []
+    @usableFromInline private(set) var held: [HeldMessage] = []
     /// The index of the first message that has not left.
-    @usableFromInline var firstHeld = 0
+    @usableFromInline private(set) var firstHeld = 0
 
     /// Whether a reply that reveals this position must wait beyond the end of this turn.
     @inlinable @inline(__always)
@@ -48,6 +54,19 @@ public struct CommitPoint {
         unsafe waitsForDisk && record.stamp > syncedStamp
     }
 
+    @inlinable public var revealed: CommitPosition { revealedPosition }
+
+    /// The Redis reply that is being written reveals the writes up to this position.
+    @inlinable public mutating func reveal(upTo position: CommitPosition) {
+        revealedPosition = position
+    }
+
+    /// What the Redis replies so far reveal. The next reply begins with nothing.
+    @inlinable @discardableResult
+    public mutating func takeRevealed() -> CommitPosition { exchange(&revealedPosition, with: 0) }
+
+    @usableFromInline mutating func syncDidBeginOrEnd() { isSyncing.toggle() }
+
     /// The journal's file has the writes up to this position, and every record up to the stamp.
     mutating func didWrite(upTo position: CommitPosition, stamp: Stamp) {
         writtenStamp = stamp
@@ -55,7 +74,7 @@ public struct CommitPoint {
     }
 
     /// The disk has confirmed the writes up to this position, and every record up to the stamp.
-    public mutating func didSync(upTo position: CommitPosition, stamp: Stamp) {
+    mutating func didSync(upTo position: CommitPosition, stamp: Stamp) {
         synced = max(synced, position)
         safe = max(safe, position)
         syncedStamp = max(syncedStamp, stamp)

@@ -23,25 +23,23 @@ public struct PendingChanges {
     static let unsafeBytesMax = 16 << 20
 
     /// Whether this shard replicates its records to other nodes.
-    public var isReplicating: Bool
+    public private(set) var isReplicating: Bool
     /// This node's number in stamps.
-    public var origin: Origin
-    /// The changes that are being recorded come from another node.
-    public var isMerging = false
-    /// The record being merged is another node's eviction, which says nothing of this one's memory.
-    public var isMergingEviction = false
+    public private(set) var origin: Origin
     /// This turn's changes.
-    public var changes: [Entry] = []
-    /// The bytes of earlier changes that wait for the commit point.
-    public var unsafeBytes = 0
+    public private(set) var changes: [Entry] = []
+    /// Changes of earlier turns that are not committed yet. Each group has the journal position of
+    /// its last change.
+    private var uncommitted: [(position: CommitPosition, entries: [Entry], bytes: Int)] = []
+    private var unsafeBytes = 0
     /// Records that are due to be sent whole, by the hash of their key.
-    public var deferred: [UInt64: RecordName] = [:]
-    public var deferredDueMs: UInt64 = 0
+    public private(set) var deferred: [UInt64: RecordName] = [:]
+    public private(set) var deferredDueMs: UInt64 = 0
     /// Records that were sent as splices since the last flush.
-    public var spliced: [UInt64: RecordName] = [:]
+    public fileprivate(set) var spliced: [UInt64: RecordName] = [:]
     /// When each table was last flushed here, until all members have passed that stamp.
     /// nil stands for all of Redis' databases, also those that this shard does not know yet.
-    public var flushes: [TableNumber?: Stamp] = [:]
+    private(set) var flushes: [TableNumber?: Stamp] = [:]
     /// The highest stamp of this node's own writes, on any shard.
     let newestStamp: Immortal<Atomic<UInt64>>
 
@@ -53,6 +51,67 @@ public struct PendingChanges {
     }
 
     public var isBacklogged: Bool { unsafeBytes > Self.unsafeBytesMax }
+
+    /// How many changes `nextCommitted` has yet to return.
+    public var count: Int { uncommitted.reduce(changes.count) { $0 + $1.entries.count } }
+
+    mutating func beginReplicating(as origin: Origin) {
+        isReplicating = true
+        self.origin = origin
+    }
+
+    mutating func stopReplicating() {
+        isReplicating = false
+        (changes, uncommitted, unsafeBytes) = ([], [], 0)
+        (deferred, spliced) = ([:], [:])
+    }
+
+    public mutating func append(_ entry: Entry) { changes.append(entry) }
+
+    mutating func moveLastChange(to index: Int) { changes.insert(changes.removeLast(), at: index) }
+
+    /// The changes so far may leave together, once this position of the journal is committed.
+    public mutating func closeGroup(at position: CommitPosition) {
+        let bytes = changes.reduce(0) { $0 + $1.value.count }
+        uncommitted.append((position, changes, bytes))
+        unsafeBytes += bytes
+        changes = []
+    }
+
+    public mutating func nextCommitted(through limit: CommitPosition) -> [Entry]? {
+        guard let first = uncommitted.first, first.position <= limit else { return nil }
+        unsafeBytes -= first.bytes
+        return uncommitted.removeFirst().entries
+    }
+
+    /// Keeps only a record's name. A later transfer sends the state that the record has then.
+    mutating func deferRecord(_ name: RecordName, hash: UInt64, nowMs: UInt64) {
+        if deferred.isEmpty { deferredDueMs = max(deferredDueMs, nowMs) }
+        deferred[hash] = name
+        spliced[hash] = nil
+    }
+
+    /// The record goes whole now, so no transfer needs to send it.
+    mutating func forgetRecord(hash: UInt64) {
+        deferred[hash] = nil
+        spliced[hash] = nil
+    }
+
+    /// The caller sends these records whole. The next ones are due after an interval.
+    public mutating func takeDeferred(nowMs: UInt64) -> Set<RecordName> {
+        deferredDueMs = nowMs + Self.deferredIntervalMs
+        return Set(exchange(&deferred, with: [:]).values)
+    }
+
+    public mutating func takeSpliced() -> Set<RecordName> {
+        Set(exchange(&spliced, with: [:]).values)
+    }
+
+    mutating func recordFlush(of table: TableNumber?, atMs wallMs: Int64) {
+        flushes[table] = Stamp(milliseconds: wallMs - 1, counter: 0, origin: origin)
+    }
+
+    mutating func forgetFlushes(upTo stamp: Stamp) { flushes = flushes.filter { $0.value > stamp } }
 }
 
 extension Store {
@@ -65,9 +124,9 @@ extension Store {
     }
 
     /// Queues a local change for replication. Expiries are skipped: each node detects them itself.
-    @unsafe public mutating func replicate(_ change: Change) {
+    @unsafe mutating func replicate(_ change: Change, of cause: ChangeCause) {
         // An eviction that frees memory for a merged record is a local change.
-        if pendingChanges.isMerging, change.kind != .evicted { return }
+        if cause == .repair || (cause == .remoteWrite && change.kind != .evicted) { return }
         guard change.position > 0, change.kind != .expired, !Self.isLocalTable(change.table)
         else { return }
         if change.stamp.origin == pendingChanges.origin {
@@ -85,12 +144,11 @@ extension Store {
         }
         if !pendingChanges.deferred.isEmpty || !pendingChanges.spliced.isEmpty {
             let hash = unsafe keyspace.hasher.hash(change.table, change.record.key.bytes)
-            pendingChanges.deferred[hash] = nil
-            pendingChanges.spliced[hash] = nil
+            pendingChanges.forgetRecord(hash: hash)
         }
         let record = unsafe journalRecord(of: change)
         let head = unsafe spaceAndTableOfLog(owning: change.record.key.bytes, in: change.table)
-        unsafe pendingChanges.changes.append(
+        unsafe pendingChanges.append(
             Entry(
                 key: head, value: record.encoded, stamp: change.stamp,
                 isTombstone: change.kind != .updated))
@@ -127,18 +185,13 @@ extension Store {
         let head = unsafe spaceAndTableOfLog(owning: change.record.key.bytes, in: change.table)
         var entry = unsafe Entry(key: head, value: record.encoded, stamp: change.stamp)
         entry.isSplice = true
-        pendingChanges.changes.append(entry)
+        pendingChanges.append(entry)
         pendingChanges.spliced[hash] = unsafe RecordName(of: change)
     }
 
-    /// Stores only the record's name. A later transfer sends the state that the record has then.
     @unsafe private mutating func deferReplication(of change: Change) {
         let hash = unsafe keyspace.hasher.hash(change.table, change.record.key.bytes)
-        if pendingChanges.deferred.isEmpty, pendingChanges.deferredDueMs < nowMs {
-            pendingChanges.deferredDueMs = nowMs
-        }
-        pendingChanges.deferred[hash] = unsafe RecordName(of: change)
-        pendingChanges.spliced[hash] = nil
+        unsafe pendingChanges.deferRecord(RecordName(of: change), hash: hash, nowMs: nowMs)
     }
 
     /// Encodes a record's current state for replication.

@@ -35,10 +35,8 @@ extension Store {
         guard database >= 0, database < Int64(RESPDatabases.count) else { return nil }
         let name = Tables.databaseName(database)
         let space = beside.map { self.space(of: $0) } ?? .shared
-        return name.withBytes { name in
-            guard space != .shared else { return table(name, adding: true) }
-            if let known = tables.number(of: name, in: space) { return known }
-            return registry.number(of: name, in: space, adding: true, updating: &tables)
+        return name.withBytes {
+            space == .shared ? table($0, adding: true) : findOrAddTable(in: space, named: $0)
         }
     }
 }

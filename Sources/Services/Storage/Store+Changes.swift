@@ -4,19 +4,23 @@ public import Keyspace
 import Machine
 import Safety
 
+/// Where the changes of a keyspace call come from.
+@usableFromInline enum ChangeCause {
+    /// A command or the upkeep of this node.
+    case own
+    case expiredFields
+    /// Another node's write.
+    case remoteWrite
+    /// Another node's eviction, which says nothing of this one's memory.
+    case remoteEviction
+    /// A repair drops a record. That must not reach the other nodes.
+    case repair
+}
+
 /// The path of a change: from the keyspace to the journal and the other outlets.
 extension Store {
-    /// See `Keyspace.writer`.
-    @inlinable public var writer: Caller {
-        get { keyspace.writer }
-        set { keyspace.writer = newValue }
-    }
-
-    /// See `Keyspace.sparesReserve`.
-    @inlinable public var sparesReserve: Bool {
-        get { keyspace.sparesReserve }
-        set { keyspace.sparesReserve = newValue }
-    }
+    /// The next writes count against this client's quota and part of the memory. See `Keyspace.writer`.
+    @inlinable public mutating func beginWrites(by caller: Caller) { keyspace.writer = caller }
 
     /// See `Keyspace.setCopyingLog`.
     package mutating func setCopyingLog(_ isCopying: Bool) { keyspace.setCopyingLog(isCopying) }
@@ -66,31 +70,23 @@ extension Store {
 
     /// Passes each change of the last keyspace call to all its consumers, in the order below. Must
     /// be called after every call that can change the keyspace, before the next one.
-    @usableFromInline mutating func dispatchChanges() {
+    @usableFromInline mutating func dispatchChanges(of cause: ChangeCause = .own) {
         if isDrafting { return }
         for index in 0..<keyspace.changeCount {
             let change = keyspace.change(at: index)
             if unsafe change.kind != .updated || change.isCreation {
-                updatePrivateKeyCount(after: change)
+                catalog.countRecords(change.kind == .updated ? 1 : -1, in: change.table)
             }
-            if isWatched { unsafe enqueueForWatchers(change) }
-            unsafe appendToJournal(change)
-            if hasStrongTables, change.position > 0 { holdRepliesIfStrong(change.table) }
-            if pendingChanges.isReplicating { unsafe replicate(change) }
+            if isWatched { unsafe enqueueForWatchers(change, of: cause) }
+            unsafe appendToJournal(change, of: cause)
+            if catalog.hasStrongTables, change.position > 0 { holdRepliesIfStrong(change.table) }
+            if pendingChanges.isReplicating { unsafe replicate(change, of: cause) }
             if events.hasSubscribers { unsafe recordEvent(for: change) }
         }
     }
 
-    /// Updates `ownSpaceKeys` after a record was added or removed.
-    @inline(never)
-    mutating func updatePrivateKeyCount(after change: Change) {
-        ensureTableIsKnown(change.table)
-        guard tables[change.table].space != .shared else { return }
-        ownSpaceKeys = max(0, ownSpaceKeys + (change.kind == .updated ? 1 : -1))
-    }
-
     @unsafe @inline(always)
-    private mutating func appendToJournal(_ change: Change) {
+    private mutating func appendToJournal(_ change: Change, of cause: ChangeCause) {
         // An expiry is not journaled, because it follows from the record's own expiry time.
         guard change.position > 0, let journal else {
             if change.kind == .expired { counts.expired &+= 1 }
@@ -98,17 +94,15 @@ extension Store {
         }
         if change.kind == .evicted {
             counts.evicted &+= 1
-            if !pendingChanges.isMergingEviction { reportMemoryLimit(neededBytes: 0) }
+            if cause != .remoteEviction, cause != .repair { reportMemoryLimit(neededBytes: 0) }
         }
         var record = unsafe journalRecord(of: change)
         if change.position == keyspace.spliced.position {
             unsafe record.replaceValue(with: keyspace.spliced)
         }
         // Evictions that freed memory do not belong to the transaction.
-        if journalRange.transaction != 0, change.kind != .evicted {
-            record.transaction = journalRange.transaction
-            if journalRange.last == 0 { journalRange.first = change.position }
-            journalRange.last = change.position
+        if transactions.current != 0, change.kind != .evicted {
+            record.transaction = transactions.addRecord(at: change.position)
         }
         unsafe journal.unsafeValue.append(record)
     }
@@ -169,19 +163,31 @@ extension Store {
     /// Expires, evicts and cleans up a limited number of records. True: the keyspace's metrics are
     /// out of date.
     public mutating func runUpkeep() -> Bool {
-        let hadUpkeep = hasUpkeep
-        hasUpkeep = keyspace.runUpkeep(at: wallMs, budget: Self.upkeepBudget)
+        let hasMore = keyspace.runUpkeep(at: wallMs, budget: Self.upkeepBudget)
         if keyspace.changeCount > 0 { dispatchChanges() }
-        // Only writes and upkeep change these metrics. Tombstones that expire are noticed once a
-        // second.
-        if isMeasured, keyspace.position == measuredPosition,
-            keyspace.changeCount == 0, !hadUpkeep,
-            !hasUpkeep
-        {
-            return false
-        }
-        measuredPosition = keyspace.position
-        isMeasured = true
-        return true
+        return upkeep.didRun(
+            hasMore: hasMore, hasChanges: keyspace.changeCount > 0, position: keyspace.position)
     }
+
+    /// Makes the next `runUpkeep` ask for a measurement.
+    public mutating func invalidateMetrics() { upkeep.invalidateMetrics() }
+}
+
+/// Knows whether a keyspace's upkeep goes on, and when its metrics are out of date.
+public struct Upkeep {
+    /// There is more to do in the next turn.
+    public private(set) var hasWork = false
+    /// The journal position of the last measurement; nil: the metrics are out of date.
+    private var measuredPosition: CommitPosition?
+
+    /// True: the metrics must be measured. Only writes and upkeep change them. Tombstones that
+    /// expire are noticed once a second.
+    mutating func didRun(hasMore: Bool, hasChanges: Bool, position: CommitPosition) -> Bool {
+        let isStale = position != measuredPosition || hasChanges || hasWork || hasMore
+        hasWork = hasMore
+        measuredPosition = position
+        return isStale
+    }
+
+    mutating func invalidateMetrics() { measuredPosition = nil }
 }

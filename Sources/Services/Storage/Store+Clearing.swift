@@ -2,13 +2,37 @@ public import Keyspace
 import Machine
 import Safety
 
-/// A table that was cleared, but still has records to delete.
-public struct TableClearing {
-    public let table: TableNumber
-    /// The key of the record that marks the table as cleared.
-    public let marker: [UInt8]
-    /// The position of that record in the journal.
-    public let position: CommitPosition
+/// The cleared tables that still have records to delete, in order, and when that continues.
+struct Clearings {
+    /// How soon to try again while the disk is full, or has not yet confirmed that the table was
+    /// cleared.
+    static var retryMs: UInt64 { 5 }
+
+    /// `marker` is the key of the record that marks the table as cleared, at `position` in the journal.
+    private var queue: [(table: TableNumber, marker: [UInt8], position: CommitPosition)] = []
+    private(set) var dueMs: UInt64?
+
+    mutating func add(
+        _ table: TableNumber, marker: [UInt8], at position: CommitPosition, nowMs: UInt64
+    ) {
+        queue.append((table, marker, position))
+        dueMs = nowMs
+    }
+
+    /// Whether to delete records now. Unless `endSlice` follows, the next try is after a pause.
+    mutating func beginSlice(committedThrough limit: CommitPosition, nowMs: UInt64) -> Bool {
+        guard let due = dueMs, nowMs >= due, let first = queue.first else { return false }
+        dueMs = nowMs + Self.retryMs
+        return first.position <= limit
+    }
+
+    mutating func endSlice(nowMs: UInt64) { dueMs = queue.isEmpty ? nil : nowMs }
+
+    /// The first table is empty now. Returns the marker to delete; nil: the table was cleared again.
+    mutating func finishFirst() -> [UInt8]? {
+        let done = queue.removeFirst()
+        return queue.contains { $0.table == done.table } ? nil : done.marker
+    }
 }
 
 /// The key of a journal record that says: this shard has cleared this table. The record's stamp is later
@@ -49,15 +73,11 @@ extension Store {
     /// Records deleted in one step. The journal must have space for all of them first.
     private static var clearBudget: Int { 64 }
     private static var clearingNs: UInt64 { 500_000 }
-    /// How soon to try again while the disk is full, or has not yet confirmed that the table was
-    /// cleared.
-    private static var clearingRetryMs: UInt64 { 5 }
 
     /// Remembers a flush for the keys that only an absent member has. nil: FLUSHALL.
     public mutating func recordFlush(of table: TableNumber?) {
         guard isInCluster else { return }
-        pendingChanges.flushes[table] = Stamp(
-            milliseconds: wallMs - 1, counter: 0, origin: pendingChanges.origin)
+        pendingChanges.recordFlush(of: table, atMs: wallMs)
     }
 
     public mutating func clearTable(_ table: TableNumber) {
@@ -68,7 +88,7 @@ extension Store {
             guard hasJournalCapacity(changes: Self.clearBudget) else { return }
             left = keyspace.deleteRecords(in: table, budget: Self.clearBudget, at: wallMs)
             dispatchChanges()
-            revealedWrite = keyspace.position
+            commitPoint.reveal(upTo: keyspace.position)
         }
     }
 
@@ -97,42 +117,33 @@ extension Store {
         }
         guard reply.status == .created || reply.status == .updated else { return false }
         keyspace.clearTable(table, upTo: keyspace.clock.last)
-        clearings.append(TableClearing(table: table, marker: marker, position: reply.position))
-        clearingDueMs = nowMs
+        clearings.add(table, marker: marker, at: reply.position, nowMs: nowMs)
         holdRepliesIfStrong(table)
-        revealedWrite = reply.position
+        commitPoint.reveal(upTo: reply.position)
         return true
     }
 
     /// Deletes records of cleared tables, for a limited time each turn. This begins only when the
     /// marker is safe in the journal, and the transaction that wrote it, if any, has committed.
     public mutating func continueClearing() {
-        guard let due = clearingDueMs, nowMs >= due else { return }
-        guard let first = clearings.first else {
-            clearingDueMs = nil
-            return
-        }
-        clearingDueMs = nowMs + Self.clearingRetryMs
-        guard first.position <= deliverable else { return }
+        guard clearings.dueMs != nil,
+            clearings.beginSlice(committedThrough: deliverable, nowMs: nowMs)
+        else { return }
         let startNs = Clock.monotonicNs()
         repeat {
             guard hasJournalCapacity(changes: Self.clearBudget) else { return }
             let isDone = keyspace.removeClearedRecords(budget: Self.clearBudget, at: wallMs)
             dispatchChanges()
             if isDone {
-                finishClearing()
+                if let marker = clearings.finishFirst() { deleteMarker(marker) }
                 break
             }
         } while Clock.monotonicNs() &- startNs < Self.clearingNs
-        clearingDueMs = clearings.isEmpty ? nil : nowMs
+        clearings.endSlice(nowMs: nowMs)
     }
 
-    /// The table that was cleared first is empty now. Deletes its marker, unless the table was
-    /// cleared again since.
-    private mutating func finishClearing() {
-        let done = clearings.removeFirst()
-        guard !clearings.contains(where: { $0.table == done.table }) else { return }
-        unsafe done.marker.withUnsafeBytes { key in
+    private mutating func deleteMarker(_ marker: [UInt8]) {
+        unsafe marker.withUnsafeBytes { key in
             _ = unsafe execute(
                 Command(
                     .delete, Key(ReservedTable.cleared, key, hasher: keyspace.hasher), by: .system))

@@ -11,12 +11,11 @@ extension Store {
     package mutating func beginReplicating(as origin: Origin, after stamp: Stamp) {
         keyspace.enableClusterMode(origin: origin, after: stamp)
         keyspace.setAgreedTime(ms: 0)
-        pendingChanges.isReplicating = true
-        pendingChanges.origin = origin
+        pendingChanges.beginReplicating(as: origin)
     }
 
     package mutating func stopReplicating() {
-        pendingChanges.isReplicating = false
+        pendingChanges.stopReplicating()
         keyspace.disableClusterMode()
     }
 
@@ -32,7 +31,7 @@ extension Store {
     package mutating func dropTombstones(upTo stamp: Stamp, agreedUpTo: Stamp, madeByMs: Int64)
         -> Bool
     {
-        pendingChanges.flushes = pendingChanges.flushes.filter { $0.value > stamp }
+        pendingChanges.forgetFlushes(upTo: stamp)
         return keyspace.dropTombstones(
             upTo: stamp, agreedUpTo: agreedUpTo, madeByMs: madeByMs, budget: 256)
     }
@@ -56,19 +55,17 @@ extension Store {
 
     /// Merges a change of another node, which could not be reached during `absence`. It also wins
     /// against a record with the stamp `replaced`. nil: it is an eviction, or its owner found no
-    /// memory.
+    /// memory. An eviction that `isRepair` stays on this node.
     @unsafe package mutating func merge(
         _ record: borrowing JournalRecord, into table: TableNumber, absence: ClosedRange<Int64>?,
-        replacing replaced: Stamp?
+        replacing replaced: Stamp?, isRepair: Bool
     ) -> (isApplied: Bool, losesWrite: Bool)? {
         guard var incoming = unsafe incomingRecord(record, in: table) else { return nil }
         let key = unsafe incoming.key
         if let replaced { unsafe keyspace.dropEvicted(key, upTo: replaced) }
         if record.kind == .evicted {
-            pendingChanges.isMergingEviction = true
-            defer { pendingChanges.isMergingEviction = false }
             unsafe keyspace.applyRemoteEviction(key, upTo: record.stamp)
-            dispatchChanges()
+            dispatchChanges(of: isRepair ? .repair : .remoteEviction)
             return nil
         }
         let losesWrite = unsafe losesOwnWrite(of: key, to: record, absence: absence)
@@ -77,16 +74,15 @@ extension Store {
         let isAgreed = record.stamp.isAgreed
         if record.valueKind == .log || isAgreed { markOrdered(table) }
         if record.expiresAt != 0 { updateAgreedRecords(of: table) }
+        var cause = ChangeCause.remoteWrite
         if let cleared = keyspace.pendingClearingStamp(of: table) ?? flush {
             unsafe keyspace.removeIfCleared(key, at: wallMs)
-            pendingChanges.isMerging = false
             dispatchChanges()
             if !record.stamp.replaces(cleared) {
                 // The table was cleared after this write, so the deletion must be replicated.
                 unsafe incoming.isTombstone = true
                 unsafe incoming.stamp = cleared
-            } else {
-                pendingChanges.isMerging = true
+                cause = .own
             }
         }
         let formerMarker =
@@ -97,7 +93,7 @@ extension Store {
             ? keyspace.mergeRemote(
                 incoming, splicing: record.splice, on: record.base, at: wallMs)
             : keyspace.mergeRemote(incoming, at: wallMs)
-        dispatchChanges()
+        dispatchChanges(of: cause)
         // A half-applied splice must not count as its result. The origin will send the whole
         // record.
         if isSplice, applied == .outOfMemory, record.valueKind.hasMembers {

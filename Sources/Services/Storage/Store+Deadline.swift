@@ -7,7 +7,7 @@ extension Store {
     /// clearing, the journal or a snapshot.
     public var nextDueMs: UInt64? {
         mutating get {
-            var due = clearingDueMs
+            var due = clearings.dueMs
             if let upkeepMs = keyspace.nextUpkeepMs {
                 due = earlier(due, monotonicMs(atWallMs: upkeepMs))
             }

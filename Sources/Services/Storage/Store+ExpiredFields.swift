@@ -47,10 +47,8 @@ extension Store {
             let key = unsafe Key(table, name, hasher: keyspace.hasher)
             return unsafe keyspace.expireFields(of: key, removals: removals, at: wallMs)
         }
-        expiresFields = true
-        dispatchChanges()
-        expiresFields = false
-        isMeasured = false
+        dispatchChanges(of: .expiredFields)
+        upkeep.invalidateMetrics()
         return isDone
     }
 }

@@ -37,17 +37,16 @@ extension Store {
         _ name: RecordName, _ value: [UInt8]?, of owner: RecordOwner = .system,
         expiry: Expiry = .never, sparesReserve: Bool
     ) -> Reply.Status {
-        keyspace.sparesReserve = sparesReserve
-        defer { keyspace.sparesReserve = false }
         let kind: ValueKind = name.table == ReservedTable.hooks ? .bytes : .json
         let (keyBytes, valueBytes) = (name.key, value ?? [])
         defer { extendLifetime((keyBytes, valueBytes)) }
         let key = unsafe Key(name.table, keyBytes.bytes.unsafeBuffer, hasher: keyspace.hasher)
         let stored = unsafe Value(kind, valueBytes.bytes.unsafeBuffer)
         let verb: Command.Kind = value == nil ? .delete : .put
-        return unsafe execute(
-            Command(verb, key, by: owner, writableOwners: .all, value: stored, expiry: expiry)
-        ).status
+        var command = unsafe Command(
+            verb, key, by: owner, writableOwners: .all, value: stored, expiry: expiry)
+        command.sparesReserve = sparesReserve
+        return unsafe execute(command).status
     }
 }
 

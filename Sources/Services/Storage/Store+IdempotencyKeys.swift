@@ -123,7 +123,7 @@ extension Store {
             unsafe remember(append, as: digest, to: write.key, for: writer.principal)
         }
         endLogTransaction(hasBegun: began)
-        if hasStrongTables, !isDrafting { unsafe holdRepliesIfStrong(write.key.table) }
+        if catalog.hasStrongTables, !isDrafting { unsafe holdRepliesIfStrong(write.key.table) }
         reply.position = keyspace.position
         return reply
     }

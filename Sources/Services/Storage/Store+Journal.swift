@@ -45,12 +45,11 @@ extension Store {
             ShardJournal(
                 writer, durability.runFiles, disk: durability.disk, policy: durability.policy,
                 workers: durability.workers, waker: waker))
-        registry.refreshCopy(&tables)
+        catalog.refresh()
         updateStrongTables(evicts: evicts)
         scheduleRetentionScan()
-        for table in ReservedTable.count..<TableNumber(tables.count)
-        where tables[table].space != .shared {
-            ownSpaceKeys += keyspace.recordCount(of: table)
+        for table in ReservedTable.count..<TableNumber(tables.count) {
+            catalog.countRecords(keyspace.recordCount(of: table), in: table)
         }
         if keyspace.recordCount(of: ReservedTable.logs) > 0 { scheduleLogSweep() }
         snapshot.nextMs = nowMs + durability.snapshotEveryMs
@@ -66,13 +65,13 @@ extension Store {
         return true
     }
 
-    /// Starts the sync and the other disk jobs that are due. True: `isSyncing` has changed.
+    /// Starts the sync and the other disk jobs that are due. True: `commitPoint.isSyncing` has changed.
     @inlinable public mutating func startDiskJobs() -> Bool {
         guard let journal else { return false }
         unsafe journal.unsafeValue.startDiskJobs(
             at: nowMs, isSyncWanted: commitPoint.heldCount > 0, stamp: keyspace.clock.last)
-        guard journal.value.isAwaited != isSyncing else { return false }
-        isSyncing.toggle()
+        guard journal.value.isAwaited != commitPoint.isSyncing else { return false }
+        commitPoint.syncDidBeginOrEnd()
         return true
     }
 
@@ -90,7 +89,7 @@ extension Store {
     /// With many clients a turn takes as long as a sync.
     @inlinable @inline(__always)
     public mutating func startNextSyncIfNeeded() {
-        if isSyncing { startNextSync() }
+        if commitPoint.isSyncing { startNextSync() }
     }
 
     @inline(never)
@@ -112,6 +111,9 @@ extension Store {
     }
 
     // MARK: While snapshots fall behind
+
+    /// The journal has grown far beyond its bound while a snapshot runs. See `isThrottled`.
+    @inlinable public var isJournalBehind: Bool { @_transparent get { snapshot.isJournalBehind } }
 
     /// What each user may still journal once the journal is this far beyond twice its bound.
     static var lateBytesMax: Int { 32 << 20 }

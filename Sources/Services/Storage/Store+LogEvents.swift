@@ -111,7 +111,7 @@ extension Store {
             RecentChanges.Entry(
                 .updated, stamp: change.stamp, position: change.position, hash: hash,
                 table: change.table, owner: change.record.owner, interest: interest.shards,
-                atNs: turnStartNs, keyCount: key.count, textCount: textCount))
+                atNs: turn.startNs, keyCount: key.count, textCount: textCount))
         var writer = unsafe ByteWriter(
             memory.assumingMemoryBound(to: UInt8.self), capacity: key.count + textCount)
         unsafe writer.write(key)

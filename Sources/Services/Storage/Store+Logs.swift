@@ -114,7 +114,7 @@ extension Store {
             return unsafe changeLogPart(command)
         }
         replicateLastChangeFirst(ifCountExceeds: changeCount)
-        if hasStrongTables, !isDrafting { holdRepliesIfStrong(key.table) }
+        if catalog.hasStrongTables, !isDrafting { holdRepliesIfStrong(key.table) }
         return unsafe reply ?? Reply(.missing)
     }
 
@@ -123,14 +123,14 @@ extension Store {
         guard let first = logs.firstChangeIndex, pendingChanges.changes.count > changeCount else {
             return
         }
-        pendingChanges.changes.insert(pendingChanges.changes.removeLast(), at: first)
+        pendingChanges.moveLastChange(to: first)
         logs.firstChangeIndex = first + 1
     }
 
     /// Makes the writes up to `endLogTransaction` one transaction, unless they are part of one
     /// already.
     public mutating func beginLogTransaction() -> Bool {
-        guard journalRange.transaction == 0, !isDrafting else { return false }
+        guard transactions.current == 0, !isDrafting else { return false }
         beginAtomicWrites()
         logs.firstChangeIndex = pendingChanges.changes.count
         return true
@@ -233,7 +233,7 @@ extension Store {
         keyspace.setIgnoringMemoryLimit(false)
         endLogTransaction(hasBegun: began)
         if began {
-            if hasStrongTables { holdRepliesIfStrong(key.table) }
+            if catalog.hasStrongTables { holdRepliesIfStrong(key.table) }
             reply.position = keyspace.position
         }
         return reply

@@ -3,6 +3,62 @@ public import Machine
 import Safety
 import Synchronization
 
+/// Whether a shard is at its part of `--max-memory`, and what it has told the operator.
+public struct MemoryLimit {
+    enum Refusal: Equatable { case begins(isNews: Bool), ends }
+
+    /// A sample is renewed after so long, or once the memory has changed by a 32nd of its limit.
+    static var sampleLifeMs: UInt64 { 10_000 }
+
+    public private(set) var isReached = false
+    /// The free memory that the largest refused write needed.
+    private var wantedBytes = 0
+    /// The limit is reached, and eviction is off or finds nothing. The log says so only once.
+    private var isRefusingWrites = false
+    private var hasLoggedRefusal = false
+    /// The keyspace's memory at the last sample for `LargestTables`, and when that sample ends.
+    private var sampled: (bytes: Int, untilMs: UInt64) = (0, 0)
+
+    var hasSample: Bool { sampled.bytes != 0 }
+
+    /// A write has found no free memory. True: the limit was not reached until now.
+    mutating func reach(neededBytes: Int) -> Bool {
+        wantedBytes = max(wantedBytes, neededBytes)
+        guard !isReached else { return false }
+        isReached = true
+        sampled.untilMs = 0
+        return true
+    }
+
+    /// True: the refused write would fit, and a further sixteenth of the limit is free. So a node
+    /// that stays near its limit does not report it again and again.
+    mutating func recover(freeBytes: Int, limitBytes: Int) -> Bool {
+        guard isReached, freeBytes >= wantedBytes + limitBytes / 16 else { return false }
+        isReached = false
+        wantedBytes = 0
+        hasLoggedRefusal = false
+        return true
+    }
+
+    /// nil: writes are refused or taken as before.
+    mutating func reviewRefusal(canEvict: Bool) -> Refusal? {
+        guard isRefusingWrites != (isReached && !canEvict) else { return nil }
+        isRefusingWrites.toggle()
+        guard isRefusingWrites else { return .ends }
+        return .begins(isNews: !exchange(&hasLoggedRefusal, with: true))
+    }
+
+    /// nil: the last sample still holds. Otherwise, whether the shard is full enough to need one.
+    mutating func renewSample(memoryBytes bytes: Int, limitBytes: Int, nowMs: UInt64) -> Bool? {
+        guard limitBytes > 0,
+            abs(bytes - sampled.bytes) >= limitBytes / 32 || nowMs >= sampled.untilMs
+        else { return nil }
+        let isNeeded = 2 * bytes > limitBytes || isReached
+        sampled = (isNeeded ? bytes : 0, nowMs + Self.sampleLifeMs)
+        return isNeeded
+    }
+}
+
 /// Reports the memory limit to operators. One log line says that it is reached, another that there
 /// is free memory again. In between, `/ready` and the metrics show the state.
 extension Store {
@@ -30,7 +86,7 @@ extension Store {
 
     @inline(never)
     public mutating func countRefusal(at limit: UserLimit, of user: Principal) {
-        if limit == .quota { ownerOverQuota = user }
+        if limit == .quota { counts.ownerOverQuota = user }
         let name = owners.name(of: user.rawValue)
         limit.countRefusal(log) {
             user == .anonymous ? nil : String(decoding: name)
@@ -41,11 +97,8 @@ extension Store {
     /// memory that it needed.
     @inline(never)
     mutating func reportMemoryLimit(neededBytes bytes: Int) {
-        memoryWantedBytes = max(memoryWantedBytes, bytes)
         let limitMiB = limits.memoryBytesMax >> 20
-        if counts.memoryLimitReached == 0 {
-            counts.memoryLimitReached = 1
-            sampled.untilMs = 0
+        if memoryLimit.reach(neededBytes: bytes) {
             let isFirst = shared.shardsAtMemoryLimit.add(1, ordering: .relaxed).oldValue == 0
             if isFirst, keyspace.canEvict {
                 let hint =
@@ -58,12 +111,11 @@ extension Store {
 
     /// Call when the limit is reached or left, and when eviction may have begun or ceased to help.
     mutating func updateRefusalOfWrites() {
-        let refuses = counts.memoryLimitReached != 0 && !keyspace.canEvict
-        guard refuses != isRefusingWrites, !isDrafting else { return }
-        isRefusingWrites = refuses
-        let others = shared.shardsRefusingWrites.add(refuses ? 1 : -1, ordering: .relaxed).oldValue
-        guard refuses, !hasLoggedRefusal else { return }
-        hasLoggedRefusal = true
+        guard !isDrafting, let change = memoryLimit.reviewRefusal(canEvict: keyspace.canEvict)
+        else { return }
+        let others = shared.shardsRefusingWrites.add(change == .ends ? -1 : 1, ordering: .relaxed)
+            .oldValue
+        guard change == .begins(isNews: true) else { return }
         renewSample(memoryBytes: keyspace.measureMemory().bytes)
         guard others == 0, let advice = memoryAdvice(for: .admin) else { return }
         log.warn(
@@ -71,17 +123,13 @@ extension Store {
             ("hint", "Writes are refused. " + advice))
     }
 
-    /// Clears the "memory limit reached" state when the refused write would fit and a further
-    /// sixteenth of the limit is free. So a node that stays near its limit does not log this again
-    /// and again.
     public mutating func clearMemoryLimitIfRecovered() {
-        guard counts.memoryLimitReached != 0 else { return }
+        guard memoryLimit.isReached else { return }
         defer { updateRefusalOfWrites() }
-        let reserve = limits.memoryBytesMax / shardCount / 16
-        guard keyspace.freeBytes >= memoryWantedBytes + reserve else { return }
-        counts.memoryLimitReached = 0
-        memoryWantedBytes = 0
-        hasLoggedRefusal = false
+        guard
+            memoryLimit.recover(
+                freeBytes: keyspace.freeBytes, limitBytes: limits.memoryBytesMax / shardCount)
+        else { return }
         if shared.shardsAtMemoryLimit.subtract(1, ordering: .relaxed).newValue == 0 {
             log.info("below the memory limit again")
         }

@@ -37,7 +37,7 @@ extension Store {
         guard table >= ReservedTable.count, !isOrdered(table) else { return }
         if tables[table].isDatabase { return keyspace.allowEvictionOfLogs(in: table) }
         registry.markOrdered(table)
-        registry.refreshCopy(&tables)
+        catalog.refresh()
         updateAgreedRecords(of: table)
         scheduleLogSweep()
     }
@@ -69,7 +69,8 @@ extension Store {
         // The logs of a strong database have no agreed stamps, by which their parts could be told.
         let isAgreed =
             table == ReservedTable.logs
-            ? hasStrongTables : ReservedTable.hasGuards(table) || writesNeedMajority(in: table)
+            ? catalog.hasStrongTables
+            : ReservedTable.hasGuards(table) || writesNeedMajority(in: table)
         keyspace.setAgreed(table, to: isAgreed)
     }
 }

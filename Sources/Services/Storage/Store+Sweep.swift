@@ -43,7 +43,7 @@ extension Store {
     public mutating func scanForLeftoverRecords(in groups: GroupSet, cursor: inout UInt64) -> (
         names: [RecordName], isMore: Bool
     ) {
-        registry.refreshCopy(&tables)
+        catalog.refresh()
         var names: [RecordName] = []
         let isMore = unsafe keyspace.scanRecords(&cursor) { record in
             guard unsafe !record.isTombstone,
@@ -69,7 +69,7 @@ extension Store {
         }
         for index in 0..<keyspace.changeCount {
             let change = keyspace.change(at: index)
-            updatePrivateKeyCount(after: change)
+            catalog.countRecords(change.kind == .updated ? 1 : -1, in: change.table)
             let record = unsafe journalRecord(of: change)
             unsafe journal?.unsafeValue.append(record)
         }

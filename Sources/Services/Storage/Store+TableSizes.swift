@@ -4,8 +4,6 @@ import Safety
 
 /// Samples this shard's records for `LargestTables`, and decides who sees its advice.
 extension Store {
-    /// A sample is renewed after so long, or once the memory has changed by a 32nd of its limit.
-    private static let sampleLifeMs: UInt64 = 10_000
 
     /// What the operator of a full node can do. nil: the caller is a user, and must not see it.
     @inline(never)
@@ -21,17 +19,16 @@ extension Store {
     @inline(__always)
     public mutating func sampleTableSizesIfNeeded(memoryBytes bytes: Int) {
         let isHalfFull = 2 &* bytes &* shardCount > limits.memoryBytesMax
-        if isHalfFull || sampled.bytes != 0 { renewSample(memoryBytes: bytes) }
+        if isHalfFull || memoryLimit.hasSample { renewSample(memoryBytes: bytes) }
     }
 
     @inline(never)
     mutating func renewSample(memoryBytes bytes: Int) {
         let limitBytes = limits.memoryBytesMax / shardCount
-        guard limitBytes > 0, !isDrafting,
-            abs(bytes - sampled.bytes) >= limitBytes / 32 || nowMs >= sampled.untilMs
+        guard !isDrafting,
+            let isNeeded = memoryLimit.renewSample(
+                memoryBytes: bytes, limitBytes: limitBytes, nowMs: nowMs)
         else { return }
-        let isNeeded = 2 * bytes > limitBytes || counts.memoryLimitReached != 0
-        sampled = (isNeeded ? bytes : 0, nowMs + Self.sampleLifeMs)
         let sample = isNeeded ? sampleTableSizes() : [:]
         let shard = self.shard
         shared.largestTables.withLock { $0.replaceSample(ofShard: shard, with: sample) }

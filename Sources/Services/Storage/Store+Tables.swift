@@ -33,10 +33,9 @@ extension Store {
     public mutating func updateStrongTables(evicts: Bool) {
         limits.evicts = evicts
         keyspace.setEviction(limits.evicts ? .lru : .none)
-        hasStrongTables = limits.isStrongByDefault
+        catalog.reviewStrongTables(isStrongByDefault: limits.isStrongByDefault)
         for table in 0..<TableNumber(tables.count) {
             let isStrong = consistency(of: table) == .strong
-            if isStrong { hasStrongTables = true }
             if limits.evicts {
                 keyspace.setEvictionExempt(table, to: isStrong || tables[table].own.isFiles)
                 if tables[table].isDatabase { keyspace.allowEvictionOfLogs(in: table) }
@@ -66,17 +65,11 @@ extension Store {
     /// from the registry.
     @inlinable
     public mutating func table(_ name: RawSpan, adding: Bool) -> TableNumber? {
-        if let known = tables.numberOfSharedTable(named: name), !tables[known].isAwaited {
-            return known
-        }
-        return registry.number(of: name, adding: adding, updating: &tables)
+        catalog.numberOfSharedTable(named: name, adding: adding)
     }
 
     public mutating func findOrAddTable(in space: Space, named name: RawSpan) -> TableNumber? {
-        if let known = tables.number(of: name, in: space), !tables[known].isAwaited {
-            return known
-        }
-        return registry.number(of: name, in: space, adding: true, updating: &tables)
+        catalog.number(of: name, in: space, adding: true)
     }
 
     @inlinable @inline(__always)

@@ -9,107 +9,47 @@ public import Synchronization
 /// from which a change may be revealed.
 ///
 /// The store calls nobody. It writes each change into its outlets, and the node reads them: the
-/// journal, the changed keys, `events` and `pendingChanges`.
+/// journal, `watchers`, `events` and `pendingChanges`.
+///
+/// Its keyspace is pinned, so it is passed by address. See docs/internals/compiler-workarounds.md.
 public struct Store: ~Copyable {
-    /// An atomic cannot move, so `Store` is passed by address. See docs/internals/compiler-workarounds.md.
-    private let pinned = Atomic(false)
     /// The number of this store's shard.
     public let shard: Int
     public let shardCount: Int
-    @usableFromInline let sharedState: Immortal<SharedStoreState>
+    @usableFromInline let node: NodeParts
     public let replyMemoryPointer: Immortal<ReplyMemory>
-    public let log: Logger
-    public var limits: StoreLimits
+    public internal(set) var limits: StoreLimits
     public var counts = StoreCounts()
-
-    /// The clock of the turn; see `beginTurn`.
-    public var wallMs = Int64(Clock.wallMs())
-    public var nowMs = Clock.monotonicMs()
-    @usableFromInline var turnStartNs: UInt64 = 0
+    @usableFromInline private(set) var turn = TurnClock(
+        startNs: 0, nowMs: Clock.monotonicMs(), wallMs: Int64(Clock.wallMs()))
 
     /// The storage of `keyspace`, because inlinable code can't use a stored property's internal
     /// setter. A call that changes another field meanwhile has to use this name.
     @usableFromInline var ownKeyspace: Keyspace
     /// Whether `keyspace` is a draft of strong requests for the moment. Its changes go nowhere.
     public internal(set) var isDrafting = false
-    /// Whether the keyspace's metrics are up to date, and the journal position of their measurement.
-    public var isMeasured = false
-    var measuredPosition: CommitPosition = 0
-    /// The keyspace has more upkeep to do in the next turn.
-    public var hasUpkeep = false
-    /// The free memory that the largest refused write needed. `/ready` reports the limit until this
-    /// much is free.
-    var memoryWantedBytes = 0
-    /// The limit is reached, and eviction is off or finds nothing. The log says so only once.
-    var isRefusingWrites = false
-    var hasLoggedRefusal = false
-    /// The keyspace's memory at the last sample for `LargestTables`, and when that sample ends.
-    var sampled: (bytes: Int, untilMs: UInt64) = (0, 0)
-
-    public var tables: Tables
-    /// The names and settings of all tables, shared by all shards. `registryGeneration` is the
-    /// generation of the copy in `tables`.
-    public let registry: TableRegistry
-    public var registryGeneration = 0
-    public var hasStrongTables = false
-    public let owners: OwnerNumbers
-    public let contentTypes: ContentTypes
+    public var catalog: TableCatalog
     var grants: GrantCopies
-    /// Tables without records that clients subscribed to in this turn. Their numbers stay reserved
-    /// until `releaseHeldTables`.
-    public var heldTables: [TableNumber] = []
-    /// Records in users' private spaces. Public metrics do not count them.
-    public var ownSpaceKeys = 0
-    /// Set while the changes being recorded come from expired hash fields.
-    var expiresFields = false
-    /// Cleared tables whose records are still to be freed, and when that continues.
-    var clearings: [TableClearing] = []
-    var clearingDueMs: UInt64? = nil
+    /// nil: this node holds every record.
+    public private(set) var mapView: MapView? = nil
 
+    public internal(set) var memoryLimit = MemoryLimit()
+    public internal(set) var upkeep = Upkeep()
+    var clearings = Clearings()
     var logs = LogWork()
 
-    public let durability: Durability
-    public var commitPoint = CommitPoint()
     /// This shard's journal; nil until the files of earlier runs are read.
     @usableFromInline var journal: Immortal<ShardJournal>? = nil
+    public var commitPoint = CommitPoint()
+    public var transactions: JournalTransactions
     /// This shard's progress through the running snapshot and the running dump.
-    var snapshot = SnapshotWalk()
+    @usableFromInline var snapshot = SnapshotWalk()
     var dump = DumpWalk()
-    /// The transaction of the records that are being journaled.
-    public package(set) var journalRange = JournalRange()
-    /// `--fsync always`: a sync is in flight and its result has not been collected.
-    public var isSyncing = false
-    /// The journal has grown far beyond its bound while a snapshot runs. See `isThrottled`.
-    public var isJournalBehind = false
 
-    /// The journal position of the last write that the pending Redis replies reveal; 0: none.
-    public var revealedWrite: CommitPosition = 0
-    /// How many transactions this shard has begun.
-    var begunCount: UInt64 = 0
-    /// Transactions that have written on this shard and still hold their locks, each with the journal
-    /// position of its first record. In journal order.
-    public var uncommitted: [(id: UInt64, position: CommitPosition)] = []
-    /// Space reserved in this shard's journal for later steps of a transaction, by transaction id.
-    var keptJournalBytes: [UInt64: Int] = [:]
-
+    public var watchers = ChangeWatchers()
     public var events: ChangeEvents
     public var pendingChanges: PendingChanges
-    @usableFromInline var changedKeys = ChangedKeys()
-    /// The id of the connection whose Redis command is running, or `noCommand`. A command names its
-    /// own events.
-    public var commandClient = Store.noCommand
-    var watchers: Watchers = []
-    /// Gets the changes of the table `files`, once the node has any.
-    var fileWatcher: (table: TableNumber, handler: (RecordCopy) -> Void)? = nil
-    /// Some of the blocked clients may be in XREADGROUP, which fails when its stream is gone.
-    public var hasBlockedConsumers = false
-    /// The owner of the record that changed last, while keyspace notifications are on.
-    var changedOwner = RecordOwner.anonymous
-    /// Whose quota has refused a write last.
-    public internal(set) var ownerOverQuota = RecordOwner.anonymous
     public var hooked = HookedChanges()
-    /// nil: this node holds every record.
-    public var mapView: MapView? = nil
 
     /// `wakers` has an element for each shard. A feature can't make a store to replace its shard's.
     package init(
@@ -122,17 +62,14 @@ public struct Store: ~Copyable {
         invariant(wakers.indices.contains(shard), "shard \(shard) of \(wakers.count)")
         self.shard = shard
         shardCount = wakers.count
-        sharedState = shared
-        self.log = log
+        node = NodeParts(
+            shared: shared, log: log, owners: owners, contentTypes: contentTypes,
+            durability: durability)
         self.limits = limits
         ownKeyspace = keyspace
-        tables = Tables(seed: seed, inherited: registry.inherited)
-        ReservedTable.register(in: &tables)
-        self.registry = registry
-        self.owners = owners
-        self.contentTypes = contentTypes
+        catalog = TableCatalog(registry, seed: seed)
         self.grants = GrantCopies(grants)
-        self.durability = durability
+        transactions = JournalTransactions(shard: shard)
         self.pendingChanges = pendingChanges
         // Topics without subscribers are in nobody's share, so they get only a small part.
         events = ChangeEvents(
@@ -159,35 +96,69 @@ public struct Store: ~Copyable {
 
     @inlinable
     public var shared: SharedStoreState {
-        @_transparent _read { yield sharedState.value }
+        @_transparent _read { yield node.shared.value }
     }
 
-    /// Sets the clock. Everything in one turn of the shard agrees on the time.
-    @inlinable
+    @inlinable public var tables: Tables { @_transparent _read { yield catalog.ownTables } }
+    @inlinable public var registry: TableRegistry { @_transparent _read { yield catalog.registry } }
+    @inlinable public var owners: OwnerNumbers { @_transparent _read { yield node.owners } }
+    @inlinable public var contentTypes: ContentTypes {
+        @_transparent _read { yield node.contentTypes }
+    }
+    @inlinable public var durability: Durability { @_transparent _read { yield node.durability } }
+    @inlinable public var log: Logger { node.log }
+    @inlinable public var nowMs: UInt64 { @_transparent get { turn.nowMs } }
+    @inlinable public var wallMs: Int64 { @_transparent get { turn.wallMs } }
+
+    /// Sets the clock.
     public mutating func beginTurn(startNs: UInt64, nowMs: UInt64, wallMs: Int64) {
-        turnStartNs = startNs
-        self.nowMs = nowMs
-        self.wallMs = wallMs
+        turn = TurnClock(startNs: startNs, nowMs: nowMs, wallMs: wallMs)
         replyMemory.beginTurn(nowMs: nowMs)
+    }
+
+    /// A draft runs at the time of the strong log.
+    package mutating func setWallClock(ms: Int64) {
+        turn = TurnClock(startNs: turn.startNs, nowMs: nowMs, wallMs: ms)
     }
 
     /// Makes sure that `tables` has this table. Another shard may have just created it.
     @inlinable @inline(__always)
     public mutating func ensureTableIsKnown(_ table: TableNumber) {
-        if Int(table) >= tables.count { registry.refreshCopy(&tables) }
+        if Int(table) >= tables.count { catalog.refresh() }
     }
+
+    /// Returns the former map.
+    package mutating func adoptMap(_ map: MapView?) -> MapView? { exchange(&mapView, with: map) }
+}
+
+/// The time that everything in one turn of the shard agrees on.
+@usableFromInline struct TurnClock {
+    let startNs: UInt64
+    @usableFromInline let nowMs: UInt64
+    @usableFromInline let wallMs: Int64
+
+}
+
+/// The node's objects that every store uses.
+@usableFromInline struct NodeParts {
+    @usableFromInline let shared: Immortal<SharedStoreState>
+    @usableFromInline let log: Logger
+    @usableFromInline let owners: OwnerNumbers
+    @usableFromInline let contentTypes: ContentTypes
+    @usableFromInline let durability: Durability
 }
 
 /// What a store has counted since the start. The shard publishes it with its own metrics.
 public struct StoreCounts {
-    /// Keys that Redis commands looked up: found, and not found.
+    /// Keys that Redis commands looked up: found, and not found. Open, because GET counts inline.
     public var hits: UInt64 = 0
     public var misses: UInt64 = 0
-    public var expired: UInt64 = 0
-    public var evicted: UInt64 = 0
-    /// Writes refused at `--max-memory`, and 1 while the limit is reached.
-    public var refusedForMemory: UInt64 = 0
-    public var memoryLimitReached: UInt64 = 0
+    public internal(set) var expired: UInt64 = 0
+    public internal(set) var evicted: UInt64 = 0
+    /// Writes refused at `--max-memory`.
+    public internal(set) var refusedForMemory: UInt64 = 0
+    /// Whose quota has refused a write last.
+    public internal(set) var ownerOverQuota = RecordOwner.anonymous
 }
 
 /// What the stores of all shards share.

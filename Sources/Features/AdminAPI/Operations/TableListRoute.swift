@@ -11,7 +11,7 @@ extension Store {
     fileprivate mutating func tableListJSON(sizes: TableSizes, subscribers: [TableNumber: Int])
         -> JSONText
     {
-        updateTables()
+        catalog.refresh()
         var rows: [(name: String, text: JSONText)] = []
         for table in ReservedTable.count..<TableNumber(tables.count) {
             let info = tables[table]

@@ -100,7 +100,7 @@ private struct JournalSync: ShardJob {
         goal = (position, endMs)
         guard shard.store.hasJournal, shard.turn.nowMs < endMs else { return .done(false) }
         shard.store.requestSync(upTo: position)
-        let isCommitted = shard.store.uncommitted.allSatisfy { $0.position > position }
+        let isCommitted = position <= shard.store.transactions.committed
         return isCommitted && shard.store.isSynced(upTo: position) ? .done(true) : .waits
     }
 }

@@ -12,8 +12,8 @@ import Wire
 extension WebSocketSession {
     func subscribe(_ request: SocketRequest, as caller: Caller, on shard: inout Shard) {
         guard
-            let table = Streams.findOrAwaitTable(
-                named: request.table, for: shard.tenant(of: connection), on: &shard)
+            let table = shard.store.catalog.findOrAwaitTable(
+                named: request.table, for: shard.tenant(of: connection))
         else {
             return sendError(id: request.id, .insufficientStorage, .tooManyTables, on: &shard)
         }

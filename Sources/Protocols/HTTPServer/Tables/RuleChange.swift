@@ -95,7 +95,7 @@ final class RuleChange {
     /// know the rule, the table has that log's mark, or never gets it.
     private func finishUnlessOrdered(on shard: inout Shard) {
         let check = SingleStep { [table] shard in
-            shard.store.updateTables()
+            shard.store.catalog.refresh()
             return shard.store.isOrdered(table)
         }
         shard.runOnAllShards(check) { shard, areOrdered in

@@ -18,7 +18,7 @@ extension Call {
             return nil
         }
         if store.commitPoint.waitsForDisk, unsafe record.stamp > store.commitPoint.syncedStamp {
-            store.revealedWrite = store.keyspace.position
+            store.commitPoint.reveal(upTo: store.keyspace.position)
         }
         return unsafe Members(record.value)
     }
@@ -87,7 +87,7 @@ extension Call {
         let key = unsafe makeStoreKey(arguments[index])
         let reply = unsafe store.changeConsumerGroup(side, of: key, edits: edits)
         switch reply.status {
-        case .created, .updated, .deleted: store.revealedWrite = reply.position
+        case .created, .updated, .deleted: store.commitPoint.reveal(upTo: reply.position)
         case .found, .missing, .conditionFailed: break
         default:
             refuseWrite(reply.status)

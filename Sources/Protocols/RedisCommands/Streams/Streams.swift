@@ -128,7 +128,7 @@ extension Call {
             refuseLogWrite(reply.status)
             return false
         }
-        if reply.position > 0 { store.revealedWrite = reply.position }
+        if reply.position > 0 { store.commitPoint.reveal(upTo: reply.position) }
         return true
     }
 
@@ -318,7 +318,7 @@ extension Call {
             guard reply.isTrimUnfinished else { break }
             reply = unsafe store.writeLog(write)
             removed += reply.removed
-            store.revealedWrite = max(store.revealedWrite, reply.position)
+            store.commitPoint.reveal(upTo: max(store.commitPoint.revealed, reply.position))
             scratch.hasWorkedLong = true
         }
         if removed > 0 { emitEvent(.xtrim, key: arguments[1]) }

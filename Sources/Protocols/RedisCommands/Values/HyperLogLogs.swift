@@ -87,7 +87,7 @@ extension Call {
             unsafe kept.value.kind = .bytes
             kept.splice = unsafe ListSplice(offset: 8, removed: 8, inserted: bytes, countChange: 0)
             let reply = unsafe store.execute(kept)
-            if reply.status == .updated { store.revealedWrite = reply.position }
+            if reply.status == .updated { store.commitPoint.reveal(upTo: reply.position) }
         }
     }
 

@@ -97,14 +97,12 @@ enum Blocking {
 
     /// Records a change that may unblock a waiting client.
     static func markKeyChanged(_ changed: ChangedKey, on shard: inout Shard) {
-        shard.store.hasBlockedClients = !shard[.redis].blocked.waiting.isEmpty
-        if !shard.store.hasBlockedClients { shard.store.hasBlockedConsumers = false }
+        shard.store.watchers.reviewBlockedClients(areLeft: !shard[.redis].blocked.waiting.isEmpty)
         shard[.redis].blocked.waiting.markChanged(.init(table: changed.table, name: changed.key))
     }
 
     private static func addWaitingClient(_ client: WaitingClients.Client, on shard: inout Shard) {
-        shard.store.hasBlockedClients = true
-        if client.group != nil { shard.store.hasBlockedConsumers = true }
+        shard.store.watchers.clientDidBlock(isConsumer: client.group != nil)
         shard[.redis].blocked.waiting.add(client)
         // The key's group may have left while the command was on its way here.
         if shard.store.mapView != nil { ProxiedSessions.unblockIfKeyMoved(client, on: &shard) }
@@ -119,7 +117,7 @@ enum Blocking {
 
     @inline(never)
     private static func serveChangedKeys(on shard: inout Shard) {
-        guard !shard[.redis].blocked.isServingWaiting, shard.store.journalRange.transaction == 0
+        guard !shard[.redis].blocked.isServingWaiting, shard.store.transactions.current == 0
         else {
             return
         }
@@ -203,7 +201,7 @@ enum Blocking {
         let isStream =
             unsafe shard.store.keyspace.get(key.name.bytes, in: key.table, at: shard.turn.wallMs)?
             .kind == .log
-        if !isStream, !shard.store.hasBlockedConsumers { return true }
+        if !isStream, !shard.store.watchers.hasBlockedConsumers { return true }
         let needsMajority = shard.store.writesNeedMajority(in: key.table)
         var doneGroups = Set<[UInt8]>()
         for id in shard[.redis].blocked.waiting.clientIDs(waitingFor: key) {
@@ -233,11 +231,10 @@ enum Blocking {
     ) -> Bool {
         let state = unsafe shard.stateAddress(of: .redis)
         let start = shard[.redis].out.count
-        let revealedBefore = shard.store.revealedWrite
+        let revealedBefore = shard.store.commitPoint.takeRevealed()
         let version = shard[.redis].out.version
         let mayWait = shard[.redis].scratch.mayWait
-        let commandClient = shard.store.commandClient
-        shard.store.revealedWrite = 0
+        let commandClient = shard.store.watchers.commandClient
         shard[.redis].scratch.mayWait = true
         let entry = command.entries[0]
         shard[.redis].out.version = entry.context.version
@@ -253,12 +250,13 @@ enum Blocking {
             let reply = unsafe shard[.redis].out.written.bytes.extracting(droppingFirst: start)
             CommandMail.postReply(
                 reply, parts: LongReplies.referencedParts(of: shard[.redis].out, from: start),
-                revealing: shard.store.revealedWrite, to: client.caller, ticket: client.ticket,
+                revealing: shard.store.commitPoint.revealed, to: client.caller,
+                ticket: client.ticket,
                 on: &shard)
         }
-        shard.store.commandClient = commandClient
+        shard.store.watchers.beginCommand(of: commandClient)
         shard[.redis].scratch.mayWait = mayWait
-        shard.store.revealedWrite = revealedBefore
+        shard.store.commitPoint.reveal(upTo: revealedBefore)
         shard[.redis].out.version = version
         if start == 0 {
             shard[.redis].out.removeAll()

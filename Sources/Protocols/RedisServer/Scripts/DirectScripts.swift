@@ -41,7 +41,7 @@ enum DirectScripts {
         }
         let reservedBytes = TransactionEnd.encodedBytes(otherParticipants: shards - 1)
         guard shard.store.reserveJournalSpace(reservedBytes) else { return false }
-        context.transaction = shard.store.nextTransactionID()
+        context.transaction = shard.store.transactions.nextID()
         let isAdmin = Dispatch.mayAdminister(session, on: &shard)
         guard
             case .success(let run) = Scripting.beginScript(
@@ -50,7 +50,7 @@ enum DirectScripts {
             shard.store.releaseJournalSpace(reservedBytes)
             return false
         }
-        shard.store.journalRange = JournalRange(transaction: context.transaction)
+        shard.store.transactions.enter(context.transaction)
         let event = runLocalCommands(
             of: run, metadata: metadata, arguments: arguments, needsAllLocks: needsAllLocks,
             on: &shard)
@@ -179,12 +179,11 @@ enum DirectScripts {
         _ run: ScriptRun, for connection: Connection, queue: CommandQueue,
         lockSet: KeyLocks.LockSet, reservedBytes: Int, on shard: inout Shard
     ) {
-        let range = shard.store.journalRange
-        shard.store.journalRange = JournalRange()
-        shard.store.markUncommitted(range)
+        shard.store.transactions.markUncommitted()
+        let range = shard.store.transactions.leave()
         if !lockSet.isEmpty { shard.transactions.locks.lock(lockSet, for: range.transaction) }
         Sessions.flushReplies(connection, on: &shard)
-        shard.store.revealedWrite = 0
+        shard.store.commitPoint.takeRevealed()
         var ticket = PendingReplies.noTicket
         if connection.state == .open, let slot = shard.reserveReplySlot(orDisconnect: connection) {
             ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)

@@ -133,9 +133,8 @@ enum FunctionCommand {
         }
         // Journal the record outside any transaction, because other clients can call the function
         // at once.
-        let range = shard.store.journalRange
-        shard.store.journalRange = JournalRange()
-        defer { shard.store.journalRange = range }
+        let range = shard.store.transactions.enter(0)
+        defer { shard.store.transactions.leave(for: range) }
         let isStored = unsafe StoredSetting.functionsName.withUnsafeBytes { name in
             unsafe RDBPayload.encode(libraries: next.texts).withUnsafeBytes { bytes in
                 let key = unsafe Key(
@@ -153,7 +152,7 @@ enum FunctionCommand {
                         RedisError.message(for: reply.status, isInCluster: shard.store.isInCluster))
                     return false
                 }
-                shard.store.revealedWrite = reply.position
+                shard.store.commitPoint.reveal(upTo: reply.position)
                 return true
             }
         }

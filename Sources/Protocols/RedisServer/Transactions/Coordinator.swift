@@ -95,7 +95,7 @@ enum Coordinator {
         }
         let hasEarlierMail = connection.pendingCount > 0
         let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
-        let id = shard.store.nextTransactionID()
+        let id = shard.store.transactions.nextID()
         let transaction = RESPTransaction(
             id: id, kind: kind, ticket: ticket, queue: queue, watched: watched,
             heldReplies: HeldBytes(countedIn: shard.clientMemory, for: shard.tenant(of: connection))
@@ -151,7 +151,8 @@ enum Coordinator {
             return false
         }
         let transaction = RESPTransaction(
-            id: shard.store.nextTransactionID(), kind: .single, ticket: ticket, queue: parked.queue,
+            id: shard.store.transactions.nextID(), kind: .single, ticket: ticket,
+            queue: parked.queue,
             watched: [],
             heldReplies: shard.makeMemoryReservation(for: parked.queue.entries[0].context.caller))
         register(transaction, on: &shard)

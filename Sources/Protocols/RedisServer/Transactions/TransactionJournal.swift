@@ -23,7 +23,7 @@ enum TransactionJournal {
     )
         -> Bool
     {
-        guard shard.store.journalRange.transaction == 0 else { return false }
+        guard shard.store.transactions.current == 0 else { return false }
         return !metadata.hasKeys || arguments.count > Int(metadata.firstKey + metadata.keyStep)
     }
 
@@ -43,9 +43,9 @@ enum TransactionJournal {
         shard.transactions.longWriters -= 1
         shard.store.releaseJournalSpace(for: transaction)
         guard hasWritten else { return }
-        shard.store.revealedWrite = shard.store.appendTransactionEnd(
-            TransactionEnd(id: transaction))
-        if shard.store.hasStrongTables { shard.store.holdRepliesUntilSynced() }
+        let end = shard.store.appendTransactionEnd(TransactionEnd(id: transaction))
+        shard.store.commitPoint.reveal(upTo: end)
+        if shard.store.catalog.hasStrongTables { shard.store.holdRepliesUntilSynced() }
     }
 
     // MARK: Over shards
@@ -79,7 +79,7 @@ enum TransactionJournal {
             return Coordinator.releaseAndReply(transaction, reply: reply, on: &shard)
         }
         shard[.redis].coordinator.committing.append(transaction)
-        guard shard.store.hasStrongTables else { return }
+        guard shard.store.catalog.hasStrongTables else { return }
         // The parts on other shards are synced, but recovery applies them only if the end record is
         // on disk, too.
         for entry in transaction.queue.entries {
@@ -94,7 +94,7 @@ enum TransactionJournal {
     )
         -> Bool
     {
-        guard !shard.store.commitPoint.waitsForDisk, !shard.store.hasStrongTables else {
+        guard !shard.store.commitPoint.waitsForDisk, !shard.store.catalog.hasStrongTables else {
             return false
         }
         let target = shard.shardIndex

@@ -17,7 +17,7 @@ extension Shard {
         if unsafe !mail.revealingReplies.isEmpty {
             unsafe mail.revealingReplies.removeAll(keepingCapacity: true)
         }
-        if store.startDiskJobs() { transport.driver.setSendsInSlices(store.isSyncing) }
+        if store.startDiskJobs() { transport.driver.setSendsInSlices(store.commitPoint.isSyncing) }
         store.recordJournalGrowth()
         reportDiskState()
         store.requestSnapshotIfDiskIsFull()

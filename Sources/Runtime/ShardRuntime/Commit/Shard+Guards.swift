@@ -80,7 +80,7 @@ extension Shard {
             }
             let stored = StoredGuard(value: shard.store.value(of: name), drafted: [])
             let (update, value) = decide(&shard, stored)
-            shard.store.writer = author?.caller ?? .admin
+            shard.store.beginWrites(by: author?.caller ?? .admin)
             // A hook is as safe as `--fsync` says. Browsers are tied to the key of Web Push.
             let needsSync = name.table != ReservedTable.hooks || name.key == HookRecord.pushKey.key
             shard.storeGuardHere(name, update, usesReserve: usesReserve, needsSync: needsSync) {
@@ -185,7 +185,7 @@ extension Shard {
         if let refusal = guardRefusal { return then(&self, .failure(refusal)) }
         var decision = Result<(update: GuardUpdate, value: Value), GuardFailure>.failure(.busy)
         let request = StrongRequest([name], writes: true) { shard in
-            shard.store.writer = author?.caller ?? .admin
+            shard.store.beginWrites(by: author?.caller ?? .admin)
             let result = decision.flatMap { update, value -> Result<Value, GuardFailure> in
                 let failure = shard.write(update, to: name, usesReserve: usesReserve)
                 return failure.map { .failure($0) } ?? .success(value)

@@ -104,7 +104,7 @@ extension Shard {
     /// Applies a stored option on all shards of this node.
     mutating func applyOption(_ option: SharedOption, value: String, at stamp: Stamp) {
         nodeState.options.set(option, to: value, at: stamp, registry: store.registry)
-        store.registry.refreshCopy(&store.tables)
+        store.catalog.refresh()
         updateTableConsistency()
         nodeState.wakeAllShards()
         log.info("option", ("name", option.rawValue), ("value", value))

@@ -64,9 +64,8 @@ extension Shard {
 
     private mutating func forwardHookChangesUntilDone() {
         forwardHookChanges()
-        store.hooked.isAnnounced = !store.hooked.changes.isEmpty
-        guard let next = store.hooked.changes.first else { return }
-        if next.position <= store.deliverable { return scheduleHookForwarding() }
+        guard let next = store.hooked.endForwarding() else { return }
+        if next <= store.deliverable { return scheduleHookForwarding() }
         scheduleRetry { $0.forwardHookChangesUntilDone() }
     }
 

@@ -417,7 +417,7 @@ extension Shard {
     package mutating func refreshTables() {
         if isLoading { installLoadedRecords() }
         if store.registry.hasReassignedNumbers(since: store.tables) {
-            store.registry.refreshCopy(&store.tables)
+            store.catalog.refresh()
         }
     }
 

@@ -42,9 +42,6 @@ import Storage
     /// How often the other members went on without this node's writes. No receipt confirms those.
     var overtakenCount = 0
 
-    /// Changes of earlier turns that are not committed yet. Each group has the journal position of
-    /// its last change.
-    var uncommittedChanges: [(position: CommitPosition, entries: [Entry], bytes: Int)] = []
     /// This turn has queued changes for the cluster thread and has not woken it yet.
     var hasQueued = false
     /// Transfers of long records that are in progress, oldest first.

@@ -218,7 +218,7 @@ extension Shard {
     private mutating func finishInitialSync(after stamp: Stamp) {
         store.advanceClock(to: stamp)
         peers.isNew = false
-        store.updateTables()
+        store.catalog.refresh()
         updateTableConsistency()
         updateKeyspaceMetrics()
         streamServer.handle(.loaded, on: &self)
@@ -295,7 +295,7 @@ extension Shard {
         }
         let hash = unsafe store.keyspace.hasher.hash(table, record.key.bytes)
         guard mustWaitForLock(hash) else { return true }
-        let lock = store.nextTransactionID()
+        let lock = store.transactions.nextID()
         peers.mergeLock = lock
         requestLocks(
             KeyLocks.LockSet(keys: [hash]), for: lock, of: shardIndex,
@@ -305,16 +305,14 @@ extension Shard {
 
     /// Merges a change made on another node. See `Store.merge` for `replaced`.
     @unsafe mutating func mergeRemoteRecord(
-        _ record: borrowing JournalRecord, replacing replaced: Stamp? = nil
+        _ record: borrowing JournalRecord, replacing replaced: Stamp? = nil, isRepair: Bool = false
     ) {
         guard let table = unsafe store.findOrAddTable(in: record.space, named: record.table.bytes)
         else { return }
-        store.pendingChanges.isMerging = true
-        defer { store.pendingChanges.isMerging = false }
         let absence = peers.absences[record.stamp.origin]
         guard
             let merged = unsafe store.merge(
-                record, into: table, absence: absence, replacing: replaced)
+                record, into: table, absence: absence, replacing: replaced, isRepair: isRepair)
         else { return }
         if merged.losesWrite { peers.exchange.lostWrites.add(1, ordering: .relaxed) }
         // The stamps of two revocations don't say which of them ends more.
@@ -418,7 +416,7 @@ extension Shard {
             let owners = store.owners
             let types = store.contentTypes
             // The table is registered, because the record's writer looked it up.
-            store.registry.refreshCopy(&store.tables)
+            store.catalog.refresh()
             let isMore = unsafe store.keyspace.scanRecords(&cursor) { record in
                 guard unsafe record.stamp > request.after && !Store.isLocalTable(record.table),
                     unsafe !request.isOnlyForGuards || Store.isGuard(record),

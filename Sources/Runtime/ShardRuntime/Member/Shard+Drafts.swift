@@ -126,9 +126,11 @@ extension Shard {
         if !peers.requests.isEmpty {
             // Expiry and retention go by the round's time, which a majority has confirmed.
             let ownTimeMs = turn.wallMs
-            (turn.wallMs, store.wallMs) = (timeMs, timeMs)
+            turn.wallMs = timeMs
+            store.setWallClock(ms: timeMs)
             let count = runStrongRequestsInDraft(after: stamp)
-            (turn.wallMs, store.wallMs) = (ownTimeMs, ownTimeMs)
+            turn.wallMs = ownTimeMs
+            store.setWallClock(ms: ownTimeMs)
             entries = takeDraftEntries()
             let isTooLarge = StrongLog.bytes(of: entries) > StrongLog.proposalBytesMax
             if let failure = peers.draft?.failure.take() ?? (isTooLarge ? .tooLarge : nil) {

@@ -49,11 +49,6 @@ extension Shard {
     mutating func stopReplicating() {
         store.stopReplicating()
         commandServer?.handle(.membershipChanged, on: &self)
-        store.pendingChanges.changes = []
-        peers.uncommittedChanges = []
-        store.pendingChanges.unsafeBytes = 0
-        store.pendingChanges.deferred = [:]
-        store.pendingChanges.spliced = [:]
         peers.transfers = []
         peers.syncs = []
         peers.walks = [:]

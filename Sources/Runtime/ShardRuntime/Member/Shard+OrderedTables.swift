@@ -44,7 +44,7 @@ extension Shard {
         let name = RecordName(table: ReservedTable.settings, key: store.name(of: table))
         changeGuard(name, by: author, usesReserve: author != nil) {
             (shard, stored) -> (GuardUpdate, RequestRefusal?) in
-            shard.store.updateTables()
+            shard.store.catalog.refresh()
             var info = shard.store.tables[table]
             let inherited = shard.store.tables.inherited
             // The record may have changes that are not safe yet, and so not in effect.

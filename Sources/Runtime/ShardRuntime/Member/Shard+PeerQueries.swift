@@ -69,7 +69,7 @@ extension Shard {
     mutating func sendSubscriberCount(
         table name: [UInt8], key: [UInt8], id: UInt64, to caller: Origin
     ) {
-        let table = store.registry.number(includingAwaited: name.bytes, updating: &store.tables)
+        let table = store.catalog.number(includingAwaited: name.bytes)
         let count: Int? = unsafe key.withUnsafeBytes { key in
             guard let table else { return shardIndex == 0 ? 0 : nil }
             guard unsafe store.shard(of: key.bytes, in: table) == shardIndex else { return nil }

@@ -50,9 +50,7 @@ extension Shard {
             }
             // An eviction leaves no tombstone. This one must not reach the other nodes.
             record.kind = .evicted
-            store.pendingChanges.isReplicating = false
-            unsafe mergeRemoteRecord(record)
-            store.pendingChanges.isReplicating = true
+            unsafe mergeRemoteRecord(record, isRepair: true)
             if let name = store.recordName(of: entry) {
                 applyInternalRecord(name, value: nil, at: seen)
             }

@@ -30,18 +30,12 @@ extension Shard {
     mutating func queueCommittedChanges() {
         let limit = store.deliverable
         if !store.pendingChanges.changes.isEmpty {
-            let bytes = store.pendingChanges.changes.reduce(0) { $0 + $1.value.count }
-            peers.uncommittedChanges.append(
-                (store.keyspace.position, store.pendingChanges.changes, bytes))
-            store.pendingChanges.unsafeBytes += bytes
-            store.pendingChanges.changes = []
+            store.pendingChanges.closeGroup(at: store.keyspace.position)
         }
-        while let first = peers.uncommittedChanges.first, first.position <= limit {
-            peers.exchange.enqueueForThread(.changed(first.entries))
+        while let entries = store.pendingChanges.nextCommitted(through: limit) {
+            peers.exchange.enqueueForThread(.changed(entries))
             peers.hasQueued = true
-            peers.sentCount += UInt64(first.entries.count)
-            store.pendingChanges.unsafeBytes -= first.bytes
-            peers.uncommittedChanges.removeFirst()
+            peers.sentCount += UInt64(entries.count)
         }
     }
 
@@ -79,10 +73,5 @@ extension Shard {
 
 extension Shard {
     /// The number of changes sent to the cluster thread, and of those that are still to be sent.
-    var recordedChangeCount: UInt64 {
-        let count = peers.uncommittedChanges.reduce(store.pendingChanges.changes.count) {
-            $0 + $1.entries.count
-        }
-        return peers.sentCount + UInt64(count)
-    }
+    var recordedChangeCount: UInt64 { peers.sentCount + UInt64(store.pendingChanges.count) }
 }

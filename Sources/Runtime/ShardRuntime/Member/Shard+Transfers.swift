@@ -43,14 +43,12 @@ extension Shard {
     }
 
     mutating func transferDelayedRecords() {
-        beginRecordTransfer(of: Set(store.pendingChanges.deferred.values), with: .sendWhole)
-        store.pendingChanges.deferred = [:]
-        store.pendingChanges.deferredDueMs = turn.nowMs + PendingChanges.deferredIntervalMs
+        beginRecordTransfer(
+            of: store.pendingChanges.takeDeferred(nowMs: turn.nowMs), with: .sendWhole)
     }
 
     private mutating func transferSplicedRecords() {
-        let names = Set(store.pendingChanges.spliced.values)
-        store.pendingChanges.spliced = [:]
+        let names = store.pendingChanges.takeSpliced()
         let bytes = names.reduce(0) { unsafe $0 + (store.lastVersion(of: $1)?.valueCount ?? 0) }
         guard bytes > Self.unqueriedBytesMax, !acceptsNoMoreRequests else {
             return beginRecordTransfer(of: names, with: .sendWhole)
@@ -107,7 +105,7 @@ extension Shard {
             }
             guard let entry = store.replicationEntry(of: name) else { continue }
             budgetBytes -= entry.value.count
-            store.pendingChanges.changes.append(entry)
+            store.pendingChanges.append(entry)
         }
         peers.transfers[index].step = .end(sentCount: recordedChangeCount)
     }

@@ -77,7 +77,7 @@ extension Shard {
         metrics.counters.expired = store.counts.expired
         metrics.counters.evicted = store.counts.evicted
         metrics.counters.refusedForMemory = store.counts.refusedForMemory
-        metrics.counters.memoryLimitReached = store.counts.memoryLimitReached
+        metrics.counters.memoryLimitReached = store.memoryLimit.isReached ? 1 : 0
     }
 
     /// Counts the time that a turn has spent on a snapshot or a dump.
@@ -93,7 +93,7 @@ extension Shard {
         var own = 0
         for table in 0..<ReservedTable.count { own += store.keyspace.recordCount(of: table) }
         metrics.counters.keys = UInt64(truncatingIfNeeded: store.keyspace.count - own)
-        metrics.counters.privateKeys = UInt64(truncatingIfNeeded: store.ownSpaceKeys)
+        metrics.counters.privateKeys = UInt64(truncatingIfNeeded: store.catalog.privateKeyCount)
         let memory = store.keyspace.measureMemory()
         let bytes = UInt64(truncatingIfNeeded: memory.bytes)
         if bytes < metrics.counters.keyspaceBytes {

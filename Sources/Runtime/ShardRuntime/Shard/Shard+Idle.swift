@@ -32,7 +32,7 @@ extension Shard {
         let serverMs = min(
             streamServer.nextWorkDueMs(on: &self), commandServer?.nextWorkDueMs(on: &self) ?? .max)
         if serverMs == 0 || store.hasChangedKeys { return 0 }
-        if store.hasUpkeep || (hasSnapshotWork && hasRunnableSnapshotWork) { return 0 }
+        if store.upkeep.hasWork || (hasSnapshotWork && hasRunnableSnapshotWork) { return 0 }
         var wakeMs = earlier(transportDueMs, store.nextDueMs)
         if !mail.postponed.isEmpty { wakeMs = earlier(wakeMs, turn.nowMs + Self.postponedMs) }
         wakeMs = earlier(wakeMs, clusterDueMs)

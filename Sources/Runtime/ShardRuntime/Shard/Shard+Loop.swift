@@ -56,7 +56,7 @@ extension Shard {
     @inline(always)
     private mutating func serveInput(_ batch: Span<Completion>) {
         prefetchRecords(for: batch)
-        if store.isSyncing {
+        if store.commitPoint.isSyncing {
             for index in 0..<batch.count {
                 store.startNextSyncIfNeeded()
                 handleCompletion(batch[index])
@@ -138,7 +138,7 @@ extension Shard {
     private mutating func beginSecond(_ second: Int64) {
         commandServer?.handle(.secondBegan(second, elapsedS: second - turn.dateSecond), on: &self)
         turn.dateSecond = second
-        store.isMeasured = false
+        store.invalidateMetrics()
         if shardIndex == 0, !isLoading, accounts.keyRing.hasUnsaved.load(ordering: .relaxed) {
             saveAPIKeyLastUseTimes()
         }
@@ -171,10 +171,8 @@ extension Shard {
     /// rule.
     @inline(__always)
     mutating func applyNewTableRules() {
-        guard store.registry.generation != store.registryGeneration else { return }
-        let formerGeneration = store.registryGeneration
-        store.registryGeneration = store.registry.generation
-        store.registry.refreshCopy(&store.tables)
+        guard store.catalog.hasNewSettings else { return }
+        let formerGeneration = store.catalog.applyNewSettings()
         streamServer.handle(.rulesChanged(afterGeneration: formerGeneration), on: &self)
         commandServer?.handle(.rulesChanged(afterGeneration: formerGeneration), on: &self)
         updateTableConsistency()

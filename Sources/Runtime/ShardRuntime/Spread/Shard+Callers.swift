@@ -87,12 +87,6 @@ extension Shard {
     public mutating func tableNumber(named name: [UInt8], in space: Space, adding: Bool)
         -> TableNumber?
     {
-        if let known = store.tables.number(of: name.bytes, in: space),
-            !store.tables[known].isAwaited
-        {
-            return known
-        }
-        return store.registry.number(
-            of: name.bytes, in: space, adding: adding, updating: &store.tables)
+        store.catalog.number(of: name.bytes, in: space, adding: adding)
     }
 }

@@ -5,8 +5,7 @@ extension Shard {
     /// Takes a new map, or the same map after a member has died or returned.
     mutating func applyClusterMap(_ mapView: MapView?) {
         recordOwnWrites(beforeApplying: mapView)
-        let former = store.mapView
-        store.mapView = mapView
+        let former = store.adoptMap(mapView)
         streamServer.handle(.mapChanged(from: former), on: &self)
         recheckGroupLeaseWaiters()
         reassignHookSender()

@@ -1,7 +1,7 @@
 import Cluster
 package import Keyspace
 import Safety
-public import Storage
+import Storage
 
 /// The sizes of tables, by their names.
 public struct TableSizes: GatherResult {
@@ -80,7 +80,7 @@ struct TableCensus: GatherJob {
             return .more
         }
         // After a start, a shard may have records of a table that it has not looked up yet.
-        if next == ReservedTable.count { shard.store.updateTables() }
+        if next == ReservedTable.count { shard.store.catalog.refresh() }
         for _ in 0..<ShardSettings.walkStepsMax {
             guard next < shard.store.tables.count else { return .done(sizes) }
             let table = next
@@ -123,11 +123,6 @@ struct TableCensus: GatherJob {
         let name = unpacker.readBytes()
         return Self(.anyRecord(name.isEmpty ? nil : name))
     }
-}
-
-extension Store {
-    /// Learns the tables that other shards have added.
-    public mutating func updateTables() { registry.refreshCopy(&tables) }
 }
 
 extension Shard {

@@ -299,7 +299,7 @@ extension Shard {
         transactions.locks.release(transaction)
         signalRetryEvent()
         store.releaseJournalSpace(for: transaction)
-        store.uncommitted.removeAll { $0.id == transaction }
+        store.transactions.didEnd(transaction)
         transactions.unlockedKeys[transaction] = nil
         resumeLockWaiters()
     }

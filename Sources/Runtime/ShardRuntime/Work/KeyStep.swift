@@ -119,8 +119,6 @@ extension Shard {
     mutating func runLogStep(_ work: TableWork, key: Key) -> Outcome {
         guard let submitted = unsafe work.logStep else { return .keyNotFound }
         let refusal = unsafe submitted.step.checksRules ? refusalOfStep(work, key: key) : nil
-        store.sparesReserve = work.caller.rights.contains(.sparesReserve)
-        defer { store.sparesReserve = false }
         let lent = unsafe LentKey(key, for: work, checksRules: submitted.step.checksRules)
         guard submitted.run(&self, lent, refusal) else { return .later }
         var outcome = Outcome(status: .ok, body: .none)

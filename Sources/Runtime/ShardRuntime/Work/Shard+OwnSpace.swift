@@ -22,8 +22,7 @@ extension Shard {
     package mutating func privateTable(of user: Identifier) -> TableNumber? {
         let space = Self.privateSpace(of: user)
         let name = TableName.defaultName.bytes
-        if let known = store.tables.number(of: name, in: space) { return known }
-        return store.registry.number(of: name, in: space, adding: true, updating: &store.tables)
+        return store.findOrAddTable(in: space, named: name)
     }
 
     /// Converts the outcome for a record to the reply format of `/v1/kv`.

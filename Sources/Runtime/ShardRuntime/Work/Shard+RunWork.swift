@@ -45,7 +45,7 @@ extension Shard {
         if store.isInCluster, let refusal = unsafe clusterRefusal(of: work, key: key) {
             return refusal
         }
-        store.writer = work.caller
+        store.beginWrites(by: work.caller)
         if work.kind.rawValue >= TableWork.Kind.logStep.rawValue {
             if work.kind == .logStep { return unsafe runLogStep(work, key: key) }
             if work.kind == .mark { return unsafe EntryWork.mark(work, key: key, on: &self) }
@@ -95,8 +95,7 @@ extension Shard {
                 ? Value(.json, work.value)
                 : Value(.bytes, work.value, contentType: work.contentType))
         if work.ttlMs > 0 { command.expiry = .at(turn.wallMs + work.ttlMs) }
-        store.sparesReserve = work.caller.rights.contains(.sparesReserve)
-        defer { store.sparesReserve = false }
+        command.sparesReserve = work.caller.rights.contains(.sparesReserve)
         switch work.kind {
         case .publish:
             return unsafe streamServer.publish(work, isJSON: true, hasWaited: false, on: &self)
@@ -382,9 +381,9 @@ extension Shard {
         case .notOwner:
             return .error(.unauthorized, Self.notOwner)
         case .conditionFailed: return .error(.preconditionFailed, "There is no such record")
-        case .outOfMemory: return memoryRefusal(for: store.writer)
+        case .outOfMemory: return memoryRefusal(for: store.keyspace.writer)
         case .overQuota:
-            let owner = store.owners.name(of: store.ownerOverQuota.rawValue)
+            let owner = store.owners.name(of: store.counts.ownerOverQuota.rawValue)
             return unsafe Outcome(
                 status: .insufficientStorage, body: .overQuota(owner.unsafeBuffer))
         case .tooLarge, .grownTooLarge:

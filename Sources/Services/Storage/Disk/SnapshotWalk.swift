@@ -6,7 +6,7 @@ import Safety
 import Synchronization
 
 /// One shard's progress through the running snapshot, which scans ("walks") all its records.
-struct SnapshotWalk {
+@usableFromInline struct SnapshotWalk {
     enum Stage: UInt8 {
         case none
         /// The journal must begin a new segment first.
@@ -46,6 +46,7 @@ struct SnapshotWalk {
     var countedJournalBytes: UInt64 = 0
     /// When the next periodic snapshot is due.
     var nextMs = UInt64.max
+    @usableFromInline fileprivate(set) var isJournalBehind = false
 
     /// Whether there is a free row buffer, and either records to copy or rows to hand over.
     var canContinue: Bool {
@@ -222,7 +223,7 @@ extension Store {
             &cursor, withCleared: withCleared, bytesMax: SnapshotWalk.stepBytesMax
         ) { record in
             // As `ensureTableIsKnown` does, which cannot be called while the keyspace is borrowed.
-            if unsafe Int(record.table) >= tables.count { registry.refreshCopy(&tables) }
+            if unsafe Int(record.table) >= tables.count { catalog.refresh() }
             let info = unsafe tables[record.table]
             let owner = unsafe owners.identifier(of: record.owner.rawValue)
             unsafe rows.add(
@@ -270,7 +271,7 @@ extension Store {
         let recordBytes = keyspace.liveBytes * shardCount
         let dueBytes = durability.snapshotThresholdBytes(recordBytes: recordBytes)
         if total >= dueBytes { requestSnapshot() }
-        isJournalBehind =
+        snapshot.isJournalBehind =
             total >= 2 * dueBytes + UInt64(Store.lateBytesMax)
             && durability.signals.isRunning
     }

@@ -73,7 +73,7 @@ extension Store {
     }
 
     private mutating func beginDump(_ number: UInt64, with dumper: Dumper) {
-        registry.refreshCopy(&tables)
+        catalog.refresh()
         dump.number = number
         dump.isWalking = true
         dump.after = []

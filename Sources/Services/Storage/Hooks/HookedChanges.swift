@@ -53,27 +53,43 @@ public struct HookedChanges {
     /// The memory of a change, besides the bytes of its key.
     private static let changeBytes = 192
 
-    public internal(set) var filter: HookFilter?
+    public private(set) var filter: HookFilter?
     public private(set) var changes: ArraySlice<HookedChange> = []
     /// The memory of the changes. The node counts it as client memory.
     public var bytes: Int { pool.count }
-    var pool = Pool(.hookQueue, capacity: 0)
+    private var pool = Pool(.hookQueue, capacity: 0)
     /// The owners whose changes did not fit, and since when. A scan must find those.
-    public var missed: [RecordOwner: Int64] = [:]
+    private(set) var missed: [RecordOwner: Int64] = [:]
     /// The node has been told that there are changes, and has not taken them all.
-    public var isAnnounced = false
+    public private(set) var isAnnounced = false
 
-    /// Changes pile up in a burst, and behind a long transaction.
-    mutating func append(_ change: HookedChange, bytesMax: Int) {
+    /// Drops the changes that the former filter has passed.
+    mutating func restart(with filter: HookFilter?) {
+        self = HookedChanges(filter: filter, isAnnounced: isAnnounced)
+    }
+
+    /// Changes pile up in a burst, and behind a long transaction. True: the node must be told.
+    mutating func append(_ change: HookedChange, bytesMax: Int) -> Bool {
+        let isNews = !exchange(&isAnnounced, with: true)
         let bytes = Self.changeBytes + change.key.count
         pool.capacity = bytesMax
         if change.isFound || change.table == ReservedTable.hooks {
             pool.forceAcquire(bytes, for: change.tenant)
         } else if !pool.tryAcquire(bytes, for: change.tenant) {
             missed[change.owner] = min(change.sinceMs, missed[change.owner] ?? .max)
-            return
+            return isNews
         }
         changes.append(change)
+        return isNews
+    }
+
+    public mutating func takeMissed() -> [RecordOwner: Int64] { exchange(&missed, with: [:]) }
+
+    /// The node has taken what it can for now. Returns the position that it must wait for; nil: none
+    /// is left, and the next change is announced again.
+    public mutating func endForwarding() -> CommitPosition? {
+        isAnnounced = !changes.isEmpty
+        return changes.first?.position
     }
 
     public mutating func removeFirst() {
@@ -87,8 +103,8 @@ extension Store {
     /// Begins to queue the changes that pass the filter; nil ends that.
     public mutating func setHookFilter(_ filter: HookFilter?) {
         guard filter !== hooked.filter else { return }
-        hooked = HookedChanges(filter: filter, isAnnounced: hooked.isAnnounced)
-        watchers = filter == nil ? watchers.subtracting(.hooks) : watchers.union(.hooks)
+        hooked.restart(with: filter)
+        watchers.watchForHooks(filter != nil)
     }
 
     @unsafe @inline(never)
@@ -208,9 +224,8 @@ extension Store {
 
     public mutating func enqueueHookedChange(_ change: HookedChange) {
         let bytesMax = replyMemory.client.bytesMax / 2 / max(2, shardCount)
-        hooked.append(change, bytesMax: bytesMax)
-        guard !hooked.isAnnounced else { return }
-        hooked.isAnnounced = true
-        changedKeys.append(.hooked, for: RawSpan(), in: change.table, of: change.owner)
+        if hooked.append(change, bytesMax: bytesMax) {
+            watchers.announceHookedChanges(from: change)
+        }
     }
 }

@@ -94,17 +94,15 @@ extension Store {
             packer.put(marker.terms.reach.rawValue)
             if !marker.terms.value.isEmpty { packer.put(marker.terms.value) }
         }
-        keyspace.sparesReserve = true
-        defer { keyspace.sparesReserve = false }
         let status = unsafe key.withUnsafeBytes { key in
             unsafe packer.bytes.withUnsafeBytes { value in
-                unsafe execute(
-                    Command(
-                        marker == nil ? .delete : .put,
-                        Key(ReservedTable.holds, key, hasher: keyspace.hasher),
-                        by: marker?.terms.principal ?? .system, writableOwners: .all,
-                        value: Value(.bytes, value))
-                ).status
+                var command = unsafe Command(
+                    marker == nil ? .delete : .put,
+                    Key(ReservedTable.holds, key, hasher: keyspace.hasher),
+                    by: marker?.terms.principal ?? .system, writableOwners: .all,
+                    value: Value(.bytes, value))
+                command.sparesReserve = true
+                return unsafe execute(command).status
             }
         }
         let hash = hash(of: name)

@@ -39,7 +39,7 @@ extension GroupEdits {
 extension Store {
     public mutating func consumerGroups(of log: Log) -> [(name: [UInt8], group: ConsumerGroup)] {
         // A reply that reveals them waits for the disk.
-        if commitPoint.waitsForDisk { revealedWrite = keyspace.position }
+        if commitPoint.waitsForDisk { commitPoint.reveal(upTo: keyspace.position) }
         return unsafe keyspace.consumerGroupRecords(of: log).map {
             unsafe ($0.name, ConsumerGroup(Members($0.record.value)))
         }

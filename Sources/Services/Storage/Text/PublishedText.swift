@@ -129,7 +129,7 @@ extension Store {
         let textCount = isLost ? 0 : text.byteCount
         var entry = RecentChanges.Entry(
             .updated, stamp: Stamp(rawValue: 0), position: 0, hash: hash, table: table,
-            owner: owner, interest: targets, atNs: turnStartNs, keyCount: key.count,
+            owner: owner, interest: targets, atNs: turn.startNs, keyCount: key.count,
             textCount: textCount)
         entry.isMessage = true
         let memory = unsafe events.recent.append(entry)
