@@ -338,7 +338,9 @@ def main():
     cliffs = set()
     with (
         tempfile.TemporaryDirectory() as folder,
-        Node(BINARY, folder + "/data", "--snapshot-after", "64GiB", "--scripts", "everyone", shards=1) as ours,
+        Node(
+            BINARY, folder + "/data", "--test-limit", "snapshot-after=64GiB", "--scripts", "everyone", shards=1
+        ) as ours,
         Valkey(folder) as theirs,
     ):
         node, valkey = Contender(ours.wait_ready()), Contender(theirs.wait_listening())

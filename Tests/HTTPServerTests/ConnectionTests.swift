@@ -31,7 +31,7 @@ import Testing
     @Test(arguments: IODriver.allCases)
     func `a crowd over the limit that says nothing is sent away too`(_ io: IODriver) throws {
         let server = try Server.start(
-            io: io, ["--max-connections", "10", "--header-timeout", "0.5"])
+            io: io, ["--max-connections", "10", "--test-limit", "header-timeout=0.5"])
         let inside = try (0..<10).map { _ in try server.connect() }
         for client in inside { #expect(try client.request("GET", "/health").status == 200) }
         let descriptors = server.stats.descriptors
@@ -79,7 +79,7 @@ import Testing
 
     @Test(.enabled(if: isSoak), arguments: IODriver.allCases)
     func `fifteen thousand idle connections are held`(_ io: IODriver) throws {
-        let server = try Server.start(io: io, ["--idle-timeout", "300"])
+        let server = try Server.start(io: io, ["--test-limit", "idle-timeout=300"])
         let before = server.stats.residentKiB
         let clients = try (0..<15_000).map { _ in try server.connect() }
         for client in clients { #expect(try client.request("GET", "/health").status == 200) }
@@ -106,7 +106,7 @@ import Testing
     func `closing a connection costs no more because thousands are open`() throws {
         /// The server's time for closing them all.
         func ticks(_ io: IODriver) throws -> Int {
-            let server = try Server.start(io: io, ["--idle-timeout", "300"])
+            let server = try Server.start(io: io, ["--test-limit", "idle-timeout=300"])
             let clients = try (0..<6000).map { _ in try RESPCaller(server) }
             for client in clients { _ = try client.call("PING") }
             let before = server.stats.ticks

@@ -9,7 +9,8 @@ import Testing
     /// More half requests than the server has blocks for replies.
     @Test(arguments: IODriver.allCases)
     func `is answered while thousands hold back half a request`(_ io: IODriver) throws {
-        let server = try Server.start(io: io, ["--test-routes", "--header-timeout", "10m"])
+        let server = try Server.start(
+            io: io, ["--test-routes", "--test-limit", "header-timeout=10m"])
         let crowd = try (0..<5000).map { _ in try server.connect() }
         for client in crowd { try client.send("GET /health HTTP/1.1\r\nHost: t\r\nX-Half: ") }
         let polite = try server.connect()

@@ -211,7 +211,9 @@ import Testing
     }
 
     @Test func `long heads of requests that never end count as bodies do`() throws {
-        let server = try Server.start(["--body-budget", "8MiB", "--body-timeout", "10m"])
+        let server = try Server.start([
+            "--test-limit", "body-budget=8MiB", "--test-limit", "body-timeout=10m",
+        ])
         let fields = Array(repeating: ("x", String(repeating: "a", count: 2900)), count: 4)
         let link = try hold(server) { $0.submit("PUT", "/t/key/k", fields, body: [], ends: false) }
         #expect(try link.run { $0.replies.values.contains { $0.status == "503" } })
@@ -220,8 +222,9 @@ import Testing
     @Test func `a client that is always in the middle of another head keeps its connection`() throws
     {
         let server = try Server.start([
-            "--test-routes", "--header-timeout", "100s", "--body-timeout", "1h",
-            "--idle-timeout", "1h",
+            "--test-routes", "--test-limit", "header-timeout=100s", "--test-limit",
+            "body-timeout=1h",
+            "--test-limit", "idle-timeout=1h",
         ])
         let link = try link(server)
         #expect(try link.request("GET", "/health").status == "200")

@@ -23,8 +23,8 @@ enum Delivery: CaseIterable, Sendable {
         let server = try Server.start(
             io: io,
             [
-                "--test-routes", "--max-value", "65536", "--header-timeout", "10m",
-                "--idle-timeout", "10m",
+                "--test-routes", "--max-value", "65536", "--test-limit", "header-timeout=10m",
+                "--test-limit", "idle-timeout=10m",
             ])
         #expect(server.isHealthy)
         let descriptors = server.stats.descriptors

@@ -211,7 +211,8 @@ func `a read that finds no memory is refused after seconds, also behind a stream
     throws
 {
     let server = try Server.start([
-        "--client-memory", "16MiB", "--max-value", "2MiB", "--test-routes", "--idle-timeout", "12h",
+        "--client-memory", "16MiB", "--max-value", "2MiB", "--test-routes", "--test-limit",
+        "idle-timeout=12h",
     ])
     let redis = try RESPCaller(server)
     #expect(try redis.call("SET", "k", "v") == "OK")

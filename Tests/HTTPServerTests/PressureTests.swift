@@ -100,7 +100,8 @@ import Testing
     @Test(arguments: IODriver.allCases)
     func `bodies in flight share one budget, and give it back`(_ io: IODriver) throws {
         let server = try Server.start(
-            io: io, ["--test-routes", "--body-budget", "4194304", "--max-value", "1048576"])
+            io: io,
+            ["--test-routes", "--test-limit", "body-budget=4194304", "--max-value", "1048576"])
         #expect(server.isHealthy)
         let before = server.stats.resetPeakKiB()
         let head = "POST /_test/echo HTTP/1.1\r\nHost: t\r\nContent-Length: 1048576\r\n\r\n"
@@ -137,8 +138,8 @@ import Testing
         let server = try Server.start(
             io: io,
             [
-                "--test-routes", "--body-budget", "2097152", "--max-value", "1048576",
-                "--body-timeout", "10m",
+                "--test-routes", "--test-limit", "body-budget=2097152", "--max-value", "1048576",
+                "--test-limit", "body-timeout=10m",
             ])
         let request =
             Array("POST /_test/echo HTTP/1.1\r\nHost: t\r\nContent-Length: 1048576\r\n\r\n".utf8)

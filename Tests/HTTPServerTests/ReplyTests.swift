@@ -154,8 +154,9 @@ import Testing
     @Test(
         arguments: IODriver.allCases,
         [
-            ["--turn-requests", "1", "--turn-bytes", "1024"],
-            ["--pipeline-depth", "1"], ["--pipeline-depth", "4", "--turn-requests", "3"],
+            ["--test-limit", "turn-requests=1", "--test-limit", "turn-bytes=1024"],
+            ["--test-limit", "pipeline-depth=1"],
+            ["--test-limit", "pipeline-depth=4", "--test-limit", "turn-requests=3"],
         ])
     func `narrow shares of a turn change nothing but the pace`(
         _ io: IODriver, _ options: [String]
@@ -165,15 +166,15 @@ import Testing
     }
 
     @Test(arguments: IODriver.allCases)
-    func `the bounds of a head are options`(_ io: IODriver) throws {
-        let server = try Server.start(io: io, ["--header-bytes", "1024", "--header-count", "10"])
-        let fits = "X-A: " + String(repeating: "a", count: 800) + "\r\n"
-        let isTooLong = "X-A: " + String(repeating: "a", count: 1100) + "\r\n"
-        let ten = (2...10).map { "X-\($0): 1\r\n" }.joined()
+    func `a head has at most 16 KiB and 100 fields`(_ io: IODriver) throws {
+        let server = try Server.start(io: io)
+        let fits = "X-A: " + String(repeating: "a", count: 16_000) + "\r\n"
+        let isTooLong = "X-A: " + String(repeating: "a", count: 16_400) + "\r\n"
+        let most = (2...100).map { "X-\($0): 1\r\n" }.joined()
         #expect(try server.connect().request("GET", "/health", fits).status == 200)
         #expect(try server.connect().request("GET", "/health", isTooLong).status == 431)
-        #expect(try server.connect().request("GET", "/health", ten).status == 200)
-        #expect(try server.connect().request("GET", "/health", ten + "X-11: 1\r\n").status == 431)
+        #expect(try server.connect().request("GET", "/health", most).status == 200)
+        #expect(try server.connect().request("GET", "/health", most + "X-101: 1\r\n").status == 431)
     }
 
     /// Sends a mix of GET and HEAD in one go and half-closes; each answer's length tells which

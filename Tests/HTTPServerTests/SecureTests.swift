@@ -88,7 +88,8 @@ import Testing
         let server = try Server.start(
             io: io,
             try TestCertificate.options() + [
-                "--test-routes", "--header-timeout", "1m", "--idle-timeout", "12h",
+                "--test-routes", "--test-limit", "header-timeout=1m", "--test-limit",
+                "idle-timeout=12h",
             ])
         let good = try server.connect(tls: .init())
         #expect(throws: ClientError.self) {

@@ -10,7 +10,7 @@ import Testing
 
     @Test(.alsoMeasures, arguments: IODriver.allCases)
     func `a head that trickles in gets 408`(_ io: IODriver) throws {
-        let server = try Server.start(io: io, ["--header-timeout", "0.5"])
+        let server = try Server.start(io: io, ["--test-limit", "header-timeout=0.5"])
         let begun = monotonicMs()
         let client = try server.connect()
         let reply = try trickle(client, "GET /health HTTP/1.1\r\nHost: t\r\nX-Slow: ", "a")
@@ -25,7 +25,7 @@ import Testing
 
     @Test(.alsoMeasures, arguments: IODriver.allCases)
     func `the second head of a connection is timed as the first`(_ io: IODriver) throws {
-        let server = try Server.start(io: io, ["--header-timeout", "0.5"])
+        let server = try Server.start(io: io, ["--test-limit", "header-timeout=0.5"])
         let client = try server.connect()
         #expect(try client.request("GET", "/health").status == 200)
         let reply = try trickle(client, "GET /health HTTP/1.1\r\nHost: t\r\nX-Slow: ", "a")
@@ -35,7 +35,8 @@ import Testing
 
     @Test(.alsoMeasures, arguments: IODriver.allCases, [true, false])
     func `a body that trickles in gets 408`(_ io: IODriver, _ chunked: Bool) throws {
-        let server = try Server.start(io: io, ["--test-routes", "--body-timeout", "0.5"])
+        let server = try Server.start(
+            io: io, ["--test-routes", "--test-limit", "body-timeout=0.5"])
         let begun = monotonicMs()
         let client = try server.connect()
         let framing = chunked ? "Transfer-Encoding: chunked" : "Content-Length: 100000"
@@ -53,7 +54,8 @@ import Testing
     /// What came fast at the start buys no hours to sit on the memory of all bodies.
     @Test(.alsoMeasures, arguments: IODriver.allCases)
     func `a body that comes fast and then not at all gets 408`(_ io: IODriver) throws {
-        let server = try Server.start(io: io, ["--test-routes", "--body-timeout", "0.5"])
+        let server = try Server.start(
+            io: io, ["--test-routes", "--test-limit", "body-timeout=0.5"])
         let client = try server.connect()
         try client.send("POST /_test/echo HTTP/1.1\r\nHost: t\r\nContent-Length: 1000001\r\n\r\n")
         try client.send([UInt8](repeating: 1, count: 1_000_000))
@@ -65,7 +67,11 @@ import Testing
     @Test(arguments: IODriver.allCases)
     func `a body that comes slowly but steadily is taken`(_ io: IODriver) throws {
         let server = try Server.start(
-            io: io, ["--test-routes", "--body-timeout", "1m", "--idle-timeout", "12h"])
+            io: io,
+            [
+                "--test-routes", "--test-limit", "body-timeout=1m", "--test-limit",
+                "idle-timeout=12h",
+            ])
         let client = try server.connect()
         try client.send("POST /_test/echo HTTP/1.1\r\nHost: t\r\nContent-Length: 720000\r\n\r\n")
         for _ in 0..<15 {
@@ -77,7 +83,8 @@ import Testing
 
     /// With epoll, the sends of a long reply complete at once, so none of them sets a deadline.
     @Test func `a long reply is whole if its request came just before the idle timeout`() throws {
-        let server = try Server.start(io: .epoll, ["--test-routes", "--idle-timeout", "25s"])
+        let server = try Server.start(
+            io: .epoll, ["--test-routes", "--test-limit", "idle-timeout=25s"])
         let token = try server.token("ann", "hers")
         let client = try server.connect()
         let value = "\"\(String(repeating: "x", count: 700_000))\""
@@ -95,7 +102,11 @@ import Testing
         _ io: IODriver
     ) throws {
         let server = try Server.start(
-            io: io, ["--test-routes", "--header-timeout", "10m", "--idle-timeout", "12h"])
+            io: io,
+            [
+                "--test-routes", "--test-limit", "header-timeout=10m", "--test-limit",
+                "idle-timeout=12h",
+            ])
         let client = try server.connect()
         try client.send("GET /health HT")
         for _ in 0..<10 {
@@ -107,7 +118,7 @@ import Testing
 
     @Test(.alsoMeasures, arguments: IODriver.allCases)
     func `a body that nobody wants is timed too`(_ io: IODriver) throws {
-        let server = try Server.start(io: io, ["--body-timeout", "0.5"])
+        let server = try Server.start(io: io, ["--test-limit", "body-timeout=0.5"])
         let client = try server.connect()
         try client.send("POST /nothing HTTP/1.1\r\nHost: t\r\nContent-Length: 1000\r\n\r\nabc")
         let reply = try client.reply()
@@ -118,7 +129,7 @@ import Testing
     @Test(.alsoMeasures, arguments: IODriver.allCases)
     func `a connection that says nothing is closed`(_ io: IODriver) throws {
         let server = try Server.start(
-            io: io, ["--header-timeout", "0.5", "--idle-timeout", "0.5"])
+            io: io, ["--test-limit", "header-timeout=0.5", "--test-limit", "idle-timeout=0.5"])
         let begun = monotonicMs()
         let client = try server.connect()
         do throws(ClientError) {
@@ -132,7 +143,8 @@ import Testing
 
     @Test(.alsoMeasures, arguments: IODriver.allCases)
     func `a connection that goes quiet is closed without a word`(_ io: IODriver) throws {
-        let server = try Server.start(io: io, ["--test-routes", "--idle-timeout", "10m"])
+        let server = try Server.start(
+            io: io, ["--test-routes", "--test-limit", "idle-timeout=10m"])
         let client = try server.connect()
         #expect(try client.request("GET", "/health").status == 200)
         try server.advanceClock(ms: 9 * Self.minuteMs)
@@ -148,7 +160,8 @@ import Testing
         let server = try Server.start(
             io: io,
             [
-                "--idle-timeout", "20m", "--header-timeout", "10m", "--body-timeout", "10m",
+                "--test-limit", "idle-timeout=20m", "--test-limit", "header-timeout=10m",
+                "--test-limit", "body-timeout=10m",
                 "--test-routes",
             ])
         let client = try server.connect()

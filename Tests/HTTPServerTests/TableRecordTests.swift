@@ -251,7 +251,7 @@ import Testing
 
     @Test(arguments: NodeConfig.allCases)
     func `a record is gone when its time is up`(_ config: NodeConfig) throws {
-        let node = try TableNode(config, ["--test-routes", "--idle-timeout", "12h"])
+        let node = try TableNode(config, ["--test-routes", "--test-limit", "idle-timeout=12h"])
         let (table, alice) = (node.table(), try node.asAlice())
         for key in keys { expect(201, try alice.put("/\(table)/key/\(key)?ttl=30m", "1")) }
         expect(201, try alice.put("/\(table)/key/stays", "1"))

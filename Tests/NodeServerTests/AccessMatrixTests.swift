@@ -49,7 +49,7 @@ import Testing
     func `a record is shown to those who may see it, and to nobody else`(
         _ config: NodeConfig
     ) throws {
-        let node = try TableNode(config, ["--test-routes", "--idle-timeout", "1h"])
+        let node = try TableNode(config, ["--test-routes", "--test-limit", "idle-timeout=1h"])
         var cells = 0
         for (rule, audience) in Self.sees {
             // The devices' tokens name keys of tables that begin so.

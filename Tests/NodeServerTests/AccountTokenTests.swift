@@ -82,7 +82,8 @@ import Testing
     @Test(arguments: NodeConfig.few)
     func `a token is good for its time and no longer`(_ config: NodeConfig) throws {
         let server = try config.start(
-            ["--test-routes", "--idle-timeout", "1h"], environment: ["JWT_EXPIRATION=10m"])
+            ["--test-routes", "--test-limit", "idle-timeout=1h"],
+            environment: ["JWT_EXPIRATION=10m"])
         let alice = Caller(try server.connect(), try server.token("alice", "secret"))
         let claims = try #require(TokenText(alice.token ?? "")?.claims)
         let expires = try #require(claims["exp"]?.int)

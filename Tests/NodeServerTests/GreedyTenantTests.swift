@@ -121,7 +121,7 @@ import Testing
 
     @Test func `gets an error for a command that finds no memory, and keeps the connection`() throws
     {
-        let server = try Server.start(["--body-budget", "1MiB", "--max-value", "1MiB"])
+        let server = try Server.start(["--test-limit", "body-budget=1MiB", "--max-value", "1MiB"])
         let redis = try RESPCaller(server)
         let long = String(repeating: "x", count: 700_000)
         #expect(try redis.call("MSET", "a", long, "b", long).hasPrefix("-OOM "))
@@ -148,7 +148,8 @@ import Testing
     @Test(arguments: [false, true])
     func `or a stranger leaves others a part of the body budget`(_ isAnonymous: Bool) throws {
         let server = try Server.start([
-            "--body-budget", "1MiB", "--max-value", "128KiB", "--body-timeout", "10m", "--shards",
+            "--test-limit", "body-budget=1MiB", "--max-value", "128KiB", "--test-limit",
+            "body-timeout=10m", "--shards",
             "1",
         ])
         let (mallory, ada) = (try Tenant("mallory", on: server), try Tenant("ada", on: server))

@@ -140,7 +140,7 @@ import Testing
         _ config: NodeConfig
     ) throws {
         let server = try config.start(
-            ["--test-routes", "--idle-timeout", "1h", "--heartbeat", "1h"],
+            ["--test-routes", "--test-limit", "idle-timeout=1h", "--heartbeat", "1h"],
             environment: [
                 "ADMIN_PASSWORD=\(TableNode.adminPassword)", "JWT_SECRET=\(TableNode.jwtSecret)",
             ])

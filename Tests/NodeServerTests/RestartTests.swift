@@ -307,7 +307,7 @@ import Testing
     @Test func `the log's growth brings a snapshot by itself`() throws {
         let home = try Home()
         let config = NodeConfig(io: .epoll, shards: 2)
-        let first = try config.start(["--snapshot-after", "1MiB"], directory: home.data)
+        let first = try config.start(["--test-limit", "snapshot-after=1MiB"], directory: home.data)
         let alice = Caller(try first.connect(), try first.token("alice", "alice's secret"))
         let value = "\"" + String(repeating: "x", count: 30_000) + "\""
         for number in 0..<60 { expect(201, try alice.put("/t/key/k\(number % 20)", value)) }

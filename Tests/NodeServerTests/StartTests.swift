@@ -6,7 +6,7 @@ import Testing
     @Test func `help and version are printed and end well`() throws {
         let help = try Server.run(["--help-all"])
         #expect(help.exit == .code(0))
-        for flag in ["--dir", "--io", "--shards", "--max-connections", "--header-timeout"] {
+        for flag in ["--dir", "--io", "--shards", "--max-connections", "--heartbeat"] {
             #expect(help.output.contains(flag))
         }
         #expect(!help.output.contains("--test-routes"), "what is for tests only is not advertised")
@@ -28,7 +28,7 @@ import Testing
     @Test(arguments: [
         ["--nonsense"], ["--shards", "0"], ["--shards", "many"], ["--shards", "-1"],
         ["--io", "kqueue"], ["--max-value", "-1"], ["--max-value", "much"],
-        ["--header-timeout", "soon"], ["--idle-timeout", "-1"], ["--log-format", "xml"],
+        ["--heartbeat", "soon"], ["--drain-timeout", "-1"], ["--log-format", "xml"],
         ["--max-connections", "0"], ["--dir"], ["--tls-cert", "/nowhere"], ["127.0.0.1:99999"],
         ["127.0.0.1:http"], ["somewhere"], ["127.0.0.1:0", "127.0.0.1:0", "127.0.0.1:0"],
     ])

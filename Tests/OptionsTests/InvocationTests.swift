@@ -115,15 +115,6 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         #expect(made.eviction == .none)
         #expect(made.trustedProxies == [])
         #expect(made.corsOrigin == "*")
-        #expect(made.headerBytesMax == 16 << 10)
-        #expect(made.headerCountMax == 100)
-        #expect(made.idleTimeoutMs == 75_000)
-        #expect(made.headerTimeoutMs == 10_000)
-        #expect(made.bodyTimeoutMs == 30_000)
-        #expect(made.pipelineDepthMax == 1024)
-        #expect(made.turnBytesMax == 64 << 10)
-        #expect(made.turnRequestsMax == 64)
-        #expect(made.bodyBudgetBytes == 64 << 20)
         #expect(made.drainTimeoutMs == 10_000)
         #expect(made.logLevel == .info)
         #expect(made.logFormat == .text)
@@ -178,10 +169,8 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
     @Test func `every flag reaches its own field`() throws {
         let made = try configuration([
             "--max-connections", "5", "--advertise", "a.example:9", "--max-value", "64KiB",
-            "--cors-origin", "https://app.example:8443", "--drain-timeout", "0", "--header-bytes",
-            "1k", "--header-count", "7", "--idle-timeout", "2m", "--header-timeout", "0.5",
-            "--body-timeout", "500ms", "--pipeline-depth", "8", "--turn-requests", "9",
-            "--turn-bytes", "2048", "--body-budget", "1MiB", "--log-level", "error",
+            "--cors-origin", "https://app.example:8443", "--drain-timeout", "0", "--log-level",
+            "error",
             "--log-format", "json", "--io-mask", "multishot-recv,defer-taskrun", "--io", "uring",
             "--dir", "d", "--max-memory", "1GiB", "--eviction", "lru", "--trusted-proxy",
             "10.0.0.0/8, 192.0.2.7,fd00::/8,::1", "--rate", "100/min,10",
@@ -195,15 +184,6 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         #expect(made.valueBytesMax == 65536)
         #expect(made.corsOrigin == "https://app.example:8443")
         #expect(made.drainTimeoutMs == 0)
-        #expect(made.headerBytesMax == 1024)
-        #expect(made.headerCountMax == 7)
-        #expect(made.idleTimeoutMs == 120_000)
-        #expect(made.headerTimeoutMs == 500)
-        #expect(made.bodyTimeoutMs == 500)
-        #expect(made.pipelineDepthMax == 8)
-        #expect(made.turnRequestsMax == 9)
-        #expect(made.turnBytesMax == 2048)
-        #expect(made.bodyBudgetBytes == 1 << 20)
         #expect(made.logLevel == .error)
         #expect(made.logFormat == .json)
         #expect(made.ioMask == [.multishotReceive, .deferTaskrun])
@@ -372,9 +352,11 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         #expect(complaint(["--token-issuer", "me"])?.contains("--token-keys") == true)
     }
 
-    @Test func `a body budget that no value fits is refused`() {
-        #expect(complaint(["--body-budget", "1MiB"])?.contains("--max-value, 8MiB") == true)
-        #expect(complaint(["--body-budget", "1MiB", "--max-value", "1MiB"]) == nil)
+    @Test func `the limits of tests add up, and the last value of each wins`() throws {
+        let limits = ["idle-timeout=1h", "body-budget=1MiB", "turn-requests=9", "idle-timeout=0.5"]
+        let made = try configuration(limits.flatMap { ["--test-limit", $0] })
+        #expect(made.testLimits == [.idleTimeout: 500, .bodyBudget: 1 << 20, .turnRequests: 9])
+        #expect(complaint(["--test-limit", "nothing=1"]) != nil)
     }
 
     @Test(arguments: [

@@ -99,8 +99,9 @@ import Wire
 
     @Test func `half a command does not keep its connection, nor does a stranger`() throws {
         let server = try Server.start([
-            "--test-routes", "--resp", "0.0.0.0:0", "--header-timeout", "1m", "--body-timeout",
-            "1m", "--idle-timeout", "1h",
+            "--test-routes", "--resp", "0.0.0.0:0", "--test-limit", "header-timeout=1m",
+            "--test-limit",
+            "body-timeout=1m", "--test-limit", "idle-timeout=1h",
         ])
         let (minuteMs, hourMs) = (60_000, 3_600_000)
         let half = Array("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$100000\r\nx".utf8)

@@ -145,7 +145,9 @@ import Testing
     @Test func `while a snapshot waits for a long writer, only the user who floods the log waits`()
         throws
     {
-        let server = try NodeConfig(io: .epoll, shards: 2).start(["--snapshot-after", "1MiB"])
+        let server = try NodeConfig(io: .epoll, shards: 2).start([
+            "--test-limit", "snapshot-after=1MiB",
+        ])
         let (alice, bob) = (try login("alice", server), try login("bob", server))
         let runner = try hold("busy", try RESPCaller(server), try RESPCaller(server))
         let value = String(repeating: "v", count: 1 << 20)

@@ -24,8 +24,6 @@ public struct Configuration: Sendable {
     public var eviction = EvictionChoice.none
     public var valueBytesMax = 0
     public var fsync = FsyncPolicy.everysec
-    public var snapshotAfterBytes = 0
-    public var snapshotEveryMs = 0
     /// The RDB file in `dir` that is imported at the first start.
     public var dumpName = ""
     public var dumpReader = DumpReaderChoice.redis
@@ -95,17 +93,6 @@ public struct Configuration: Sendable {
     public var pushContact: String?
     public var pushNetworks: [String] = []
 
-    // HTTP limits.
-    public var headerBytesMax = 0
-    public var headerCountMax = 0
-    public var idleTimeoutMs = 0
-    public var headerTimeoutMs = 0
-    public var bodyTimeoutMs = 0
-    public var pipelineDepthMax = 0
-    public var turnBytesMax = 0
-    public var turnRequestsMax = 0
-    public var bodyBudgetBytes = 0
-
     // Log.
     public var logLevel = LogLevel.info
     public var logFormat = LogFormat.text
@@ -136,6 +123,7 @@ public struct Configuration: Sendable {
     /// Ten years.
     public static let testClockMsMax = 3650 * 86_400_000
     public var testTurnMs: Int?
+    public var testLimits: [TestLimit: Int] = [:]
     public var testCheapHash = false
     public var testScarcity = false
 
@@ -158,12 +146,6 @@ public struct Configuration: Sendable {
 
     /// Describes a conflict between options that are each valid alone.
     public func findConflict() -> String? {
-        if bodyBudgetBytes < valueBytesMax {
-            return
-                "--body-budget: \(ValueText.formatSize(bodyBudgetBytes)) is less than --max-value, "
-                + "\(ValueText.formatSize(valueBytesMax)), so the largest value could never arrive; "
-                + "raise --body-budget or lower --max-value"
-        }
         if let clientBytesMax, clientBytesMax / 2 < valueBytesMax {
             return "--client-memory: \(ValueText.formatSize(clientBytesMax)) is less than twice "
                 + "--max-value, \(ValueText.formatSize(valueBytesMax)), so the largest value could not "

@@ -64,10 +64,12 @@ public enum Invocation: Sendable {
         let matched = try MatchedArguments(arguments, options: options)
         let given = matched.given
         for option in options {
-            if let last = given.last(where: { $0.option.name == option.name }) {
-                try apply(option, value: last.value, source: option.spelling, to: &configuration)
-                continue
+            let values = given.filter { $0.option.name == option.name }.map(\.value)
+            // The last flag of a name wins, but those of tests add up.
+            for value in option.section == .test ? values[...] : values.suffix(1) {
+                try apply(option, value: value, source: option.spelling, to: &configuration)
             }
+            guard values.isEmpty else { continue }
             for name in option.environment {
                 guard let value = environment(name), !value.isEmpty else { continue }
                 try apply(option, value: value, source: name, to: &configuration)

@@ -12,7 +12,6 @@ public struct Option: Sendable {
         case cluster = "The cluster"
         case tls = "TLS"
         case access = "Access control"
-        case http = "HTTP limits"
         case log = "Logging"
         case secret = "From the environment only"
         case expert = "Experts"
@@ -193,6 +192,11 @@ public struct OptionParser: Sendable {
             names.joined(separator: "|"), expects: ValueText.formatAlternatives(names),
             value: { Choice(rawValue: $0) }, set: set)
     }
+
+    static let testLimit = OptionParser(
+        "NAME=VALUE",
+        expects: "a value for " + ValueText.formatAlternatives(TestLimit.allCases.map(\.rawValue)),
+        value: { TestLimit.parse($0) }, set: { $0.testLimits[$1.limit] = $1.value })
 
     /// A comma-separated list of choices.
     static func list<Choice: RawRepresentable<String> & CaseIterable & Sendable>(

@@ -2,7 +2,7 @@ extension Option {
     /// The options of the node. To add one, add a row and the field it fills. A feature declares
     /// its own.
     public static let table: [Option] =
-        node + cluster + access + tls + http + log + secrets + experts
+        node + cluster + access + tls + log + secrets + experts
 
     private static let node: [Option] = [
         Option(
@@ -98,17 +98,6 @@ extension Option {
             doc: "When the journal is synced to disk: before each acknowledgement, every second, "
                 + "or when the kernel decides. In all three modes a write is in the journal file "
                 + "before it is acknowledged."),
-        Option(
-            "snapshot-after", .node,
-            .byteSize((1 << 20)...(1 << 40)) { $0.snapshotAfterBytes = $1 },
-            default: .value("64MiB"),
-            doc: "Take a snapshot when the journal has grown by this much. The journal must also "
-                + "be twice as large as the last snapshot, and as large as all records."),
-        Option(
-            "snapshot-every", .node,
-            .duration(1_000...(365 * 86_400_000)) { $0.snapshotEveryMs = $1 },
-            default: .value("1h"),
-            doc: "Take a snapshot at this interval, if 64 KiB or more were written."),
         Option(
             "dbfilename", .node,
             .text(
@@ -370,52 +359,6 @@ extension Option {
             && text.utf8.count <= 2048
     }
 
-    private static let http: [Option] = [
-        Option(
-            "header-bytes", .http, .byteSize(256...(1 << 20)) { $0.headerBytesMax = $1 },
-            default: .value("16KiB"),
-            doc: "The maximum size of the request line and headers. "
-                + "Larger requests get 431."),
-        Option(
-            "header-count", .http, .integer(1...10_000) { $0.headerCountMax = $1 },
-            default: .value("100"),
-            doc: "The maximum number of headers in a request. Requests "
-                + "with more get 431."),
-        Option(
-            "idle-timeout", .http, .duration(10...86_400_000) { $0.idleTimeoutMs = $1 },
-            default: .value("75s"),
-            doc: "Close a connection that is idle for this long."),
-        Option(
-            "header-timeout", .http, .duration(10...3_600_000) { $0.headerTimeoutMs = $1 },
-            default: .value("10s"),
-            doc: "The timeout for receiving a request's headers, counted from its first byte. "
-                + "Slower requests get 408."),
-        Option(
-            "body-timeout", .http, .duration(10...3_600_000) { $0.bodyTimeoutMs = $1 },
-            default: .value("30s"),
-            doc: "The timeout for receiving a request body. Slower requests get 408, unless they "
-                + "keep sending at least 1 KiB a second."),
-        Option(
-            "pipeline-depth", .http, .integer(1...65_536) { $0.pipelineDepthMax = $1 },
-            default: .value("1024"),
-            doc: "The maximum number of requests in flight per connection. Further ones wait in "
-                + "the socket."),
-        Option(
-            "turn-requests", .http, .integer(1...65_536) { $0.turnRequestsMax = $1 },
-            default: .value("64"),
-            doc: "How many requests of one connection are executed before the next connection is "
-                + "served."),
-        Option(
-            "turn-bytes", .http, .byteSize(1024...(16 << 20)) { $0.turnBytesMax = $1 },
-            default: .value("64KiB"),
-            doc: "How many bytes of one connection are read or written before the next connection "
-                + "is served."),
-        Option(
-            "body-budget", .http, .byteSize(1024...(1 << 40)) { $0.bodyBudgetBytes = $1 },
-            default: .value("64MiB"),
-            doc: "The memory limit for all incoming request bodies. Requests over it get 503."),
-    ]
-
     private static let log: [Option] = [
         Option(
             "log-level", .log, .choice { $0.logLevel = $1 }, default: .value("info"),
@@ -502,6 +445,9 @@ extension Option {
         Option(
             "test-turn", .test, .duration(1...60_000) { $0.testTurnMs = $1 }, default: .none,
             doc: "The processor time above which a turn counts as slow."),
+        Option(
+            "test-limit", .test, .testLimit, default: .none,
+            doc: "Move a fixed limit. Repeat the flag for several."),
         Option(
             "test-cheap-hash", .test, .toggle { $0.testCheapHash = $1 }, default: .none,
             doc: "Hash new passwords quickly and weakly."),

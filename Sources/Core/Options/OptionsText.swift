@@ -6,7 +6,7 @@ public enum OptionsText {
 
     /// The sections of `--help-all`, in order. The others appear only in docs/reference/options.md.
     private static let helpSections: [Option.Section] = [
-        .node, .cluster, .tls, .access, .http, .log, .secret, .expert,
+        .node, .cluster, .tls, .access, .log, .secret, .expert,
     ]
 
     private static let helpColumns = 100

@@ -68,7 +68,7 @@ public enum Problem: String, CaseIterable, Sendable {
         case .memoryLow:
             "See which processes take the memory. Stop others, add memory, or lower --max-memory."
         case .unexplainedMemory: "If this lasts, restart the node and report it with the log."
-        case .clientMemoryFull: "Raise --client-memory or --body-budget, or close slow clients."
+        case .clientMemoryFull: "Raise --client-memory, or close slow clients."
         case .poolFull: "Raise that pool's limit (see docs/reference/operations.md), or add a node."
         case .tcpMemoryPressure: "If this lasts, raise net.ipv4.tcp_mem, or add memory."
         case .syncStalled: "Check the disk and its load."

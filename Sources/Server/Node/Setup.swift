@@ -106,23 +106,32 @@ struct Setup {
         return limits
     }
 
+    private static func move(_ limit: TestLimit, to value: Int, in settings: inout ShardSettings) {
+        switch limit {
+        case .idleTimeout: settings.idleTimeoutMs = UInt64(value)
+        case .headerTimeout: settings.headerTimeoutMs = UInt64(value)
+        case .bodyTimeout: settings.bodyTimeoutMs = UInt64(value)
+        case .bodyBudget: settings.bodyBudgetBytes = value
+        case .pipelineDepth: settings.pipelineDepthMax = UInt32(clamping: value)
+        case .turnRequests: settings.turnRequestsMax = Int32(clamping: value)
+        case .turnBytes: settings.turnBytesMax = Int32(clamping: value)
+        // `Durability` reads this one.
+        case .snapshotAfter: break
+        }
+    }
+
     func makeShardSettings() throws -> ShardSettings {
         var settings = ShardSettings()
-        settings.limits.headBytesMax = configuration.headerBytesMax
-        settings.http2.headBytesMax = configuration.headerBytesMax
-        settings.limits.headerCountMax = configuration.headerCountMax
         settings.limits.bodyBytesMax = UInt64(
             configuration.valueBytesMax + ShardSettings.bodyBytesBeyondValue)
-        settings.idleTimeoutMs = UInt64(configuration.idleTimeoutMs)
-        settings.headerTimeoutMs = UInt64(configuration.headerTimeoutMs)
-        settings.bodyTimeoutMs = UInt64(configuration.bodyTimeoutMs)
-        settings.turnRequestsMax = Int32(clamping: configuration.turnRequestsMax)
-        settings.turnBytesMax = Int32(clamping: configuration.turnBytesMax)
-        settings.bodyBudgetBytes = configuration.bodyBudgetBytes
+        // One user's unfinished requests may take half of the budget.
+        settings.bodyBudgetBytes = max(settings.bodyBudgetBytes, 2 * configuration.valueBytesMax)
+        for (limit, value) in configuration.testLimits {
+            Self.move(limit, to: value, in: &settings)
+        }
         settings.connectionsMax = connectionsMax
         settings.testRoutes = configuration.testRoutes
         settings.testTurnNs = configuration.testTurnMs.map { UInt64($0) * 1_000_000 }
-        settings.pipelineDepthMax = UInt32(clamping: configuration.pipelineDepthMax)
         settings.heartbeatMs = UInt64(configuration.heartbeatMs)
         settings.streamBufferBytes = configuration.streamBufferBytes
         settings.origins = CrossOrigins(configuration.corsOrigin)

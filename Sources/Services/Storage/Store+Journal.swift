@@ -52,7 +52,7 @@ extension Store {
             catalog.countRecords(keyspace.recordCount(of: table), in: table)
         }
         if keyspace.recordCount(of: ReservedTable.logs) > 0 { scheduleLogSweep() }
-        snapshot.nextMs = nowMs + durability.snapshotEveryMs
+        snapshot.nextMs = nowMs + Durability.snapshotEveryMs
         // This number belongs to an earlier run's snapshot. The shard must not take part in it.
         snapshot.number = durability.signals.number.load(ordering: .relaxed)
     }

@@ -124,8 +124,8 @@ class Battle:
             "lru" if self.evicts else "none",
             "--max-connections",
             "400",
-            "--snapshot-after",
-            "1MiB",
+            "--test-limit",
+            "snapshot-after=1MiB",
             *self.limits(rng),
         ]
         Peer.tls = None
@@ -146,8 +146,8 @@ class Battle:
         return [
             "--max-value",
             "1MiB",
-            "--body-budget",
-            "8MiB",
+            "--test-limit",
+            "body-budget=8MiB",
             "--client-memory",
             str(CLIENT_MEMORY_BYTES),
             "--stream-buffer",

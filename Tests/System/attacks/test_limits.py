@@ -56,11 +56,11 @@ OPTIONS = [
     "64MiB",
     "--quota-bytes",
     "64MiB",
-    "--snapshot-after",
-    str(SNAPSHOT_AFTER_BYTES),
+    "--test-limit",
+    f"snapshot-after={SNAPSHOT_AFTER_BYTES}",
     # The arena's HTTP connection is idle during Redis commands, which take minutes on a slow machine.
-    "--idle-timeout",
-    "1h",
+    "--test-limit",
+    "idle-timeout=1h",
 ]
 
 #: The two limits, and space for the code, the journal's buffers and the allocator.

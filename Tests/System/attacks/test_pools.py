@@ -34,7 +34,16 @@ from harness.subscribers import Socket, Stream, make_token
 SECRET = "the secret of everybody"
 ADMIN = make_token("operator", 86400, needletail="admin")
 #: No timeout empties a pool, however slow the machine is.
-PATIENT = ("--idle-timeout", "1h", "--header-timeout", "1h", "--body-timeout", "1h", "--heartbeat", "1h")
+PATIENT = (
+    "--test-limit",
+    "idle-timeout=1h",
+    "--test-limit",
+    "header-timeout=1h",
+    "--test-limit",
+    "body-timeout=1h",
+    "--heartbeat",
+    "1h",
+)
 FEW_CONNECTIONS = ("--max-connections", "400")
 LITTLE_MEMORY = ("--client-memory", "8MiB", "--max-value", "256KiB")
 LONG_VALUE = "v" * 100_000
@@ -450,7 +459,7 @@ def test_a_subscriber_gets_a_burst_of_messages_beside_unread_replies(scene):
     assert {socket.next() for _ in rooms} == {("news", room, "d" * 9000) for room in rooms}
 
 
-@fills("request_bodies", "--body-budget", "4MiB", "--max-value", "256KiB")
+@fills("request_bodies", "--test-limit", "body-budget=4MiB", "--max-value", "256KiB")
 def test_bodies_that_never_end(scene):
     unfinished = encode_request("PUT", "/t/key/mallory", {"value": LONG_VALUE}, scene.mallory.token)[:-1]
     scene.fill(lambda: scene.mallory.say(unfinished), 100)
@@ -470,7 +479,7 @@ def test_unread_short_replies(scene):
     read_in_a_pipeline(scene.alice, requests, 200)
 
 
-@fills("pending_replies", "--client-memory", "2GiB", "--turn-requests", "1024")
+@fills("pending_replies", "--client-memory", "2GiB", "--test-limit", "turn-requests=1024")
 def test_unread_replies_from_another_shard(scene):
     scene.put("/t/key/s", "v" * 15_000)
     get = encode_request("GET", "/t/key/s")

@@ -86,7 +86,7 @@ CONNECTIONS_MAX = 256
 #: A form is cheap if this many on each connection are less than a flood. It then gets a brief one.
 PIPELINE_MAX = 3
 BRIEF_CONNECTIONS, BRIEF_PIPELINE, BRIEF_BYTES = 4, 16, 64 * 1024
-#: One user's unfinished requests may take half of --body-budget.
+#: One user's unfinished requests may take half of the body budget.
 FLOOD_BYTES_MAX = 28 * MB
 #: How often the arguments that may repeat are repeated. Both counts are within limits on arguments.
 REPEATS = [1000, 30_000]
@@ -106,20 +106,20 @@ OPTIONS = [
     "256MiB",
     "--fsync",
     "no",
-    "--snapshot-after",
-    "512MiB",
+    "--test-limit",
+    "snapshot-after=512MiB",
     "--cors-origin",
     "https://app.example",
     "--trusted-proxy",
     PROXY_ADDRESS,
     "--rate",
     "1000000/s",
-    "--idle-timeout",
-    "1h",
-    "--header-timeout",
-    "1h",
-    "--body-timeout",
-    "1h",
+    "--test-limit",
+    "idle-timeout=1h",
+    "--test-limit",
+    "header-timeout=1h",
+    "--test-limit",
+    "body-timeout=1h",
 ]
 
 #: The kinds of value for the commands of a group. Beside TYPES, `keys` are many small records with one prefix,

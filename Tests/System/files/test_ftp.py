@@ -224,7 +224,11 @@ def test_commands_that_are_sent_at_once_are_answered_in_order(home):
 @pytest.mark.needs("curl")
 def test_a_large_folder_is_listed_while_other_requests_are_answered(home):
     names = [f"folder-{number:06}" for number in range(LARGE_FOLDER_NAMES)]
-    with Site(home, "--idle-timeout", "10m") as node, node.client() as client, closing(Connection(node)) as http:
+    with (
+        Site(home, "--test-limit", "idle-timeout=10m") as node,
+        node.client() as client,
+        closing(Connection(node)) as http,
+    ):
 
         def make(some):
             with node.client() as own:
@@ -566,7 +570,14 @@ def test_a_browser_that_is_sent_to_the_port_gets_nowhere(home):
 
 
 def test_slow_clients_are_sent_away(home):
-    limits = ["--header-timeout", "150s", "--body-timeout", "200s", "--idle-timeout", "300s"]
+    limits = [
+        "--test-limit",
+        "header-timeout=150s",
+        "--test-limit",
+        "body-timeout=200s",
+        "--test-limit",
+        "idle-timeout=300s",
+    ]
     with Site(home, "--test-routes", *limits) as node, ThreadPoolExecutor(6) as pool:
         never_logs_in, never_shakes_hands = connect(node), connect(node)
         never_ends_a_line, is_idle, never_connects, drips_an_upload = [node.client() for _ in range(4)]

@@ -13,19 +13,19 @@ def options(value_bytes_max=VALUE_BYTES_MAX, bandwidth="200Mbit"):
         "--test-scarcity",
         "--max-value",
         str(value_bytes_max),
-        "--body-budget",
-        str(2 * value_bytes_max),
+        "--test-limit",
+        f"body-budget={2 * value_bytes_max}",
         "--client-memory",
         str(VALUES_IN_CLIENT_MEMORY * value_bytes_max),
         "--stream-buffer",
         "1KiB",
-        "--pipeline-depth",
-        "16",
+        "--test-limit",
+        "pipeline-depth=16",
         *(["--bandwidth", bandwidth] if bandwidth else []),
         # Tests move the clock. And a connection that the node has forgotten must stay open, so that they notice it.
         "--test-routes",
-        "--idle-timeout",
-        "1d",
+        "--test-limit",
+        "idle-timeout=1d",
     ]
 
 

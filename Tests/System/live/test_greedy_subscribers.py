@@ -432,7 +432,14 @@ def test_unfinished_http2_heads_and_trailers_of_many_times_the_limit_are_closed(
     pieces = [field[at : at + 16384] for at in range(0, len(field), 16384)]
     for opening, flags in [(b"", 0), (head(1, b"POST", b"/t/keys", flags=4), 1)]:
         # No timeout may close them.
-        patient = ("--header-timeout", "1h", "--body-timeout", "1h", "--idle-timeout", "1h")
+        patient = (
+            "--test-limit",
+            "header-timeout=1h",
+            "--test-limit",
+            "body-timeout=1h",
+            "--test-limit",
+            "idle-timeout=1h",
+        )
         with start(home, *SMALL, *patient, "--test-routes") as s:
             before = s.node.test_counts()["heap_bytes"]
             for _ in range(200):

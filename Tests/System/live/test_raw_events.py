@@ -295,7 +295,7 @@ def test_a_slow_subscriber_is_told_how_many_messages_it_lost_and_still_gets_the_
 
 def test_a_stream_that_outlives_its_token_shows_only_public_records(scene):
     node, short = (
-        scene.start("--test-routes", "--heartbeat", "1h", "--idle-timeout", "1h", shards=1),
+        scene.start("--test-routes", "--heartbeat", "1h", "--test-limit", "idle-timeout=1h", shards=1),
         make_token("root", 600, needletail="admin"),
     )
     redis = scene.redis()

@@ -143,7 +143,7 @@ def test_reads_keep_their_order_while_some_wait_for_the_disk(home):
 
 
 def test_reads_keep_their_order_when_few_may_be_in_flight(home):
-    with start(home, "--pipeline-depth", "1", "--turn-requests", "21") as node:
+    with start(home, "--test-limit", "pipeline-depth=1", "--test-limit", "turn-requests=21") as node:
         mix_reads_and_writes(node)
 
 

@@ -382,7 +382,7 @@ def test_client_memory_is_a_problem_only_when_the_admin_is_refused(home):
             return http.request("PUT", "/t/key/k", {"value": "x" * 900_000}, token).status == 503
         return True
 
-    with start(home, "--body-budget", "2MiB", "--max-value", "1MiB").wait_ready() as node:
+    with start(home, "--test-limit", "body-budget=2MiB", "--max-value", "1MiB").wait_ready() as node:
         admin, alice, slow = log_in(node), log_in(node, "alice"), [Connection(node) for _ in range(2)]
         for connection in slow:
             connection.send(

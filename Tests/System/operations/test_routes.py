@@ -323,7 +323,7 @@ def test_what_the_admin_got_in_local_mode_is_valid_only_there_and_nothing_else_i
 
 def test_a_head_request_that_finds_the_body_budget_full_gets_no_body(home):
     with (
-        Node(binary(), home + "/data", "--max-value", "64KiB", "--body-budget", "256KiB") as node,
+        Node(binary(), home + "/data", "--max-value", "64KiB", "--test-limit", "body-budget=256KiB") as node,
         ExitStack() as stack,
     ):
         node.wait_ready()

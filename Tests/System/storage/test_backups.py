@@ -138,7 +138,7 @@ class Writer(threading.Thread):
 
 
 def test_a_backup_under_writes_has_every_acknowledged_transaction_and_no_half_one(sandbox):
-    node = sandbox.node("old", "--snapshot-after", "1MiB", shards=3)
+    node = sandbox.node("old", "--test-limit", "snapshot-after=1MiB", shards=3)
     fill(node, 4)
     writers = [Writer(node, f"writer{n}") for n in range(3)]
     until(lambda: all(writer.acknowledged > 20 for writer in writers), "the writers do not write", node)
@@ -517,7 +517,9 @@ def test_a_member_that_lacks_records_gives_no_backup_and_a_refused_one_warns(san
 def test_a_backup_takes_little_memory(sandbox, pytestconfig):
     """Compares the peak of resident memory during a backup with the memory before it."""
     mib = pytestconfig.getoption("size") or 1024
-    node = sandbox.node("old", "--max-memory", f"{2 * mib}MiB", "--snapshot-after", f"{2 * mib}MiB", "--fsync", "no")
+    node = sandbox.node(
+        "old", "--max-memory", f"{2 * mib}MiB", "--test-limit", f"snapshot-after={2 * mib}MiB", "--fsync", "no"
+    )
     fill(node, mib)
 
     def resident(pid, field):

@@ -263,7 +263,7 @@ def test_a_full_disk_leaves_no_key_under_two_names(scene):
 def test_a_disk_that_fills_during_a_copy_keeps_no_part_of_it(scene):
     """Another client's EXEC takes the last bytes of the log between two steps of the copy."""
     mount = scene.mount("tmpfs", 64)
-    node = scene.node(os.path.join(mount.path, "data"), "--snapshot-after", "1GiB")
+    node = scene.node(os.path.join(mount.path, "data"), "--test-limit", "snapshot-after=1GiB")
     copier, other = Connection(node), Connection(node)
     for _ in range(24):
         ask(copier, "RPUSH", "list", *["e" * 1000] * 500)

@@ -59,7 +59,7 @@ _LOCAL_NODE = "http://127.0.0.1:6660"
 _PIECE_BYTES = 1 << 16
 # A stream is back this soon after its node, however long the node was down.
 _BACKOFF_SECONDS_MAX = 5
-# Idle connections go before the node's --idle-timeout ends them. Their number has no limit, because each thread takes one.
+# Idle connections go before the node ends them after 75 s. Their number has no limit, because each thread takes one.
 _LIMITS = httpx.Limits(max_connections=None, max_keepalive_connections=None, keepalive_expiry=30)
 # Each retry and each stream gets a new connection, so that a load balancer can choose another node.
 _NO_REUSE = httpx.Limits(max_connections=None, max_keepalive_connections=0)

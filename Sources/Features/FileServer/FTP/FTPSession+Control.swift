@@ -17,7 +17,7 @@ import Wire
 extension FTPSession {
     /// Each failure also counts in the node's throttle of logins.
     private static var failedLoginsMax: Int { 3 }
-    /// The time to log in, in units of `--header-timeout`: a person may be typing.
+    /// The time to log in, in units of `headerTimeoutMs`: a person may be typing.
     private static var loginTimeouts: UInt64 { 3 }
 
     static func start(_ connection: Connection, settings: FTPSettings, on shard: inout Shard) {

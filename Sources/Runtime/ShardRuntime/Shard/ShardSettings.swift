@@ -10,16 +10,18 @@ public import Wire
     package var http2 = HTTP2Limits()
     /// The most that a request may have.
     public package(set) var limits = HTTPLimits()
-    /// How long a connection may be silent between two requests.
+    /// How long a connection may be silent between two requests. Proxies reuse theirs for 60 s.
     public package(set) var idleTimeoutMs: UInt64 = 75_000
     /// How long a stream or WebSocket may be silent before it gets a heartbeat.
     public package(set) var heartbeatMs: UInt64 = 15_000
-    /// How long the head of a request may take to arrive.
+    /// How long the head of a request may take to arrive. A slow phone needs a few seconds.
     public package(set) var headerTimeoutMs: UInt64 = 10_000
     /// The period in which `bodyBytesDue` must arrive.
     public package(set) var bodyTimeoutMs: UInt64 = 30_000
+    /// One connection's share of a turn: enough to pay for its system calls, and short for the others.
     package var turnRequestsMax: Int32 = 64
     package var turnBytesMax: Int32 = 64 * 1024
+    /// The memory for all requests that are still arriving: eight of the largest by default.
     package var bodyBudgetBytes = 64 << 20
     package var capacities = Capacities()
     package var connectionsMax = 1024

@@ -8,10 +8,8 @@ import Synchronization
 public struct Durability: @unchecked Sendable {
     public let disk: FileDisk
     public let policy: FsyncPolicy
-    /// A snapshot is due when the journal has grown by this many bytes, and at this interval if the journal
-    /// has grown at all.
+    /// A snapshot is due when the journal has grown by this many bytes.
     let snapshotAfterBytes: UInt64
-    let snapshotEveryMs: UInt64
     /// Threads for all work that waits for the disk.
     let workers: WorkerPool
     @usableFromInline let sharedSignals: Immortal<SnapshotSignals>
@@ -35,6 +33,11 @@ public struct Durability: @unchecked Sendable {
         var runFiles: RunFiles? = nil
     }
 
+    /// A shorter journal costs a start too little to be worth a snapshot.
+    private static let journalBytesPerSnapshot = 64 << 20
+    /// A journal that grows slowly gets a snapshot each hour, so that it stays short all the same.
+    static let snapshotEveryMs: UInt64 = 3_600_000
+
     /// Jobs of a snapshot and a dump in the queue: two row buffers for each shard, and the steps at
     /// the beginning and the end.
     private static let snapshotJobsMax = 1024
@@ -53,8 +56,9 @@ public struct Durability: @unchecked Sendable {
             name: "disk", threads: wakers.count + 1, queuedJobsMax: jobsMax, policy: .urgent)
         return Durability(
             disk: disk, policy: configuration.fsync,
-            snapshotAfterBytes: UInt64(configuration.snapshotAfterBytes),
-            snapshotEveryMs: UInt64(configuration.snapshotEveryMs), workers: workers,
+            snapshotAfterBytes: UInt64(
+                configuration.testLimits[.snapshotAfter] ?? journalBytesPerSnapshot),
+            workers: workers,
             sharedSignals: Immortal(SnapshotSignals()), rowsInboxes: wakers.map(JobInbox.init),
             dumpInboxes: wakers.map(JobInbox.init),
             dumpPath: "\(directory)/\(configuration.dumpName)",

@@ -277,7 +277,7 @@ extension Store {
     }
 
     private mutating func requestPeriodicSnapshot() {
-        snapshot.nextMs = nowMs + durability.snapshotEveryMs
+        snapshot.nextMs = nowMs + Durability.snapshotEveryMs
         if hasSnapshotWork { requestSnapshot() }
     }
 
