@@ -55,12 +55,6 @@ import Testing
         #expect(Page(failing).text.contains("9 requests failed."))
     }
 
-    @Test func `a result of version 1_2 has its figures in the table`() throws {
-        let old = try result(json: #"{"lines":[{"target":"push","measured":1.5,"holds":true}]}"#)
-        let row = Comparison([old, result("b", ms: 3)]).rows.first { $0.name == "push p99" }
-        #expect(row?.cells.map { $0?.text } == ["1.50 ms", "3.00 ms"])
-    }
-
     @Test(arguments: [
         "[[1e300,1]]", "[[-1,5]]", "[[0,1]]", "[[9e12,9e12],[1,0.5]]", "[[9e12,9e12]]",
     ])

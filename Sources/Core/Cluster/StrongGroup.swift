@@ -370,13 +370,6 @@ public struct StrongGroup<Operation: Sendable, Reply: Sendable>: Sendable {
 
 /// Computes which old messages of a group's subject may be trimmed.
 public enum Trim {
-    /// The last message that may be trimmed: every member has synced it, and one later message
-    /// stays to hold the sequence. Applied but unsynced messages must stay: a power cut can take
-    /// them from all members at once, leaving the only copy in the subject.
-    public static func lastTrimmable(synced: [UInt64], last: UInt64) -> UInt64 {
-        min(synced.min() ?? 0, last > 0 ? last - 1 : 0)
-    }
-
     /// The first message to keep. A majority has synced all earlier ones, and a member that lacks
     /// them must take a copy. `synced` holds each living member's last synced sequence. Returns nil
     /// if no majority is alive.

@@ -168,10 +168,6 @@ extension Store {
         let hash = unsafe keyspace.hasher.hash(change.table, change.record.key.bytes)
         let isSplice = change.position == keyspace.spliced.position
         let splice = keyspace.spliced.splice
-        // A string's new expiry travels with its value, which may have expired on a member.
-        if unsafe change.record.kind.isString, unsafe splice.inserted.isEmpty {
-            return unsafe deferReplication(of: change)
-        }
         // A record in `deferred` cannot be sent as a splice, because the members lack its previous
         // version.
         guard isSplice, pendingChanges.deferred[hash] == nil,

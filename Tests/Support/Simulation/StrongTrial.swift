@@ -310,7 +310,8 @@ public struct StrongTrial {
             flaw == .trimmedUnsynced
                 ? nodes[$0].disk.sequence : nodes[$0].disk.safeSequence
         }
-        subject.trim(through: Trim.lastTrimmable(synced: synced, last: subject.last))
+        // One later message stays, to hold the sequence.
+        subject.trim(through: min(synced.min() ?? 0, max(subject.last, 1) - 1))
     }
 
     // MARK: A lost tail

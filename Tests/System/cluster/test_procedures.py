@@ -55,9 +55,7 @@ class Data:
         self.check(nodes)
 
     def await_copies(self, nodes):
-        """The line that the guide waits for. A former build may not print it."""
-        if any(node.command[0] == os.environ.get("FORMER_BINARY") for node in nodes):
-            return
+        """The line that the guide waits for."""
         for node in nodes if nodes[1:] else []:
             eventually(lambda: "copies   complete" in node.status(), f"{node.name} lacks copies")
         for version in self.versions:

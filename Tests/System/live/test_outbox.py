@@ -606,41 +606,12 @@ def test_a_mirror_survives_a_dump_and_a_restore(scene):
     check_refused(owner, "ALTER TABLE orders DROP status")
 
 
-def install_first_version(session):
+def test_the_outbox_of_an_older_version_is_not_migrated(scene):
     with open(TOP + "/deploy/migrations/outbox/0001-outbox.sql") as file:
-        session(file.read())
-
-
-def test_mirrors_of_the_first_version_are_upgraded(scene):
-    owner, stranger = plain_role(scene, "owner"), plain_role(scene, "stranger")
-    install_first_version(owner)
-    owner(GRANTS.format("stranger"))
-    owner(ORDERS)
-    odd = r"""CREATE TABLE odd ("i""d%" int PRIMARY KEY, "n'" int); SELECT needletail.mirror('odd', 'odd/''%\', 'i"d%', '{n''}')"""
-    owner(odd)
-    stranger("CREATE SCHEMA stranger;" + odd)
-    start_as_owner(scene)
-    check_refused(owner, "ALTER TABLE orders DROP state")
-    owner("ALTER TABLE orders RENAME state TO status")
-    check_mirrored(scene, owner)
-
-    # The role that migrates may not change the stranger's mirror. That goes on, and the reason has the call to make.
-    owner("INSERT INTO odd VALUES (1, 0)")
-    stranger("INSERT INTO odd VALUES (2, 0)")
-    owner("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
-    scene.sql(
-        "ALTER TABLE stranger.odd OWNER TO owner; GRANT SELECT ON stranger.odd TO stranger; GRANT USAGE ON SCHEMA stranger TO owner"
-    )
-    assert owner.refusal("INSERT INTO stranger.odd VALUES (9, 0)") == "42501"
-    owner("ROLLBACK")
-    scene.sql("ALTER TABLE stranger.odd OWNER TO stranger")
-    scene.has_problems("outbox_failed")
-    [[reason]] = owner("DELETE FROM needletail.failed RETURNING reason")
-    stranger(reason.partition("As stranger, run: ")[2])
-    check_refused(stranger, 'ALTER TABLE odd DROP "n\'"')
-    stranger("INSERT INTO odd VALUES (3, 0)")
-    scene.drain()
-    assert scene.records("odd") == {f"'%\\/{key}": {"n'": 0} for key in (1, 2, 3)}
+        scene.sql(file.read())
+    refused = scene.migrate()
+    assert refused.returncode == 1 and "a version before 1.3.0" in refused.stderr
+    assert scene.sql("SELECT max(version) FROM needletail.outbox_migrations") == [["1"]]
 
 
 # Problems

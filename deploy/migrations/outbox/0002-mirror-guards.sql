@@ -45,7 +45,6 @@ BEGIN
 END $$;
 
 -- A table's owner chooses its types, and their casts run with the rights of whoever mirrors it.
--- Mirrors of version 1 call this for each row.
 CREATE OR REPLACE FUNCTION needletail.check_source(source regclass, name text) RETURNS void
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
@@ -381,45 +380,6 @@ END $$;
 
 -- Whoever may call check_source needs it. It only reads the catalog, with its caller's rights.
 GRANT EXECUTE ON FUNCTION needletail.trusts_owner TO PUBLIC;
-
--- Version 1 kept a mirror's arguments only in the text of its trigger function. A mirror that this
--- role may not change goes on as it is, and is reported.
-DO $$
-DECLARE
-    old record;
-    put text;
-    target text;
-    names text[];
-BEGIN
-    FOR old IN
-        SELECT tgrelid::regclass AS source, tgfoid AS handler, proowner::regrole AS owner, prosrc AS body
-        FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
-        WHERE tgname = 'needletail_mirror' AND prosrc LIKE '%needletail.check_source(TG_RELID%'
-    LOOP
-        put := substring(old.body FROM 'PERFORM needletail[.]put[(](.*)[)] named[)][)] FROM ');
-        target := substring(put FROM $re$^E?'((?:[^']|'')*)/' $re$);
-        CONTINUE WHEN target IS NULL;
-        target := replace(replace(target, '''''', ''''), E'\\\\', E'\\');
-        -- The key comes first.
-        names := ARRAY(
-            SELECT replace(quoted[1], '""', '"')
-            FROM regexp_matches(put, 'present[.]"((?:[^"]|"")+)"', 'g') quoted);
-        BEGIN
-            IF strpos(old.body, format('check_source(TG_RELID, %L)', old.source)) = 0 THEN
-                RAISE 'it was made for a table of another name';
-            END IF;
-            IF NOT has_function_privilege(old.owner, 'needletail.mirror'::regproc, 'EXECUTE') THEN
-                RAISE 'its owner has lost the grant';
-            END IF;
-            PERFORM needletail.guard_mirror(old.source, target, names[1], names[2:], old.handler);
-        EXCEPTION WHEN OTHERS THEN
-            PERFORM needletail.report_mirror(target, format(
-                'The mirror of %s is not yet safe from migrations (%s). As %s, run: '
-                    'SELECT needletail.mirror(%L, %L, %L, %L)',
-                old.source, SQLERRM, old.owner, old.source, target, names[1], names[2:]));
-        END;
-    END LOOP;
-END $$;
 
 CREATE TRIGGER inspect_mirrors AFTER UPDATE ON needletail.outbox_lease
     EXECUTE FUNCTION needletail.inspect_mirrors();

@@ -19,6 +19,13 @@ public enum Migrations {
             "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock(\(lock))",
             timeoutMs: timeoutMs)
         let found = try readSchemaVersion(postgres)
+        // Its mirrors would stay without guards.
+        guard purpose != .outbox || found != 1 else {
+            throw Postgres.Failure(
+                purpose: purpose,
+                reason: "a version before 1.3.0 has made the outbox; migrate with 1.3.0 first",
+                isAboutVersion: true)
+        }
         for done in found..<latest {
             let sql = unsafe String(cString: postgres_series_sql(purpose.series, Int32(done + 1)))
             try postgres.run(sql, timeoutMs: timeoutMs)

@@ -18,7 +18,7 @@ struct SavedResult {
     let hasVerdicts: Bool
     /// The command, the target and the machine.
     let description: String
-    /// The workload of the main measurement; empty in the files of 1.2.0.
+    /// The workload of the main measurement; empty if the file names none.
     let load: String
     /// What went wrong, and what explains a slow result.
     let note: String?
@@ -166,7 +166,7 @@ struct SavedResult {
         value?.number.flatMap { abs($0) <= numberMax ? $0 : nil }
     }
 
-    /// nil without samples, as in the files of 1.2.0.
+    /// nil without samples.
     private static func parseLatency(_ json: JSONValue) -> Report.Latency? {
         var histogram = Histogram()
         for bucket in (json["buckets"]?.elements ?? []).prefix(Histogram.bucketCount) {
