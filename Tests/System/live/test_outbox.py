@@ -1298,13 +1298,11 @@ class TestFigures:
                 print(f"{name}, {kind}: {(used_us() - began) / count:.0f} us")
             scene.sql("TRUNCATE t; TRUNCATE needletail.outbox")
 
-        install_first_version(scene.sql)
+        assert scene.migrate().returncode == 0
         scene.sql("CREATE TABLE t (id int PRIMARY KEY, item text, state text)")
         measure("no mirror")
         scene.sql("SELECT needletail.mirror('t', 't', 'id', '{item, state}')")
-        measure("without a guard")
-        assert scene.migrate().returncode == 0
-        measure("with a guard")
+        measure("with a mirror")
         scene.sql("ALTER TABLE t RENAME state TO status")
         measure("after a rename")
 

@@ -138,11 +138,11 @@ def run(*arguments):
 
 
 def check_refused(directory, remedy):
-    """Every start first takes the lock, and gives the node an id."""
+    """Every start first takes the lock, and makes the id and the seed that a restored directory lacks."""
 
     def contents():
         files = [path for path in Path(directory).rglob("*") if path.is_file()]
-        return {path: path.read_bytes() for path in files if path.name not in ("lock", "node-id")}
+        return {path: path.read_bytes() for path in files if path.name not in ("lock", "node-id", "hash-seed")}
 
     before = contents()
     ended = run("--dir", directory, "--shards", "2", "127.0.0.1:0")
