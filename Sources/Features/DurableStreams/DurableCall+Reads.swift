@@ -154,7 +154,7 @@ extension DurableCall {
                 return ReadinessGate.replyNotReady(
                     reason, to: connection, format: format, on: &shard)
             }
-            let mayFollow = !connection.hasPendingReplies && !Shedding.refusesNewStreams(on: &shard)
+            let mayFollow = !connection.hasPendingReplies && !shard.refusesNewStreams
             if isEvents {
                 return sendEvents(
                     found, to: connection, topic: mayFollow ? topic : nil, subscriber: subscriber,

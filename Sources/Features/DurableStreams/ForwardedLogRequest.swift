@@ -51,7 +51,7 @@ final class ForwardedLogRequest: LiveResponse {
         let live = call.request.live
         guard
             live == .no
-                || (!Shedding.refusesNewStreams(on: &shard)
+                || (!shard.refusesNewStreams
                     && shard.admitSubscriber(connection, as: call.tenant)),
             let forwarded = startForwarding(
                 call, at: call.name, step: nil, bytes: Array(body),

@@ -161,7 +161,7 @@ public struct LogHandle {
         options.needsToken = caller.isSignedIn
         options.dialect = .formatted
         options.entryFormat = format
-        guard !Shedding.refusesNewStreams(on: &shard),
+        guard !shard.refusesNewStreams,
             Streams.openStream(
                 connection, format: framing, topics: [topic], options: options, on: &shard)
         else { throw Refusal(.serviceUnavailable, text: .noCapacityForStream) }

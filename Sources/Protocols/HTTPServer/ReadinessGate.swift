@@ -19,7 +19,7 @@ public enum ReadinessGate {
         case .subscribe, .subscribeKey, .subscribeTable, .privateStream, .privateStreams:
             // A WebSocket is opened and then closed, as in a drain.
             guard request.webSocketHandshake == .none else { return false }
-            Interruptions.disconnectParentConnection(of: connection, on: &shard)
+            shard.drainParentSession(of: connection)
             SubscribeRoutes.refuseStreamForNow(
                 connection, format: format, status: .serviceUnavailable,
                 reason: ErrorText(reason.message), on: &shard)
@@ -35,7 +35,7 @@ public enum ReadinessGate {
         _ reason: NotReadyReason, to connection: Connection, format: ReplyFormat,
         on shard: inout Shard
     ) {
-        Interruptions.disconnectParentConnection(of: connection, on: &shard)
+        shard.drainParentSession(of: connection)
         connection.flags.insert(.closeAfterReply)
         connection.replyUnavailable(format.union(.closes), ErrorText(reason.message), on: &shard)
     }

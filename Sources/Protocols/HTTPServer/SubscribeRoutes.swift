@@ -37,7 +37,7 @@ enum SubscribeRoutes {
         if request.webSocketHandshake != .none, let upgrade = shard[.routes].upgrade {
             return upgrade(connection, request, format, topics, subscriber, &shard)
         }
-        guard !Shedding.refusesNewStreams(on: &shard) else {
+        guard !shard.refusesNewStreams else {
             return replyReconnectLater(connection, format, on: &shard)
         }
         guard let topics else {

@@ -168,8 +168,8 @@ enum FeedOutlets {
         for change: RecentChanges.EntryView, withText: Bool, on shard: inout Shard
     ) -> Packer {
         var packer = Packer()
-        shard.packTable(change.entry.table, into: &packer)
-        shard.packOwner(change.entry.owner, into: &packer)
+        shard.store.packTable(change.entry.table, into: &packer)
+        shard.store.packOwner(change.entry.owner, into: &packer)
         packer.put(change.entry.kind.rawValue)
         packer.put(change.entry.stamp)
         packer.put(change.entry.skipped)

@@ -193,7 +193,7 @@ enum FeedSources {
     ) {
         let request = forwarded.request
         packer.put(request.hash)
-        shard.packTable(request.table, into: &packer)
+        shard.store.packTable(request.table, into: &packer)
         packer.put(request.isKey)
         packer.put(forwarded.bytes)
         packer.put(forwarded.after)
@@ -244,8 +244,8 @@ enum FeedSources {
     private static func receiveEvent(
         from unpacker: inout Unpacker, of source: FeedSource, feeds: Feeds, on shard: inout Shard
     ) -> Bool {
-        guard let table = shard.unpackTable(from: &unpacker, adding: true),
-            let owner = shard.unpackOwner(from: &unpacker),
+        guard let table = shard.store.unpackTable(from: &unpacker, adding: true),
+            let owner = shard.store.unpackOwner(from: &unpacker),
             let kind = Change.Kind(rawValue: unpacker.read(UInt8.self))
         else { return false }
         let stamp = unpacker.readStamp()

@@ -44,7 +44,7 @@ package enum ForeignPresence {
         }
         var packer = Packer()
         packer.put(kind.rawValue)
-        shard.packTable(name.table, into: &packer)
+        shard.store.packTable(name.table, into: &packer)
         packer.put(name.key)
         shard.packCaller(caller, into: &packer)
         packer.put(terms.reach.rawValue)
@@ -73,7 +73,7 @@ package enum ForeignPresence {
     {
         var unpacker = Unpacker(first)
         guard let kind = PresenceCall(rawValue: unpacker.read(UInt8.self)),
-            let table = shard.unpackTable(from: &unpacker, adding: true),
+            let table = shard.store.unpackTable(from: &unpacker, adding: true),
             case let key = unpacker.readBytes(),
             let caller = shard.unpackCaller(from: &unpacker, for: flow)
         else { return shard.refuseFlow(flow) }

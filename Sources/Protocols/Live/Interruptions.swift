@@ -1,8 +1,8 @@
 import Cluster
-public import ShardRuntime
+import ShardRuntime
 
 /// Notifies subscribers of a cluster failure: their node is not ready, or has missed messages.
-public enum Interruptions {
+enum Interruptions {
     private static var visitedPerTurnMax: Int { 512 }
     private static var messagesWereLost: StaticString {
         "Published messages of another node were lost, and the client may have missed one"
@@ -17,15 +17,6 @@ public enum Interruptions {
         }
     }
 
-    /// A load balancer chooses another node only for a new connection. So an HTTP/2 connection has
-    /// to end with its stream.
-    public static func disconnectParentConnection(of connection: Connection, on shard: inout Shard)
-    {
-        if let parentConnection = shard.transport.parentConnection(of: connection) {
-            shard.drainSession(parentConnection)
-        }
-    }
-
     private static func disconnectSubscriber(_ connection: Connection, on shard: inout Shard) {
         guard let reason = shard.notReadyReason?.message else { return }
         switch (connection.session, connection.stream) {
@@ -34,7 +25,7 @@ public enum Interruptions {
         case (.handler, _) where shard.streamHandler(of: connection) == nil: break
         case (.handler, _), (.http, .events), (.http, .produced):
             shard.recordForcedClose(of: connection, because: "\(reason)")
-            disconnectParentConnection(of: connection, on: &shard)
+            shard.drainParentSession(of: connection)
             shard.drainSession(connection)
         default: break
         }

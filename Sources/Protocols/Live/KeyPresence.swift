@@ -151,7 +151,7 @@ enum KeyPresence {
         restartingLingers restartsLingers: Bool = false, on shard: inout Shard
     ) {
         var view = currentClusterView(on: &shard)
-        if Shedding.refusesNewStreams(on: &shard) || shard.isLoading { view.mayEnd = false }
+        if shard.refusesNewStreams || shard.isLoading { view.mayEnd = false }
         let isLate =
             shard.store.events.presences.viewDueMs.map { shard.turn.wallMs > $0 + pauseMsMax }
             ?? false

@@ -18,8 +18,6 @@ struct LiveState: ~Copyable {
     /// The messages in all topics' queues.
     var messageShares: MessageShares
     var waitingMessages: WaitingMessages
-    /// Set while one of those is published.
-    var resumesMessage = false
     /// While a stream gets the events of all its topics: how much of their messages waits for the link.
     var advancedBytes = 0
     var slowedUntilNs: [SlowedPublisher: UInt64] = [:]

@@ -58,7 +58,7 @@ enum Messages {
         }
         guard shard.store.hasCapacityForMessage else { return .later }
         let owner = isJSON ? work.caller.principal : work.caller.author
-        if !hasWaited, !shard[.live].resumesMessage {
+        if !hasWaited {
             let name = WaitingMessages.Name(
                 tenant: WaitingMessages.tenant(of: work.caller), hash: work.hash)
             guard shard[.live].waitingMessages.queues[name] == nil,
@@ -212,9 +212,8 @@ enum Messages {
                 !shard.hasLocks || !shard.mustWaitForLock(head.hash)
             {
                 bytes += Int(head.valueCount) + 256
-                shard[.live].resumesMessage = true
-                shard.handleMessage(work, from: waiter.from)
-                shard[.live].resumesMessage = false
+                shard.refreshTables()
+                shard.runMailedWork(work, from: waiter.from, hasWaited: true)
             } else if shard.turn.nowMs >= waiter.sinceMs + ShardSettings.messageWaitMs {
                 if let delay {
                     countRefusedMessage(

@@ -1,8 +1,8 @@
-public import ShardRuntime
+import ShardRuntime
 import Synchronization
 
 /// A shard's progress in a long drain.
-public struct Shedding {
+struct Shedding {
     var lastMs: UInt64
     /// Streams that are due to end. The fraction carries over to the next step.
     var due = 0.0
@@ -13,12 +13,6 @@ public struct Shedding {
 
 /// A long drain ends streams at an even pace, so that their clients do not reconnect all at once.
 extension Shedding {
-    /// The node is draining or not ready, so it sends new streams elsewhere.
-    public static func refusesNewStreams(on shard: inout Shard) -> Bool {
-        shard.nodeState.stage.load(ordering: .relaxed) != .serving
-            || (shard.seemsNotReady && shard.notReadyReason != nil)
-    }
-
     @inline(never)
     static func shedStreams(on shard: inout Shard) {
         var shedding =

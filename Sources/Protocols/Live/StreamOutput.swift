@@ -96,7 +96,7 @@ public enum StreamOutput {
         let isBurst =
             shard[.subscribers][stream].subscriptionCount > 1
             || shard[.subscribers][stream].isTranslated
-            || Shedding.refusesNewStreams(on: &shard)
+            || shard.refusesNewStreams
         let buffers = isBurst ? burstBuffers : messageBuffers
         let bytesMax = min(
             buffers * shard.settings.streamBufferBytes + shard[.live].advancedBytes, 1 << 30)

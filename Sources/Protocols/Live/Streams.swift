@@ -321,7 +321,7 @@ public enum Streams {
     // MARK: Heads
 
     package static func reconnectDelayMs(on shard: inout Shard) -> UInt64 {
-        Shedding.refusesNewStreams(on: &shard)
+        shard.refusesNewStreams
             ? retryByeMs + shard[.subscribers].jitter(below: retryByeSpreadMs)
             : retryFullMs + shard[.subscribers].jitter(below: retryFullSpreadMs)
     }

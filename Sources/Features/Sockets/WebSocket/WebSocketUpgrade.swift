@@ -99,9 +99,9 @@ enum WebSocketUpgrade {
         SocketMetrics.opened.add(1, onShard: shard.shardIndex)
         SocketMetrics.open.add(1, onShard: shard.shardIndex)
         if shard.seemsNotReady {
-            Interruptions.disconnectParentConnection(of: connection, on: &shard)
+            shard.drainParentSession(of: connection)
         }
-        if Shedding.refusesNewStreams(on: &shard) { session.drain(connection, on: &shard) }
+        if shard.refusesNewStreams { session.drain(connection, on: &shard) }
         return session.isEnding ? nil : session
     }
 

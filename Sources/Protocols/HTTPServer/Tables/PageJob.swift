@@ -3,6 +3,7 @@ import Cluster
 import Keyspace
 import Safety
 import ShardRuntime
+import Storage
 import Wire
 
 /// The next records of some groups, as the text of a listing and in the order of their keys.
@@ -96,7 +97,7 @@ struct PageJob: GatherJob {
     }
 
     func pack(into packer: inout Packer, on shard: inout Shard) {
-        shard.packTable(table, into: &packer)
+        shard.store.packTable(table, into: &packer)
         shard.packCaller(caller, into: &packer)
         packer.put(prefix)
         packer.put(after)
@@ -104,7 +105,7 @@ struct PageJob: GatherJob {
     }
 
     static func unpack(from unpacker: inout Unpacker, flow: Flow, on shard: inout Shard) -> Self? {
-        guard let table = shard.unpackTable(from: &unpacker, adding: true),
+        guard let table = shard.store.unpackTable(from: &unpacker, adding: true),
             let caller = shard.unpackCaller(from: &unpacker, for: flow)
         else { return nil }
         return Self(

@@ -17,7 +17,7 @@ enum ProxiedSessions {
         var packer = Packer()
         // A revocation closes the connection, so its login is as good as one of this step.
         shard.packAuthor(settings.caller, into: &packer)
-        shard.packTable(settings.table, into: &packer)
+        shard.store.packTable(settings.table, into: &packer)
         packer.put(settings.apiKey)
         packer.put(settings.version)
         packer.put(settings.readsLocally)
@@ -32,7 +32,7 @@ enum ProxiedSessions {
         var from = Unpacker(first)
         guard shard.store.mapView != nil || flow.peer == shard.store.pendingChanges.origin,
             let caller = shard.unpackAuthor(from: &from, for: flow),
-            let table = shard.unpackTable(from: &from, adding: true),
+            let table = shard.store.unpackTable(from: &from, adding: true),
             let connection = shard.admitProxiedSession(on: flow)
         else { return shard.refuseFlow(flow) }
         let session = Sessions.makeSession(connection, allowsInline: false, on: &shard)

@@ -70,7 +70,7 @@ struct RestoreJob: GatherJob {
 
     func pack(into packer: inout Packer, on shard: inout Shard) {
         let wanted = items.filter { groups?.has($0.group) ?? true }
-        shard.packTable(table, into: &packer)
+        shard.store.packTable(table, into: &packer)
         packer.put(UInt32(wanted.count))
         for item in wanted { packer.put(item.bytes) }
     }

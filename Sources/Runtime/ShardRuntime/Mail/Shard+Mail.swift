@@ -433,7 +433,7 @@ extension Shard {
             {
                 queueBehindLock(message, lockSet: KeyLocks.LockSet(keys: [hash]), from: shard)
             } else {
-                runMailedWork(message, from: shard)
+                runMailedWork(message, from: shard, hasWaited: false)
             }
         case .reply: receiveWorkReply(message)
         case .list, .readReply: requestServer.handleMessage(message, from: shard, on: &self)
@@ -456,7 +456,8 @@ extension Shard {
         }
     }
 
-    private mutating func runMailedWork(_ message: MessageView, from shard: Int) {
+    /// Runs work whose key is not locked, and sends its outcome.
+    package mutating func runMailedWork(_ message: MessageView, from shard: Int, hasWaited: Bool) {
         let head = message.head(as: Message.Work.self)
         replyMemory.tenant = head.tenant
         var body = message.body(after: head)
@@ -479,7 +480,7 @@ extension Shard {
             hash: head.hash, ttlMs: head.ttlMs, key: key, value: value, ifMatch: ifMatch)
         unsafe work.argument = argument
         let start = Clock.cycleCount()
-        var outcome = unsafe runWork(work)
+        var outcome = unsafe runWork(work, hasWaited: hasWaited)
         if tookLong(sinceTicks: start) { unsafe chargeTime(for: work, since: start) }
         if outcome.mustWait { return queueUntilMemoryIsFree(message, from: shard) }
         if outcome.status.isReportable {

@@ -1,5 +1,6 @@
 public import Cluster
 import Replication
+import Synchronization
 import Wire
 
 /// What present keys and messages that are not stored need of the cluster.
@@ -11,6 +12,14 @@ extension Shard {
 
     /// Cheaper than `notReadyReason`, and up to a turn late.
     public var seemsNotReady: Bool { peers.isNotReady }
+
+    /// The node is draining or not ready, so it sends new streams elsewhere.
+    public var refusesNewStreams: Bool {
+        mutating get {
+            nodeState.stage.load(ordering: .relaxed) != .serving
+                || (seemsNotReady && notReadyReason != nil)
+        }
+    }
 
     /// A node that is not ready to serve might not get a message to all others.
     package var publishRefusal: Outcome? {

@@ -167,6 +167,12 @@ extension Shard {
         }
     }
 
+    /// A load balancer chooses another node only for a new connection. So an HTTP/2 connection has
+    /// to end with its stream.
+    public mutating func drainParentSession(of connection: Connection) {
+        if let parent = transport.parentConnection(of: connection) { drainSession(parent) }
+    }
+
     mutating func closeSession(_ connection: Connection) {
         switch connection.session {
         case .http, .unknown: requestServer.close(connection, on: &self)

@@ -321,7 +321,7 @@ extension Shard {
     fileprivate mutating func packWalk(
         _ walk: PrefixWalk, credential: Credential, into packer: inout Packer
     ) {
-        packTable(walk.table, into: &packer)
+        store.packTable(walk.table, into: &packer)
         packCaller(credential.caller(atMs: turn.wallMs), into: &packer)
         packer.put(walk.prefix)
         packer.put(credential.endsAtMs)
@@ -331,7 +331,7 @@ extension Shard {
     fileprivate mutating func unpackWalk(from unpacker: inout Unpacker, flow: Flow) -> (
         PrefixWalk, Credential
     )? {
-        guard let table = unpackTable(from: &unpacker, adding: true),
+        guard let table = store.unpackTable(from: &unpacker, adding: true),
             let caller = unpackCaller(from: &unpacker, for: flow)
         else { return nil }
         return (

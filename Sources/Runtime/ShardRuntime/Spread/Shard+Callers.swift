@@ -1,34 +1,16 @@
 import Cluster
-import Identity
 public import Keyspace
 import Safety
-package import Storage
+import Storage
 
-/// Users, topic lists and tables have numbers that only this node knows. These functions pack what
-/// the numbers stand for.
+/// Users and topic lists have numbers that only this node knows, so a caller travels by their names.
 extension Shard {
     /// How long a topic list outlives its flow, for the work that is still under way.
     private static var grantsSparedS: UInt64 { 60 }
 
-    package mutating func packOwner(_ owner: RecordOwner, into packer: inout Packer) {
-        let id = store.owners.identifier(of: owner.rawValue)
-        packer.put(id.high)
-        packer.put(id.low)
-        packer.put(Array(store.owners.name(of: owner.rawValue)))
-    }
-
-    package mutating func unpackOwner(from unpacker: inout Unpacker) -> RecordOwner? {
-        let id = Identifier(high: unpacker.read(UInt64.self), low: unpacker.read(UInt64.self))
-        let name = unpacker.readBytes()
-        let owners = store.owners
-        guard unpacker.isValid else { return nil }
-        let number = owners.number(adding: id, name: name.bytes)
-        return number.map { RecordOwner(rawValue: $0) }
-    }
-
     /// Adds a caller in a form that another node reads with `unpackCaller`.
     package mutating func packCaller(_ caller: Caller, into packer: inout Packer) {
-        packOwner(caller.principal, into: &packer)
+        store.packOwner(caller.principal, into: &packer)
         packer.put(caller.rights.rawValue)
         packer.put(caller.grants != 0)
         // The list of an expired token is empty, and so opens nothing.
@@ -39,7 +21,7 @@ extension Shard {
 
     /// nil: the bytes are malformed, or this node has too many users or topic lists.
     package mutating func unpackCaller(from unpacker: inout Unpacker, for flow: Flow) -> Caller? {
-        let principal = unpackOwner(from: &unpacker)
+        let principal = store.unpackOwner(from: &unpacker)
         let rights = Caller.Rights(rawValue: unpacker.read(UInt32.self))
         let topics = unpacker.readFlag() ? Grants(packed: unpacker.readBytes()) : nil
         guard let principal, unpacker.isValid else { return nil }
@@ -69,18 +51,6 @@ extension Shard {
             accounts.grants.release(grants, notBeforeS: endS)
         }
         flow.grants = []
-    }
-
-    package mutating func packTable(_ table: TableNumber, into packer: inout Packer) {
-        packer.put(store.space(of: table).rawValue)
-        packer.put(unsafe Array(store.tableName(table)))
-    }
-
-    /// nil: this node has no such table, or cannot add it.
-    package mutating func unpackTable(from unpacker: inout Unpacker, adding: Bool) -> TableNumber? {
-        let space = Space(rawValue: unpacker.read(UInt64.self))
-        let name = unpacker.readBytes()
-        return unpacker.isValid ? tableNumber(named: name, in: space, adding: adding) : nil
     }
 
     /// The number of a table, by its name. nil: it does not exist, or the node has too many tables.

@@ -9,10 +9,11 @@ import Wire
 /// Carries out work on a key of this shard, whichever protocol or node has asked for it.
 extension Shard {
     /// Carries out work on a key of this shard. The outcome is valid until the next work. If it
-    /// says `mustWait`, the caller passes the work to `queueUntilMemoryIsFree`.
-    package mutating func runWork(_ work: TableWork) -> Outcome {
+    /// says `mustWait`, the caller passes the work to `queueUntilMemoryIsFree`. A published message
+    /// that `hasWaited` for its turn does not wait for its topic again.
+    package mutating func runWork(_ work: TableWork, hasWaited: Bool = false) -> Outcome {
         if unsafe followsWaitingWrite(work) { return .later }
-        var outcome = unsafe executeWork(work)
+        var outcome = unsafe executeWork(work, hasWaited: hasWaited)
         outcome.table = work.table
         if work.needsSync { outcome.needsSync = true }
         if work.kind != .get {
@@ -36,7 +37,7 @@ extension Shard {
     }
 
     @inline(always)
-    private mutating func executeWork(_ work: TableWork) -> Outcome {
+    private mutating func executeWork(_ work: TableWork, hasWaited: Bool) -> Outcome {
         let key = unsafe Key(work.table, work.key, hash: work.hash)
         if work.kind == .get {
             return unsafe work.form.rawValue <= TableWork.Form.value.rawValue
@@ -98,7 +99,7 @@ extension Shard {
         command.sparesReserve = work.caller.rights.contains(.sparesReserve)
         switch work.kind {
         case .publish:
-            return unsafe streamServer.publish(work, isJSON: true, hasWaited: false, on: &self)
+            return unsafe streamServer.publish(work, isJSON: true, hasWaited: hasWaited, on: &self)
         case .check: return Outcome(status: .ok, body: .none)
         case .get, .put, .logStep, .listeners, .deleteEntry, .mark: break
         case .addUse: return unsafe addToUsageRecord(work, command: command)
