@@ -1,19 +1,59 @@
-import Cluster
+package import Cluster
 import Keyspace
 import RedisCommands
-import Replication
+package import Replication
 import Safety
 import ShardRuntime
 import Storage
 import Wire
 
-/// Whether WAIT can confirm a connection's writes that read first.
-enum LeaderWrites {
-    case none, unconfirmed
-    /// The other members may have gone on without them.
-    case overtaken
-    /// WAIT has reported that. The connection's next write starts afresh.
-    case reported
+/// What WAIT can confirm of a connection's writes.
+package struct ClusterWrites {
+    /// The state of the writes that read first.
+    private enum LeaderWrites {
+        case none, unconfirmed
+        /// The other members may have gone on without them.
+        case overtaken
+        /// WAIT has reported that. The connection's next write starts afresh.
+        case reported
+    }
+
+    private var leaderWrites = LeaderWrites.none
+    /// The groups whose replicas WAIT counts. The first write after a WAIT that succeeded starts
+    /// anew.
+    package private(set) var groups: GroupSet = []
+    private var hasWaited = false
+
+    package init() {}
+
+    package mutating func recordWrite(to written: GroupSet, isReadModifyWrite: Bool) {
+        if hasWaited { groups = [] }
+        hasWaited = false
+        groups.formUnion(written)
+        guard leaderWrites != .overtaken else { return }
+        leaderWrites = isReadModifyWrite || leaderWrites == .unconfirmed ? .unconfirmed : .none
+    }
+
+    /// See `WriteLease.Output.overtaken`. nil stands for the common lease.
+    package mutating func leasesWereOvertaken(of overtaken: GroupSet?) {
+        guard leaderWrites == .unconfirmed, overtaken?.intersection(groups).isEmpty != true else {
+            return
+        }
+        leaderWrites = .overtaken
+    }
+
+    /// Returns how many replicas WAIT reports.
+    package mutating func confirm(_ receipts: Receipts, wanted: Int) -> Int {
+        hasWaited = receipts.count >= min(max(1, wanted), receipts.others)
+        switch leaderWrites {
+        case .overtaken, .reported:
+            leaderWrites = .reported
+            return 0
+        case .none, .unconfirmed:
+            if receipts.isMajority { leaderWrites = .none }
+            return receipts.count
+        }
+    }
 }
 
 /// Commands in a cluster. Every write waits until this node is the leader (see `WriteLease`), so it
@@ -45,7 +85,7 @@ enum ClusterCommands {
     static func admitCommand(
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
         arguments: RESPArguments, on shard: inout Shard
-    ) -> Monitors.HookVerdict {
+    ) -> HookVerdict {
         if shard.store.mapView != nil || shard[.redis].sessions[session].isProxied,
             let verdict = SpreadCommands.routeCommand(
                 connection, session, metadata: metadata, arguments: arguments, on: &shard)
@@ -60,7 +100,7 @@ enum ClusterCommands {
             : Self.isReadModifyWrite(metadata, arguments)
         let writes = isReadModifyWrite || (!isQueued && metadata.flags.contains(.write))
         if writes, let block = shard.peers.leaseWaiters.block, block.refusesAll {
-            return refuseWrite(session, block, on: &shard)
+            return refuseWrite(session, block, in: &shard[.redis])
         }
         if let verdict = StrongCommands.admitCommand(
             connection, session, metadata: metadata, arguments: arguments, on: &shard)
@@ -73,52 +113,32 @@ enum ClusterCommands {
         }
         // After WATCH the client reads, and a stale value would only make its EXEC fail.
         guard writes || (metadata.command == .watch && !isQueued) else { return .proceed }
-        let leases =
-            shard.store.mapView == nil
-            ? NeededLeases()
-            : Self.neededLeases(for: metadata, arguments: arguments, sentBy: session, on: &shard)
+        var leases = NeededLeases()
+        if shard.store.mapView != nil, var queue = shard[.redis].sessions[session].multi.queue {
+            queue.assignContexts(startingWith: shard[.redis].sessions[session].context, on: &shard)
+            leases = neededLeases(for: queue, in: &shard.store)
+        } else if shard.store.mapView != nil {
+            let table = shard[.redis].sessions[session].context.table
+            leases = neededLeases(for: metadata, arguments: arguments, in: table, &shard.store)
+        }
         switch shard.requestLeases(leases, isBlindWrite: !isReadModifyWrite) {
         case (.granted, _):
-            if writes {
-                if shard[.redis].sessions[session].hasWaited {
-                    shard[.redis].sessions[session].writtenGroups = []
-                }
-                shard[.redis].sessions[session].hasWaited = false
-                shard[.redis].sessions[session].writtenGroups.formUnion(leases.groups)
-            }
-            if writes, shard[.redis].sessions[session].leaderWrites != .overtaken {
-                let isOpen =
-                    isReadModifyWrite
-                    || shard[.redis].sessions[session].leaderWrites == .unconfirmed
-                shard[.redis].sessions[session].leaderWrites = isOpen ? .unconfirmed : .none
-            }
+            guard writes else { return .proceed }
+            shard[.redis].sessions[session].writes.recordWrite(
+                to: leases.groups, isReadModifyWrite: isReadModifyWrite)
             return .proceed
         case (.refused(let block), _):
-            return writes ? refuseWrite(session, block, on: &shard) : .proceed
+            return writes ? refuseWrite(session, block, in: &shard[.redis]) : .proceed
         case (.waits, let group):
             shard.pauseForCluster(connection, until: .lease(group: group))
             return .waits
         }
     }
 
-    private static func neededLeases(
-        for metadata: CommandMetadata, arguments: RESPArguments, sentBy session: RESPSessionID,
-        on shard: inout Shard
-    ) -> NeededLeases {
-        guard var queue = shard[.redis].sessions[session].multi.queue else {
-            return Self.neededLeases(
-                for: metadata, arguments: arguments,
-                in: shard[.redis].sessions[session].context.table,
-                on: &shard)
-        }
-        queue.assignContexts(startingWith: shard[.redis].sessions[session].context, on: &shard)
-        return Self.neededLeases(for: queue, on: &shard)
-    }
-
     private static func refuseWrite(
-        _ session: RESPSessionID, _ block: WriteBlock, on shard: inout Shard
-    ) -> Monitors.HookVerdict {
-        shard[.redis].sessions[session].multi.discardIfOpen()
+        _ session: RESPSessionID, _ block: WriteBlock, in redis: inout RESPState
+    ) -> HookVerdict {
+        redis.sessions[session].multi.discardIfOpen()
         Shard.reportWriteRefusal(block)
         let code =
             switch block {
@@ -127,19 +147,8 @@ enum ClusterCommands {
             default: "CLUSTERDOWN"
             }
         let reply = block == .moved ? Shard.notHereReply : "-\(code) \(block.message)\r\n"
-        shard[.redis].out.writeEncodedError(reply)
+        redis.out.writeEncodedError(reply)
         return .handled
-    }
-
-    /// See `WriteLease.Output.overtaken`. nil stands for the common lease.
-    static func markWritesOvertaken(of groups: GroupSet?, on shard: inout Shard) {
-        for connectionNumber in shard[.redis].sessionConnections {
-            guard let session = shard.transport.connection(connectionNumber).resp,
-                shard[.redis].sessions[session].leaderWrites == .unconfirmed,
-                groups?.intersection(shard[.redis].sessions[session].writtenGroups).isEmpty != true
-            else { continue }
-            shard[.redis].sessions[session].leaderWrites = .overtaken
-        }
     }
 
     /// Keeps this node the cluster's write leader until the transaction ends, if it writes.
@@ -168,11 +177,11 @@ enum ClusterCommands {
     private static func handleWait(
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
         arguments: RESPArguments, on shard: inout Shard
-    ) -> Monitors.HookVerdict {
+    ) -> HookVerdict {
         // The command itself reports bad arguments.
         guard let count = RESPNumber.parseInteger(arguments[1]),
             let timeoutMs = RESPNumber.parseInteger(arguments[2]), timeoutMs >= 0,
-            !shard[.redis].isReplyMuted, !shard[.redis].mustSend
+            !shard[.redis].sessions[session].mode.isMuted, !shard[.redis].sessions[session].mustSend
         else { return .proceed }
         Sessions.flushReplies(connection, on: &shard)
         guard connection.state == .open else { return .handled }
@@ -185,58 +194,42 @@ enum ClusterCommands {
         else {
             return StrongCommands.refuseCommand(TransactionJournal.busyError, on: &shard)
         }
-        InfoCommand.countCommand(metadata, on: &shard)
+        shard.metrics.countCommand(metadata)
         let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
-        let index = connection.number
         let id = shard[.redis].sessions[session].id
         shard.afterReplicaAcks(
-            count: Int(count), of: shard[.redis].sessions[session].writtenGroups,
+            count: Int(count), of: shard[.redis].sessions[session].writes.groups,
             timeoutMs: timeoutMs == 0 ? waitMsMax : min(timeoutMs, waitMsMax)
         ) { shard, receipts in
-            let confirmed = confirmedReplicaCount(
-                receipts, wanted: Int(count), connection: index, session: id, on: &shard)
+            var confirmed = 0
+            if let session = shard[.redis].sessions.session(of: connection, withClientID: id) {
+                let countMax =
+                    shard[.redis].sessions[session].proxy.forwarding?.receiptsMax.take() ?? .max
+                let found = shard[.redis].sessions[session].writes.confirm(
+                    receipts, wanted: Int(count))
+                confirmed = min(found, countMax)
+            }
             Blocking.sendReply(ticket: ticket, ":\(confirmed)\r\n", on: &shard)
         }
         return .handled
     }
 
-    private static func confirmedReplicaCount(
-        _ receipts: Receipts, wanted: Int, connection: UInt32, session id: UInt64,
-        on shard: inout Shard
-    ) -> Int {
-        guard
-            let session = Sessions.session(
-                of: shard.transport.connection(connection), withClientID: id, on: shard)
-        else { return 0 }
-        shard[.redis].sessions[session].hasWaited =
-            receipts.count >= min(max(1, wanted), receipts.others)
-        let countMax = shard[.redis].sessions[session].proxy.forwarding?.receiptsMax.take() ?? .max
-        switch shard[.redis].sessions[session].leaderWrites {
-        case .overtaken, .reported:
-            shard[.redis].sessions[session].leaderWrites = .reported
-            return 0
-        case .none, .unconfirmed:
-            if receipts.isMajority { shard[.redis].sessions[session].leaderWrites = .none }
-            return min(receipts.count, countMax)
-        }
-    }
-
     @inline(never)
-    static func neededLeases(
+    private static func neededLeases(
         for metadata: CommandMetadata, arguments: RESPArguments, in table: TableNumber,
-        on shard: inout Shard
+        _ store: inout Store
     ) -> NeededLeases {
-        guard shard.store.isSpread(table) else { return NeededLeases() }
+        guard store.isSpread(table) else { return NeededLeases() }
         var groups: GroupSet = []
         for index in metadata.keyIndices(in: arguments) {
-            groups.insert(group: shard.store.group(of: arguments[index], in: table))
+            groups.insert(group: store.group(of: arguments[index], in: table))
         }
         return NeededLeases(groups: groups, needsCommon: groups.isEmpty)
     }
 
     /// The entries must have their contexts.
-    static func neededLeases(for queue: CommandQueue, on shard: inout Shard) -> NeededLeases {
-        guard shard.store.mapView != nil else { return NeededLeases() }
+    static func neededLeases(for queue: CommandQueue, in store: inout Store) -> NeededLeases {
+        guard store.mapView != nil else { return NeededLeases() }
         var all = NeededLeases(needsCommon: false)
         for (index, entry) in queue.entries.enumerated() {
             let metadata = entry.metadata
@@ -244,7 +237,7 @@ enum ClusterCommands {
                 continue
             }
             let one = queue.withArguments(at: index) {
-                neededLeases(for: metadata, arguments: $0, in: entry.context.table, on: &shard)
+                neededLeases(for: metadata, arguments: $0, in: entry.context.table, &store)
             }
             all.groups.formUnion(one.groups)
             all.needsCommon = all.needsCommon || one.needsCommon

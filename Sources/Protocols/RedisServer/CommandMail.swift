@@ -56,11 +56,11 @@ enum CommandMail {
         on shard: inout Shard
     ) -> UInt64 {
         let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: pauses)
-        shard.mail.pending[connection.lastPending].command = ErrorCounting.lastCommand(
-            of: connection, on: shard)
-        if shard[.redis].isReplyMuted {
-            shard.mail.pending[connection.lastPending].isMuted = true
-        }
+        guard let session = connection.resp else { return ticket }
+        let command = shard[.redis].sessions[session].info.lastCommand
+        let isMuted = shard[.redis].sessions[session].mode.isMuted
+        shard.mail.pending[connection.lastPending].command = command
+        if isMuted { shard.mail.pending[connection.lastPending].isMuted = true }
         return ticket
     }
 
@@ -68,21 +68,21 @@ enum CommandMail {
     /// connection's order of replies. False: there is no capacity now, so the command must be tried
     /// again next turn.
     static func sendCommand(
-        for connection: Connection, metadata: CommandMetadata, arguments: RESPArguments,
+        for connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
+        arguments: RESPArguments,
         context: RESPContext, to target: Int, on shard: inout Shard
     ) -> Bool {
         let packed = arguments.packedBytes
         let isInline = packed <= ReplyMemory.inlineBytesMax
         let size = MemoryLayout<Message.Command>.stride + (isInline ? packed : 0)
-        let mustSend = shard[.redis].mustSend
         guard
-            mustSend || target == shard.shardIndex
-                || shard.hasMailCapacity(for: size, to: target)
+            target == shard.shardIndex || shard.hasMailCapacity(for: size, to: target)
+                || shard[.redis].sessions[session].mustSend
         else {
             return false
         }
         guard let slot = shard.replySlots.reserve(for: .request) else {
-            guard mustSend else { return false }
+            guard shard[.redis].sessions[session].mustSend else { return false }
             shard[.redis].out.writeError(TransactionJournal.busyError)
             return true
         }
@@ -131,6 +131,21 @@ enum CommandMail {
         }
     }
 
+    /// Runs a step that has no reply on every shard. `context.step` says what the words mean.
+    static func announce(_ words: [[UInt8]], context: RESPContext, on shard: inout Shard) {
+        guard let metadata = shard[.redis].metadata(of: .publish) else { return }
+        PackedCommand(words).withArguments { arguments in
+            for other in 0..<shard.shardCount where other != shard.shardIndex {
+                postCommand(metadata, arguments, context: context, to: other, ticket: 0, on: &shard)
+            }
+            if context.step == .monitor {
+                Monitors.deliverToMonitors(arguments, context, on: &shard)
+            } else {
+                KeyEvents.deliverKeyEvent(arguments, context, on: &shard)
+            }
+        }
+    }
+
     // MARK: Receiving
 
     /// `wasDeferred`: the command has waited among its transaction's `DeferredCommands`, and is
@@ -148,7 +163,7 @@ enum CommandMail {
             if head.context.step == .estimateCost {
                 shard.turn.isClockDue = true
                 CostEstimate.replyWithEstimate(head, arguments, to: sender, on: &shard)
-                return freeArguments(head, on: &shard)
+                return head.freeArguments(on: &shard)
             }
             if !shard.transactions.unlockedKeys.isEmpty {
                 CommandLocks.denyWritesIfKeysUnlocked(&head, arguments, on: &shard)
@@ -161,15 +176,13 @@ enum CommandMail {
                     || CommandLocks.mayLock(
                         head.metadata, arguments, context: head.context, on: &shard)
             else {
-                return refuseCommand(
-                    head, from: sender, reason: RedisError.noPermission, on: &shard)
+                return head.refuse(from: sender, with: RedisError.noPermission, on: &shard)
             }
             if Scripting.hasOverdueScript(on: &shard) {
-                return refuseCommand(head, from: sender, reason: Scripting.busyScript, on: &shard)
+                return head.refuse(from: sender, with: Scripting.busyScript, on: &shard)
             }
             guard shard.replyMemory.admits(message.count) else {
-                return refuseCommand(
-                    head, from: sender, reason: RedisError.outOfClientMemory, on: &shard)
+                return head.refuse(from: sender, with: RedisError.outOfClientMemory, on: &shard)
             }
             let lockSet = CommandLocks.lockSet(
                 head.metadata, arguments, context: head.context, on: &shard)
@@ -185,15 +198,14 @@ enum CommandMail {
         if shard.store.isInCluster, head.context.step == .whole, !head.context.ownsLocks,
             head.metadata.flags.contains(.write), shard.store.isOrdered(head.context.table)
         {
-            return refuseCommand(head, from: sender, reason: RedisError.needsMajority, on: &shard)
+            return head.refuse(from: sender, with: RedisError.needsMajority, on: &shard)
         }
         if head.context.step == .whole,
             LongCommands.isLong(head.metadata, arguments, context: head.context, on: &shard)
         {
             guard CommandLocks.mayLock(head.metadata, arguments, context: head.context, on: &shard)
             else {
-                return refuseCommand(
-                    head, from: sender, reason: RedisError.noPermission, on: &shard)
+                return head.refuse(from: sender, with: RedisError.noPermission, on: &shard)
             }
             return LongCommands.startLongCommand(head, arguments, from: sender, on: &shard)
         }
@@ -203,70 +215,7 @@ enum CommandMail {
         {
             return LongCommands.startLongCommand(head, arguments, from: sender, on: &shard)
         }
-        executeAndReply(head, arguments, from: sender, on: &shard)
-    }
-
-    /// Runs a command that need not wait and is not long, and sends its reply.
-    @inline(always)
-    private static func executeAndReply(
-        _ head: Message.Command, _ arguments: RESPArguments, from sender: Int, on shard: inout Shard
-    ) {
-        let state = unsafe shard.stateAddress(of: .redis)
-        let start = shard[.redis].out.count
-        let revealedBefore = shard.store.commitPoint.takeRevealed()
-        shard[.redis].out.version = head.context.version
-        let range = shard.store.transactions.enter(head.context.transaction)
-        // An earlier step has reserved journal space for this one. Release it, so that this step
-        // can use it.
-        if head.context.ownsLocks { shard.store.releaseJournalSpace(for: head.context.transaction) }
-        shard[.redis].scratch.mayWait =
-            head.metadata.flags.contains(.blocking) && !head.context.ownsLocks && head.ticket != 0
-        unsafe Execution.execute(
-            head.metadata, arguments, context: head.context, into: &state.pointee.out, on: &shard)
-        shard[.redis].scratch.mayWait = false
-        if let wait = shard[.redis].scratch.waits {
-            shard[.redis].scratch.waits = nil
-            Blocking.blockClient(head, arguments: arguments, wait: wait, from: sender, on: &shard)
-            shard.store.transactions.leave(for: range)
-            shard.store.commitPoint.reveal(upTo: revealedBefore)
-            return freeArguments(head, on: &shard)
-        }
-        let last = shard.store.transactions.markUncommitted()
-        shard.store.transactions.leave(for: range)
-        let reply = unsafe shard[.redis].out.written.bytes.extracting(droppingFirst: start)
-        if head.ticket != 0 {
-            postReply(
-                reply, parts: LongReplies.referencedParts(of: shard[.redis].out, from: start),
-                revealing: shard.store.commitPoint.revealed, last: last, to: sender,
-                ticket: head.ticket,
-                on: &shard)
-        }
-        shard.store.commitPoint.reveal(upTo: revealedBefore)
-        if start == 0 {
-            shard[.redis].out.removeAll()
-        } else {
-            shard[.redis].out.rewind(to: start)
-        }
-        freeArguments(head, on: &shard)
-        Blocking.serveBlockedClients(on: &shard)
-    }
-
-    private static func freeArguments(_ head: Message.Command, on shard: inout Shard) {
-        guard let memory = unsafe head.memory else { return }
-        shard.turn.isClockDue = true
-        unsafe memory.release()
-        shard.clientMemory.release(Int(head.packedBytes), from: Tenant(head.context.caller))
-    }
-
-    /// Refuses a command that would have to wait for a lock, or to take one.
-    private static func refuseCommand(
-        _ head: Message.Command, from sender: Int, reason: StaticString, on shard: inout Shard
-    ) {
-        if head.ticket != 0 {
-            let refusal = RESPText.error(reason)
-            postReply(refusal.bytes, revealing: 0, to: sender, ticket: head.ticket, on: &shard)
-        }
-        freeArguments(head, on: &shard)
+        head.executeAndReply(arguments, from: sender, on: &shard)
     }
 
     /// Sends a reply to the shard that waits for it: now, or once the write it reveals is durable.
@@ -279,7 +228,7 @@ enum CommandMail {
         {
             return holdReplyUntilDurable(
                 bytes, parts: parts, revealing: position, last: last, to: target, ticket: ticket,
-                on: &shard)
+                at: &shard.store.commitPoint)
         }
         if target == shard.shardIndex {
             return deliverReply(
@@ -295,13 +244,13 @@ enum CommandMail {
     /// Holds a reply back until the write that it reveals, at `position`, is durable.
     static func holdReplyUntilDurable(
         _ bytes: RawSpan, parts: [LongText.Part] = [], revealing position: CommitPosition,
-        last: CommitPosition = 0, to target: Int, ticket: UInt64, on shard: inout Shard
+        last: CommitPosition = 0, to target: Int, ticket: UInt64, at commitPoint: inout CommitPoint
     ) {
         let head = Self.makeHead(forReply: bytes, parts: parts, last: last, ticket: ticket)
         let message = OwnedMessage(head, bodyCount: Int(head.count)) {
             if head.count > 0 { $0.write(bytes) }
         }
-        shard.store.commitPoint.hold(message.storage, until: position, for: target)
+        commitPoint.hold(message.storage, until: position, for: target)
     }
 
     /// A long reply is copied, and its message has no body.
@@ -395,6 +344,71 @@ enum CommandMail {
         if all == nil { shard.replyMemory.signalMemoryPressure() }
         Coordinator.handleReply(
             transaction, slot: slot, reply: all ?? RESPTransaction.outOfClientMemory, on: &shard)
+    }
+}
+
+extension Message.Command {
+    /// Runs a command that need not wait and is not long, and sends its reply.
+    @inline(always)
+    fileprivate func executeAndReply(
+        _ arguments: RESPArguments, from sender: Int, on shard: inout Shard
+    ) {
+        let state = unsafe shard.stateAddress(of: .redis)
+        let start = shard[.redis].out.count
+        let revealedBefore = shard.store.commitPoint.takeRevealed()
+        shard[.redis].out.version = context.version
+        let range = shard.store.transactions.enter(context.transaction)
+        // An earlier step has reserved journal space for this one. Release it, so that this step
+        // can use it.
+        if context.ownsLocks { shard.store.releaseJournalSpace(for: context.transaction) }
+        shard[.redis].scratch.mayWait =
+            metadata.flags.contains(.blocking) && !context.ownsLocks && ticket != 0
+        unsafe Execution.execute(
+            metadata, arguments, context: context, into: &state.pointee.out, on: &shard)
+        shard[.redis].scratch.mayWait = false
+        if let wait = shard[.redis].scratch.waits {
+            shard[.redis].scratch.waits = nil
+            Blocking.blockClient(self, arguments: arguments, wait: wait, from: sender, on: &shard)
+            shard.store.transactions.leave(for: range)
+            shard.store.commitPoint.reveal(upTo: revealedBefore)
+            return freeArguments(on: &shard)
+        }
+        let last = shard.store.transactions.markUncommitted()
+        shard.store.transactions.leave(for: range)
+        let reply = unsafe shard[.redis].out.written.bytes.extracting(droppingFirst: start)
+        if ticket != 0 {
+            CommandMail.postReply(
+                reply, parts: LongReplies.referencedParts(of: shard[.redis].out, from: start),
+                revealing: shard.store.commitPoint.revealed, last: last, to: sender, ticket: ticket,
+                on: &shard)
+        }
+        shard.store.commitPoint.reveal(upTo: revealedBefore)
+        if start == 0 {
+            shard[.redis].out.removeAll()
+        } else {
+            shard[.redis].out.rewind(to: start)
+        }
+        freeArguments(on: &shard)
+        Blocking.serveBlockedClients(on: &shard)
+    }
+
+    fileprivate func freeArguments(on shard: inout Shard) {
+        guard let memory = unsafe memory else { return }
+        shard.turn.isClockDue = true
+        unsafe memory.release()
+        shard.clientMemory.release(Int(packedBytes), from: Tenant(context.caller))
+    }
+
+    /// Refuses a command that would have to wait for a lock, or to take one.
+    fileprivate func refuse(
+        from sender: Int, with reason: StaticString, on shard: inout Shard
+    ) {
+        if ticket != 0 {
+            let refusal = RESPText.error(reason)
+            CommandMail.postReply(
+                refusal.bytes, revealing: 0, to: sender, ticket: ticket, on: &shard)
+        }
+        freeArguments(on: &shard)
     }
 }
 

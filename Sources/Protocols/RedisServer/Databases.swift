@@ -2,9 +2,7 @@ import HTTPAPI
 import Keyspace
 import RedisCommands
 import Safety
-import ShardRuntime
 import Storage
-import Synchronization
 import Wire
 
 /// Redis' databases, which are tables here.
@@ -18,13 +16,13 @@ enum Databases {
     /// table's rules. A missing table is created if a write over HTTP could create it.
     static func table(
         selectedBy argument: RawSpan, context: RESPContext, mayCreate: Bool = true,
-        on shard: inout Shard
+        shared: Immortal<SharedRedisState>, in store: inout Store
     ) -> Selection {
         guard RESPDatabases.isTableName(argument) else {
             guard let number = RESPNumber.parseInteger(argument) else {
                 return .refused(RedisError.notInteger)
             }
-            return shard.store.databaseTable(number, beside: context.table).map { .table($0) }
+            return store.databaseTable(number, beside: context.table).map { .table($0) }
                 ?? .refused("ERR DB index is out of range")
         }
         guard TableName.validate(argument) == .valid else {
@@ -33,28 +31,30 @@ enum Databases {
             )
         }
         if let number = DumpNames.database(of: Array(argument)),
-            let table = shard.store.databaseTable(Int64(number), beside: context.table)
+            let table = store.databaseTable(Int64(number), beside: context.table)
         {
             return .table(table)
         }
-        guard shard.store.space(of: context.table) == .shared else {
+        guard store.space(of: context.table) == .shared else {
             return .refused("ERR the space of an API key has only the databases 0 to 15")
         }
-        guard let table = shard.store.resolveTable(argument, for: context.caller, writes: mayCreate)
+        guard let table = store.resolveTable(argument, for: context.caller, writes: mayCreate)
         else {
             return .refused("NOPERM there is no such table, and this user may not create another")
         }
-        shard[.redis].shared.hasSelectedByName.store(true, ordering: .sequentiallyConsistent)
+        shared.value.recordSelectionByName()
         return .table(table)
     }
 
     /// Whether a tracking client may have read from a table. Until a client selects a table by
     /// name, writes to tables that only HTTP uses do not invalidate the caches of Redis clients.
-    static func mayBeCached(_ table: TableNumber, on shard: inout Shard) -> Bool {
-        if shard[.redis].shared.hasSelectedByName.load(ordering: .sequentiallyConsistent) {
-            return table >= ReservedTable.count && shard.store.space(of: table) == .shared
+    static func mayBeCached(
+        _ table: TableNumber, in store: inout Store, _ shared: borrowing SharedRedisState
+    ) -> Bool {
+        if shared.hasSelectedByName {
+            return table >= ReservedTable.count && store.space(of: table) == .shared
         }
-        return shard.store.space(of: table) == .shared
-            && shard.store.selectArgument(of: table).flatMap { Int($0) } != nil
+        return store.space(of: table) == .shared
+            && store.selectArgument(of: table).flatMap { Int($0) } != nil
     }
 }

@@ -5,17 +5,15 @@ import RedisCommands
 import Safety
 import ShardRuntime
 import Storage
-import Synchronization
 import Wire
 
 /// Executes commands on the shard that owns all of their keys. The reply goes into `out`.
 enum Execution {
-
     static func execute(
         _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         into out: inout RESPWriter, on shard: inout Shard
     ) {
-        InfoCommand.countCommand(metadata, on: &shard)
+        shard.metrics.countCommand(metadata)
         if metadata.flags.contains(.costly) || arguments.count > 16 || shard.store.isJournalBehind,
             context.step == .whole,
             refuseIfTooCostly(metadata, arguments, context: context, into: &out, on: &shard)
@@ -24,10 +22,10 @@ enum Execution {
         }
         let start = out.count
         let ticks = Clock.cycleCount()
-        LongReplies.limitReplySize(metadata, context: context, into: &out, on: &shard)
+        LongReplies.limitReplySize(metadata, context: context, into: &out, in: shard.store)
         shard.store.watchers.beginCommand(of: context.client)
         if context.step == .whole {
-            let startNs = Durations.shouldTime(metadata, on: shard) ? Clock.monotonicNs() : 0
+            let startNs = shard[.redis].shared.shouldTime(metadata) ? Clock.monotonicNs() : 0
             let isAtomic =
                 metadata.flags.contains(.writesSeveralKeys)
                 && TransactionJournal.needsAtomicWrites(metadata, arguments, on: &shard)
@@ -51,7 +49,7 @@ enum Execution {
                 shard.turn.isClockDue = true
             }
             if startNs != 0 {
-                Durations.recordDuration(metadata, arguments, since: startNs, on: &shard)
+                recordDuration(metadata, arguments, of: context.client, since: startNs, on: shard)
             }
         } else {
             shard.turn.isClockDue = true
@@ -63,15 +61,33 @@ enum Execution {
         finishCommand(metadata, from: start, into: &out, on: &shard)
     }
 
+    @inline(never)
+    private static func recordDuration(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, of client: UInt64,
+        since startNs: UInt64, on shard: borrowing Shard
+    ) {
+        let shared = shard[.redis].sharedState
+        shared.value.recordDuration(
+            metadata, arguments, since: startNs, atS: shard.turn.wallMs / 1000
+        ) {
+            // The client's details are unknown if it is connected to another shard.
+            guard let location = shared.value.location(ofClient: client),
+                location.shard == shard.shardIndex,
+                let session = shard.transport.connection(location.connection).resp
+            else { return nil }
+            return shard[.redis].sessions[session].info
+        }
+    }
+
     /// GET needs little of `execute`, and is the most frequent command.
     @inline(never)
     static func executeGet(
         _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         into out: inout RESPWriter, on shard: inout Shard
     ) {
-        InfoCommand.countCommand(metadata, on: &shard)
+        shard.metrics.countCommand(metadata)
         let start = out.count
-        LongReplies.limitReplySize(metadata, context: context, into: &out, on: &shard)
+        LongReplies.limitReplySize(metadata, context: context, into: &out, in: shard.store)
         withCall(metadata, arguments, context: context, into: &out, on: &shard) { $0.getString() }
         finishCommand(metadata, from: start, into: &out, on: &shard)
     }
@@ -85,7 +101,7 @@ enum Execution {
         out.countMax = 0
         if out.count &- start > ReplyMemory.copiedBytesMax || out.isFull {
             shard.turn.isClockDue = true
-            LongReplies.accountForLongReply(metadata, from: start, in: &out, on: &shard)
+            LongReplies.accountForLongReply(metadata, from: start, in: &out, &shard.store)
         }
     }
 
@@ -96,17 +112,15 @@ enum Execution {
         into out: inout RESPWriter, on shard: inout Shard
     ) {
         switch metadata.command {
-        case .publish: PubSub.publishOnThisShard(arguments, context, into: &out, on: &shard)
-        case .pubsub: PubSub.handlePubSubCommand(arguments, into: &out, on: &shard)
-        case .spublish:
-            PubSub.publishShardedOnThisShard(arguments, by: context.caller, into: &out, on: &shard)
-        case .slowlog:
-            SlowLog.handleSlowLogCommand(arguments, on: shard[.redis].shared.slowLog, into: &out)
-        case .latency:
-            let shared = shard[.redis].sharedState
-            let isOn = shared.value.latencyMs.load(ordering: .relaxed) > 0
-            Latencies.handleLatencyCommand(
-                arguments, on: shared.value.latencies, isOn: isOn, into: &out)
+        case .publish, .spublish:
+            PubSub.publish(
+                arguments, isSharded: metadata.command == .spublish, context, into: &out, on: &shard
+            )
+        case .pubsub:
+            PubSub.handlePubSubCommand(
+                arguments, shard[.redis].channels, isOnlyShard: shard.shardCount == 1, into: &out)
+        case .slowlog: shard[.redis].shared.handleSlowLogCommand(arguments, into: &out)
+        case .latency: shard[.redis].shared.handleLatencyCommand(arguments, into: &out)
         case .memory:
             MemoryCommand.handleMemoryCommand(
                 metadata, arguments, context: context, into: &out, on: &shard)

@@ -283,13 +283,13 @@ enum LongCommands {
         // The reply may resume a transaction, whose next command must not overtake these events.
         shard.announceKeyChangesIfAny()
         if isDone {
-            if !step.isCounted { InfoCommand.countCommand(head.metadata, on: &shard) }
+            if !step.isCounted { shard.metrics.countCommand(head.metadata) }
             let last = long.last
             if long.isWriting {
                 TransactionJournal.endLongWrite(long.lock, hasWritten: last > 0, on: &shard)
             }
             if long.out.count > ReplyMemory.copiedBytesMax || long.out.isFull {
-                LongReplies.accountForLongReply(head.metadata, from: 0, in: &long.out, on: &shard)
+                LongReplies.accountForLongReply(head.metadata, from: 0, in: &long.out, &shard.store)
             }
             if head.ticket != 0 {
                 unsafe CommandMail.postReply(

@@ -59,7 +59,7 @@ enum LongReplies {
     /// False: client memory is full, and nothing has changed.
     @discardableResult @inline(never)
     static func moveToClientMemory(
-        _ out: inout RESPWriter, from start: Int, isNeeded: Bool, on shard: inout Shard
+        _ out: inout RESPWriter, from start: Int, isNeeded: Bool, in store: inout Store
     ) -> Bool {
         // One byte stays in the writer, and the moved text is inserted after it.
         let first = start + 1
@@ -69,16 +69,16 @@ enum LongReplies {
         var from = 0
         if count > max(first, RESPWriter.keptBytesMax) {
             // The writer has counted the text already. A copy would need as much memory again.
-            guard isNeeded || shard.replyMemory.admits(0) else { return false }
+            guard isNeeded || store.replyMemory.admits(0) else { return false }
             let detached = unsafe out.takeBuffer(keeping: first)
-            text = unsafe SharedBytes(taking: detached.0, countedIn: shard.clientMemory)
+            text = unsafe SharedBytes(taking: detached.0, countedIn: store.replyMemory.client)
             inserts = unsafe detached.1
             from = first
         } else {
-            let isHeld = shard.replyMemory.tryAcquire(count)
+            let isHeld = store.replyMemory.tryAcquire(count)
             guard isHeld || isNeeded else { return false }
             let bytes = unsafe UnsafeRawBufferPointer(rebasing: out.written[first...])
-            text = SharedBytes(count, countedIn: shard.clientMemory, isCounted: isHeld) {
+            text = SharedBytes(count, countedIn: store.replyMemory.client, isCounted: isHeld) {
                 unsafe $0.write(bytes)
             }
             inserts = out.takeInserts(after: first)
@@ -99,26 +99,26 @@ enum LongReplies {
     @inline(__always)
     static func limitReplySize(
         _ metadata: CommandMetadata, context: RESPContext, into out: inout RESPWriter,
-        on shard: inout Shard
+        in store: borrowing Store
     ) {
         if metadata.returnsRemovedValues { return }
-        out.countMax = context.caller.isOrdinaryUser ? shard.store.limits.replyBytesMax : .max
+        out.countMax = context.caller.isOrdinaryUser ? store.limits.replyBytesMax : .max
     }
 
     /// Moves a long reply to counted client memory. An error replaces a reply that does not fit.
     @inline(never)
     static func accountForLongReply(
         _ metadata: CommandMetadata, from start: Int, in out: inout RESPWriter,
-        on shard: inout Shard
+        _ store: inout Store
     ) {
         if !out.isFull,
             moveToClientMemory(
-                &out, from: start, isNeeded: metadata.returnsRemovedValues, on: &shard)
+                &out, from: start, isNeeded: metadata.returnsRemovedValues, in: &store)
         {
             return
         }
         let isTooLong = out.isFull && out.isTooLong
-        if !isTooLong { shard.replyMemory.signalMemoryPressure() }
+        if !isTooLong { store.replyMemory.signalMemoryPressure() }
         out.dropReply(from: start)
         let mayHaveWritten = metadata.flags.contains(.write) || metadata.command.mayWriteByScript
         if mayHaveWritten { return out.writeError(replyDropped) }

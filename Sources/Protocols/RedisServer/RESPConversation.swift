@@ -46,7 +46,10 @@ enum RESPConversation: CommandServer {
         -> Bool
     {
         guard connection.flags.isDisjoint(with: [.refused, .needsTLS]) else {
-            Sessions.refuseConnection(connection, on: &shard)
+            shard[.redis].out.writeError(
+                connection.flags.contains(.needsTLS)
+                    ? "ERR this node answers over TLS only" : "ERR max number of clients reached")
+            Sessions.closeAfterError(connection, on: &shard)
             return false
         }
         let session = Sessions.makeSession(connection, allowsInline: allowsInline, on: &shard)
@@ -78,7 +81,9 @@ enum RESPConversation: CommandServer {
     static func loginDidComplete(
         _ reply: LoginReply, for connection: Connection, on shard: inout Shard
     ) {
-        SessionCommands.handleLoginReply(for: connection, reply, on: &shard)
+        guard let session = connection.resp else { return }
+        shard[.redis].sessions[session].takePendingLogin()?
+            .finish(with: reply, for: connection, session, on: &shard)
     }
 
     static func inputDidOverflow(of connection: Connection, on shard: inout Shard) {
@@ -102,11 +107,11 @@ enum RESPConversation: CommandServer {
     }
 
     static func didCommit(on shard: inout Shard) {
-        Tracking.flushInvalidations(on: &shard)
+        shard[.redis].trackers.takeChangedKeys()?.broadcast(on: &shard)
     }
 
     static func endTurn(on shard: inout Shard) {
-        PubSub.purgeClosedSubscriptions(on: &shard)
+        shard[.redis].channels.purgeSomeDetachedSubscriptions()
     }
 
     static func nextWorkDueMs(on shard: inout Shard) -> UInt64 {
@@ -132,11 +137,13 @@ enum RESPConversation: CommandServer {
         switch changed.reason {
         case .event(let event): KeyEvents.publishKeyEvent(event, for: changed, on: &shard)
         case .filled: Blocking.markKeyChanged(changed, on: &shard)
-        case .changed(let writer): Tracking.queueInvalidation(changed, writer: writer, on: &shard)
+        case .changed(let writer):
+            Tracking.recordChange(
+                changed, writer: writer, in: &shard.states[.redis], &shard.storage.store)
         case .hooked: break
         case .overflow:
             shard[.redis].blocked.waiting.markAllChanged()
-            if shard.store.hasTrackers { shard[.redis].invalidated = .everything }
+            if shard.store.hasTrackers { shard[.redis].trackers.recordAllChanged() }
         }
     }
 
@@ -158,7 +165,7 @@ enum RESPConversation: CommandServer {
         switch message.kind {
         case .command: CommandMail.receiveCommand(message, from: sender, on: &shard)
         case .commandReply: CommandMail.receiveReply(message, from: sender, on: &shard)
-        case .invalidated: Tracking.receiveInvalidatedKeys(message, on: &shard)
+        case .invalidated: message.head(as: Message.Invalidated.self).receive(on: &shard)
         case .abandoned:
             AbandonedCommands.receiveAbandonmentNotice(message, from: sender, on: &shard)
         default: invariantBroken("a message has reached the wrong server")
@@ -192,26 +199,36 @@ enum RESPConversation: CommandServer {
     static func handle(_ notice: CommandNotice, on shard: inout Shard) {
         switch notice {
         case .secondBegan(let second, let elapsedS):
-            InfoCommand.updateCommandRate(overS: elapsedS, atS: second, on: &shard)
-        case .woken: SaveCommands.replyToFinishedSaves(on: &shard)
+            shard.states[.redis].commandRate.update(
+                &shard.metrics.counters, overS: elapsedS, atS: second)
+        case .woken:
+            for (ticket, reply) in SaveCommands.takeReplies(
+                for: &shard.states[.redis].saves, in: &shard.storage.store)
+            {
+                Blocking.sendReply(ticket: ticket, reply, on: &shard)
+            }
         case .rulesChanged(let generation):
             // Any user can make a table ordered, which must not empty the caches of all clients.
             let tables = 0..<TableNumber(shard.store.tables.count)
             if tables.contains(where: { shard.store.tables[$0].readRuleGeneration > generation }) {
-                Tracking.invalidateAllKeys(on: &shard)
+                InvalidatedKeys.everything.notifyTrackers(on: &shard)
             }
             Blocking.endWaitsThatNeedMajority(on: &shard)
         case .writersUnblocked: CostEstimate.resumeWritersAfterSnapshot(on: &shard)
         case .membershipChanged:
-            shard[.redis].shared.setHooks(.cluster, enabled: shard.store.isInCluster)
+            shard[.redis].shared.membershipDidChange(isInCluster: shard.store.isInCluster)
             Blocking.endWaitsThatNeedMajority(on: &shard)
         case .mapChanged(let former): ProxiedSessions.handleMapChange(replacing: former, on: &shard)
         case .leasesChanged(let tickets): shard[.redis].blocked.woken += tickets
         case .leasesOvertaken(let groups):
-            ClusterCommands.markWritesOvertaken(of: groups, on: &shard)
+            for number in shard[.redis].roster.connections {
+                guard let session = shard.transport.connection(number).resp else { continue }
+                shard[.redis].sessions[session].writes.leasesWereOvertaken(of: groups)
+            }
         case .remoteMessage(let message, let channel, let isSharded):
-            PubSub.deliverFromOtherNode(
-                channel: channel.bytes, message: message.bytes, isSharded: isSharded, on: &shard)
+            // Nobody has checked the sender's right to a topic. Such messages come as a `TopicMessage`.
+            guard isSharded || !TopicChannels.isTopicChannel(channel.bytes) else { return }
+            PubSub.deliver(message.bytes, to: channel.bytes, isSharded: isSharded, on: &shard)
         case .librariesChanged(let texts):
             FunctionLibraries.activate(
                 texts, in: shard[.redis].shared.scripts, countedIn: shard.clientMemory,

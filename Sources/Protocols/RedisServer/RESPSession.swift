@@ -13,79 +13,51 @@ typealias RESPSessionID = SlotID<RESPSession>
 
 /// The state of a RESP connection, in addition to its connection slot. HTTP connections have none.
 struct RESPSession: ~Copyable {
+    /// Whom the client has logged in as.
+    struct Login {
+        let user: [UInt8]
+        /// The lower half of the identifier of the API key; 0: the login used a user's secret.
+        let apiKey: UInt64
+        let endsAtMs: Int64
+
+        init(user: [UInt8] = [], apiKey: UInt64 = 0, endsAtMs: Int64 = .max) {
+            self.user = user
+            self.apiKey = apiKey
+            self.endsAtMs = endsAtMs
+        }
+    }
+
     let id: UInt64
-    var context: RESPContext
-    var limits = RESPLimits()
+    private(set) var context: RESPContext
+    private(set) var limits = RESPLimits()
     /// Served without AUTH: the client connects from loopback, to a listener that no other machine
     /// can reach.
-    var isTrusted: Bool
-    var address: String
-    let local: String
-    let createdMs: UInt64
-    var lastMs: UInt64
-    var lastCommand = RESPCommand.ping
-    var name: [UInt8] = []
-    var libName: [UInt8] = []
-    var libVersion: [UInt8] = []
-    /// The user name of the last successful login.
-    var user: [UInt8] = []
-    /// The lower half of the identifier of the API key that logged in; 0: the login used a user's
-    /// secret.
-    var apiKey: UInt64 = 0
-    var apiKeyEndsAtMs = Int64.max
-    /// The user name of a login that is in progress.
-    var pendingUser: [UInt8] = []
-    /// The other options of a HELLO with AUTH. They are applied once the login succeeds.
-    var pendingHello: (version: UInt8, name: [UInt8]?)? = nil
-
+    private(set) var isTrusted: Bool
+    private(set) var login = Login()
+    private var pendingLogin: PendingLogin? = nil
+    /// READONLY: reads of strong tables get what this node has.
+    private(set) var readsLocally = false
     /// A long command of which only a part has arrived.
-    var arriving: ArrivingCommand? = nil
+    private(set) var arriving: ArrivingCommand? = nil
+    /// CLIENT TRACKING; nil while it is off.
+    private(set) var tracking: ClientTracking? = nil
+
+    var info: ClientInfo
+    var mode = DispatchMode()
+    var delay = CommandDelay()
+    var subscriptions = Subscriptions()
+    var writes = ClusterWrites()
     var multi = MultiState()
     var proxy = ProxyState()
     var readBarrier = ReadBarrier()
-    var channels = Channels.SessionSubscriptions()
-    var patterns = Channels.SessionSubscriptions()
-    var shardedChannels = Channels.SessionSubscriptions()
-    /// The client memory of these three.
-    var subscriptionMemory: HeldBytes? = nil
-    var isMonitor = false
-    /// READONLY: reads of strong tables get what this node has.
-    var readsLocally = false
-    var leaderWrites = LeaderWrites.none
-    /// The groups whose replicas WAIT counts. The first write after a WAIT that succeeded starts
-    /// anew.
-    var writtenGroups: GroupSet = []
-    var hasWaited = false
-    /// CLIENT PAUSE is delaying this connection's next command.
-    var isPaused = false
-    /// Since when a PUBLISH waits for capacity in its topic.
-    var publishWaitsSinceMs: UInt64? = nil
-    /// The subcommand of `lastCommand`, if that has any.
-    var lastSubcommand = ""
-    /// CLIENT TRACKING; nil while it is off.
-    var tracking: ClientTracking? = nil
-    /// CLIENT REPLY: whether replies are sent.
-    var replies = Replies.on { didSet { updateNeedsSlowPath() } }
-    var logsRefusals = false { didSet { updateNeedsSlowPath() } }
-    /// The next command had to wait, after MONITOR had shown it.
-    var isNextMonitored = false { didSet { updateNeedsSlowPath() } }
-    /// One of the three above needs attention. An ordinary command tests only this.
-    private(set) var needsSlowPath = false
 
-    enum Replies: UInt8 { case on, off, skipNext, skip }
-
-    init(
-        id: UInt64, context: RESPContext, isTrusted: Bool, address: String, local: String,
-        nowMs: UInt64
-    ) {
+    init(id: UInt64, table: TableNumber, isTrusted: Bool, allowsInline: Bool, info: ClientInfo) {
         self.id = id
-        self.context = context
         self.isTrusted = isTrusted
-        self.address = address
-        self.local = local
-        createdMs = nowMs
-        lastMs = nowMs
-        self.context.client = id
+        self.info = info
+        context = RESPContext(table: table, caller: isTrusted ? .defaultUser : .nobody)
+        context.client = id
+        limits.allowsInline = allowsInline
     }
 
     /// Whether this client may run commands that need authentication.
@@ -94,19 +66,109 @@ struct RESPSession: ~Copyable {
     var redirectID: Int64 { tracking.map { Int64($0.options.redirect) } ?? -1 }
     /// The session runs the commands of a client of another node.
     var isProxied: Bool { proxy.isProxied }
-    var isSubscribed: Bool { subscriptionCount > 0 }
-    var subscriptionCount: Int { channels.count + patterns.count + shardedChannels.count }
+    var isSubscribed: Bool { subscriptions.count > 0 }
+    /// The running command was copied out of the input, so it cannot be tried again. Its message to
+    /// another shard must be sent now, even if the mailbox is full.
+    var mustSend: Bool { arriving != nil }
 
     var summary: CommandSession {
         CommandSession(
-            credential: Credential(caller: context.caller, login: apiKey),
-            subscriptionCount: subscriptionCount, bodyBytes: arriving?.capacity ?? 0,
-            waitsToPublish: isPaused && publishWaitsSinceMs != nil,
-            tenants: (subscriptionMemory?.tenant, multi.watchedBytes?.tenant))
+            credential: Credential(caller: context.caller, login: login.apiKey),
+            subscriptionCount: subscriptions.count, bodyBytes: arriving?.capacity ?? 0,
+            waitsToPublish: delay.waitsToPublish,
+            tenants: (subscriptions.tenant, multi.watchedBytes?.tenant))
     }
 
-    private mutating func updateNeedsSlowPath() {
-        needsSlowPath = logsRefusals || replies != .on || isNextMonitored
+    /// Anybody can create an account, so an account gives no rights over the data of others.
+    func mayAdminister(hasAdmin: Bool) -> Bool {
+        hasAdmin ? context.caller.mayAdminister : isTrusted && !context.caller.isSignedIn
+    }
+
+    // MARK: Logins. `Sessions.applyLogin` follows each change of the user.
+
+    mutating func beginLogin(_ login: PendingLogin) { pendingLogin = login }
+
+    mutating func takePendingLogin() -> PendingLogin? { pendingLogin.take() }
+
+    mutating func logIn(_ login: Login, as caller: Caller, in table: TableNumber) {
+        self.login = login
+        context.caller = caller
+        context.table = table
+    }
+
+    /// A proxied session takes over what its client has set on the other node.
+    mutating func standIn(
+        for client: RESPContext, apiKey: UInt64, readsLocally: Bool, isTrusted: Bool,
+        address: String
+    ) {
+        logIn(Login(apiKey: apiKey), as: client.caller, in: client.table)
+        context.version = client.version
+        self.readsLocally = readsLocally
+        self.isTrusted = isTrusted
+        info.showAsProxy(of: address)
+    }
+
+    /// Only an authorized client may send long commands.
+    mutating func updateLimits(valueBytesMax: Int) {
+        let allowsInline = limits.allowsInline
+        limits = isAuthorized ? RESPLimits() : RESPLimits.unauthenticated
+        limits.allowsInline = allowsInline
+        if isAuthorized { limits.bulkBytesMax = valueBytesMax }
+    }
+
+    // MARK: What commands change
+
+    mutating func select(_ table: TableNumber) { context.table = table }
+
+    mutating func switchProtocol(to version: UInt8) { context.version = version }
+
+    mutating func allowLocalReads(_ isAllowed: Bool) { readsLocally = isAllowed }
+
+    mutating func startTracking(_ tracking: ClientTracking) { self.tracking = tracking }
+
+    /// False: tracking was off.
+    mutating func stopTracking() -> Bool { tracking.take() != nil }
+
+    /// RESET. `table` is database 0.
+    mutating func reset(to table: TableNumber?) {
+        multi.discard()
+        logIn(Login(), as: isTrusted ? .defaultUser : .nobody, in: table ?? context.table)
+        context.version = 2
+        readsLocally = false
+        info.rename(to: [])
+        mode.unmute()
+    }
+
+    // MARK: Long commands
+
+    mutating func beginArrival(of command: ArrivingCommand) { arriving = command }
+
+    /// The caller releases the command's memory.
+    mutating func endArrival() -> ArrivingCommand? { arriving.take() }
+}
+
+extension Slab<RESPSession> {
+    /// nil: that client has left, and another may have its connection's slot.
+    func session(of connection: Connection, withClientID id: UInt64) -> RESPSessionID? {
+        guard let session = connection.resp, self[session].id == id else { return nil }
+        return session
+    }
+
+    /// See `RESPSession.mustSend`.
+    func mustSend(_ connection: Connection) -> Bool {
+        connection.resp.map { self[$0].mustSend } ?? false
+    }
+
+    /// The client does not want a reply to the command that runs.
+    func isMuted(_ connection: Connection) -> Bool {
+        connection.resp.map { self[$0].mode.isMuted } ?? false
+    }
+
+    /// The command that runs, or for whose reply the connection is paused.
+    @inline(__always)
+    func lastCommand(of connection: Connection) -> RESPCommand? {
+        guard let session = connection.resp else { return nil }
+        return self[session].info.lastCommand
     }
 }
 

@@ -25,43 +25,24 @@ import Wire
     var longCommands = LongCommandQueue()
     var deferredCommands: [DeferredCommands] = []
     var spread = SpreadState()
-    /// How many commands this shard had executed when their rate was last computed.
-    var commandsAtLastRate: UInt64 = 0
-    /// Connections of this shard that have a session, for CLIENT LIST.
-    var sessionConnections: [UInt32] = []
-    var nextID: UInt64
+    var commandRate = CommandRate()
+    var roster: ClientRoster
     var channels: Channels
     /// A buffer to write a subscriber's message in.
     var pushBuffer = RESPWriter(capacity: 1024)
-    /// Connections that wait for the reply to SAVE.
-    var saves: [SaveWaiter] = []
-    /// A message to another shard must be sent now, even if the mailbox is full: the command's
-    /// bytes are freed right after.
-    var mustSend = false
-    /// The client does not want a reply to the current command.
-    var isReplyMuted = false
-    /// The last output confirms a subscription, which CLIENT REPLY does not suppress.
-    var wroteConfirmation = false
-    /// Connections of this shard that sent CLIENT TRACKING ON.
-    var trackers: Set<UInt32> = []
-    /// Connections of this shard that sent MONITOR.
-    var monitors: Set<UInt32> = []
-    /// Connections of this shard whose next command is delayed by CLIENT PAUSE.
-    var paused: [UInt32] = []
-    /// The connection of the current command; nil: the connection is on another shard.
-    var currentConnection: UInt32? = nil
-    /// Keys that changed in this turn. Collected only while some client of the node uses tracking.
-    var invalidated = InvalidatedKeys()
+    var saves = SaveWaiters()
+    var trackers = Trackers()
+    var monitors = Monitors()
+    var paused = PausedClients()
 
     init(_ shared: Immortal<SharedRedisState>, for shard: borrowing Shard) {
         sharedState = shared
         lookup = shard.transport.commandNames
         out = RESPWriter(capacity: 16 * 1024, countedIn: shard.clientMemory)
-        nextID = UInt64(shard.shardIndex) + 1
+        roster = ClientRoster(shardIndex: shard.shardIndex, shardCount: shard.shardCount)
         channels = Channels(
             hashing: shard.store.keyspace.hasher, namesOfNode: shared.value.subscribedNames)
-        unsafe scratchMemory.initialize(
-            to: CommandScratch(lookup: lookup, tunables: shared.value.tunables))
+        unsafe scratchMemory.initialize(to: shared.value.makeScratch(lookup: lookup))
     }
 
     var shared: SharedRedisState { @_transparent _read { yield sharedState.value } }

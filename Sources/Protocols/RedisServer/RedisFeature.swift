@@ -21,7 +21,7 @@ package struct RedisFeature: ShardModule, @unchecked Sendable {
         shard.installState(RESPState(shared, for: shard), as: .redis)
         shard.commandServer = RESPConversation.self
         shard.extensions.acceptFlows(of: .redis, with: ProxiedSessions.acceptProxiedSession)
-        shard.extensions.observe(.membersChanged, with: ServerCommands.publishTopology)
+        shard.extensions.observe(.membersChanged, with: ClusterCommand.publishTopology)
         RESPConversation.handle(.membershipChanged, on: &shard)
     }
 

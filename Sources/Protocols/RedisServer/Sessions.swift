@@ -18,9 +18,6 @@ import Wire
 enum Sessions {
     /// How many bytes of replies may be collected before they are handed to the connection.
     private static var gatheredBytesMax: Int { 32 * 1024 }
-    /// A command gets its own buffer once this many of its bytes have arrived, or are known to be
-    /// missing.
-    private static var ownBufferBytesMin: Int { 4096 }
     /// How many commands get their records prefetched. At most `prefetchedKeysMax`, the size of the
     /// buffer for their hashes.
     private static var prefetchedMax: Int { 32 }
@@ -34,23 +31,17 @@ enum Sessions {
         let peer = SocketAddress.peer(of: fd)
         let name: StaticString = "default"
         let table = shard.store.table(name.bytes, adding: true)
-        let id = shard[.redis].nextID
-        shard[.redis].nextID += UInt64(shard.shardCount)
         let isTrusted = (peer?.isLoopback ?? false) && shard.hasLoopbackListener(connection)
-        let inserted = shard[.redis].sessions.insert(
-            RESPSession(
-                id: id,
-                context: RESPContext(
-                    table: table ?? ReservedTable.count,
-                    caller: isTrusted ? .defaultUser : .nobody),
-                isTrusted: isTrusted, address: peer?.text ?? "?:0",
-                local: SocketAddress.local(of: fd)?.text ?? "?:0", nowMs: shard.turn.nowMs))
-        guard let session = inserted else { invariantBroken("more sessions than connections") }
+        let info = ClientInfo(
+            address: peer?.text ?? "?:0", local: SocketAddress.local(of: fd)?.text ?? "?:0",
+            nowMs: shard.turn.nowMs)
+        var made = RESPSession(
+            id: shard[.redis].roster.enroll(connection.number), table: table ?? ReservedTable.count,
+            isTrusted: isTrusted, allowsInline: allowsInline, info: info)
+        made.mode.logRefusals(shard.logsRefusals)
+        let session = shard[.redis].sessions.insertAssumingCapacity(made)
         shard.updateSpareSlotBytes()
-        shard[.redis].sessions[session].limits.allowsInline = allowsInline
-        shard[.redis].sessions[session].logsRefusals = shard.logsRefusals
         applyLogin(connection, session, on: &shard)
-        shard[.redis].sessionConnections.append(connection.number)
         return session
     }
 
@@ -59,51 +50,40 @@ enum Sessions {
     static func applyLogin(
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) {
-        let caller = shard[.redis].sessions[session].context.caller
-        let isAuthorized = shard[.redis].sessions[session].isAuthorized
-        let fd = shard.transport.fd(of: connection)
-        shard.setTenant(
-            Tenant(caller, network: PeerAddress.read(ofSocket: fd).network), of: connection)
+        let context = shard[.redis].sessions[session].context
+        let network = PeerAddress.read(ofSocket: shard.transport.fd(of: connection)).network
+        shard.setTenant(Tenant(context.caller, network: network), of: connection)
         shard.replyMemory.tenant = shard.tenant(of: connection)
-        let id = shard[.redis].sessions[session].id
         let location = ClientLocation(
-            shard: shard.shardIndex, connection: connection.number, user: caller.principal)
-        shard[.redis].shared.clients.withLock { $0[id] = isAuthorized ? location : nil }
-        var limits = isAuthorized ? RESPLimits() : RESPLimits.unauthenticated
-        limits.allowsInline = shard[.redis].sessions[session].limits.allowsInline
-        if isAuthorized { limits.bulkBytesMax = shard.store.limits.valueBytesMax }
-        shard[.redis].sessions[session].limits = limits
-    }
-
-    /// nil: that client has left, and another may have its connection's slot.
-    static func session(
-        of connection: Connection, withClientID id: UInt64, on shard: borrowing Shard
-    ) -> RESPSessionID? {
-        guard let session = connection.resp, shard[.redis].sessions[session].id == id else {
-            return nil
-        }
-        return session
+            shard: shard.shardIndex, connection: connection.number, user: context.caller.principal)
+        let isAuthorized = shard[.redis].sessions[session].isAuthorized
+        shard[.redis].shared.register(client: context.client, at: isAuthorized ? location : nil)
+        let bytesMax = shard.store.limits.valueBytesMax
+        shard[.redis].sessions[session].updateLimits(valueBytesMax: bytesMax)
     }
 
     static func endSession(_ connection: Connection, on shard: inout Shard) {
         guard let session = connection.resp else { return }
-        dropArrivingCommand(connection, on: &shard)
-        let id = shard[.redis].sessions[session].id
-        shard[.redis].shared.clients.withLock { $0[id] = nil }
-        Tracking.stopTracking(connection, session, on: &shard)
-        Monitors.stopMonitoring(connection, session, on: &shard)
-        PubSub.dropSubscriptions(session, on: &shard)
+        shard[.redis].sessions[session].endArrival()?.releaseMemory(in: shard.nodeState)
+        shard[.redis].shared.register(client: shard[.redis].sessions[session].id, at: nil)
+        stopPushes(to: connection, session, in: &shard.states[.redis], shard.storage.store)
         if let forwarding = shard[.redis].sessions[session].proxy.forwarding {
             ProxyLinks.stopForwarding(forwarding, on: &shard)
         }
         connection.session = .unknown
         shard[.redis].sessions.remove(session)
         shard.updateSpareSlotBytes()
-        if let index = shard[.redis].sessionConnections.firstIndex(of: connection.number) {
-            let last = shard[.redis].sessionConnections.count - 1
-            shard[.redis].sessionConnections.swapAt(index, last)
-            shard[.redis].sessionConnections.removeLast()
-        }
+        shard[.redis].roster.remove(connection.number)
+    }
+
+    /// Ends tracking, MONITOR and all subscriptions.
+    static func stopPushes(
+        to connection: Connection, _ session: RESPSessionID, in redis: inout RESPState,
+        _ store: borrowing Store
+    ) {
+        Tracking.stopTracking(connection, session, in: &redis, store)
+        if redis.monitors.remove(connection.number) { redis.shared.countMonitors(-1) }
+        redis.sessions[session].subscriptions.removeAll(from: &redis.channels)
     }
 
     // MARK: Bytes
@@ -114,8 +94,8 @@ enum Sessions {
         _ connection: Connection, _ session: RESPSessionID, bytes: RawSpan, on shard: inout Shard
     ) -> Int {
         let count = bytes.count
-        if shard[.redis].sessions[session].arriving != nil {
-            return receiveLongCommand(connection, session, bytes: bytes, on: &shard)
+        if let arriving = shard[.redis].sessions[session].arriving {
+            return arriving.receive(bytes, from: connection, session, on: &shard)
         }
         var used = 0
         working: while used < count {
@@ -125,10 +105,10 @@ enum Sessions {
                 rest, shard[.redis].sessions[session].limits, into: &shard[.redis].argumentRanges)
             {
             case .needMore(let missing):
-                guard max(rest.count, missing) >= ownBufferBytesMin else { break working }
-                shard[.redis].sessions[session].arriving = ArrivingCommand(
-                    capacity: ownBufferBytesMin * 4)
-                used += receiveLongCommand(connection, session, bytes: rest, on: &shard)
+                guard max(rest.count, missing) >= ArrivingCommand.bytesMin else { break working }
+                let arriving = ArrivingCommand()
+                shard[.redis].sessions[session].beginArrival(of: arriving)
+                used += arriving.receive(rest, from: connection, session, on: &shard)
                 break working
             case .violation(let violation):
                 violation.write(into: &shard[.redis].out)
@@ -140,12 +120,16 @@ enum Sessions {
                 let arguments = unsafe shard[.redis].argumentRanges.arguments(
                     base: rest.unsafeBuffer.baseAddress.unsafelyUnwrapped)
                 if used == 0, size < count, shard.shardCount == 1 {
-                    prefetchRecords(rest, shard[.redis].sessions[session].context.table, on: &shard)
+                    let table = shard[.redis].sessions[session].context.table
+                    prefetchRecords(
+                        rest, table, hashes: shard.prefetchHashes, in: shard.store.keyspace)
                 }
                 if arguments.count > 0,
                     !Dispatch.dispatchCommand(connection, session, arguments: arguments, on: &shard)
                 {
-                    if !shard[.redis].sessions[session].isPaused { shard.makeRunnable(connection) }
+                    if !shard[.redis].sessions[session].delay.isPaused {
+                        shard.makeRunnable(connection)
+                    }
                     break working
                 }
                 used += size
@@ -167,20 +151,20 @@ enum Sessions {
     /// Makes the processor fetch the records of a pipeline's commands in parallel, before the first
     /// command runs. A single command gains nothing from this.
     private static func prefetchRecords(
-        _ bytes: RawSpan, _ table: TableNumber, on shard: inout Shard
+        _ bytes: RawSpan, _ table: TableNumber, hashes: ImmortalArray<UInt64>,
+        in keyspace: borrowing Keyspace
     ) {
-        let hashes = shard.prefetchHashes
         var at = 0
         var count = 0
         while count < prefetchedMax, let (key, end) = RESPLookahead.peekKey(bytes, at: at) {
             let name = bytes.extracting(key)
-            let hash = shard.store.keyspace.hasher.hash(table, name)
-            shard.store.keyspace.prefetchBucket(hash)
+            let hash = keyspace.hasher.hash(table, name)
+            keyspace.prefetchBucket(hash)
             hashes[count] = hash
             at = end
             count &+= 1
         }
-        for index in 0..<count { shard.store.keyspace.prefetchRecord(hashes[index]) }
+        for index in 0..<count { keyspace.prefetchRecord(hashes[index]) }
     }
 
     /// Whether the pipeline's next command may be processed in this pass.
@@ -190,7 +174,7 @@ enum Sessions {
         if shard[.redis].out.count > gatheredBytesMax { return false }
         if !shard[.redis].out.isPlain {
             ErrorCounting.countWrittenError(
-                connection, of: ErrorCounting.lastCommand(of: connection, on: shard), on: &shard)
+                connection, of: shard[.redis].sessions.lastCommand(of: connection), on: &shard)
             if !shard[.redis].out.inserts.isEmpty { return false }
         }
         if connection.flags.isDisjoint(with: [.defersReplies, .awaitsReply]) {
@@ -200,65 +184,6 @@ enum Sessions {
             && shard.replySlots.hasFreeSlots(.request)
     }
 
-    /// Collects a command that arrives in several pieces. Its bytes count towards the memory limit
-    /// of all request bodies.
-    @inline(never)
-    private static func receiveLongCommand(
-        _ connection: Connection, _ session: RESPSessionID, bytes: RawSpan, on shard: inout Shard
-    ) -> Int {
-        let count = bytes.count
-        guard let arriving = shard[.redis].sessions[session].arriving else {
-            invariantBroken("no command is arriving")
-        }
-        if arriving.skipper != nil {
-            return skipLongCommand(connection, session, bytes: bytes, on: &shard)
-        }
-        if arriving.count + count > arriving.capacity {
-            let capacity = max(arriving.count + count, 2 * arriving.capacity)
-            let more = capacity - arriving.capacity
-            if arriving.capacity == ownBufferBytesMin * 4 {
-                arriving.tenant = shard.tenant(of: connection)
-            }
-            guard shard.reserveBodyMemory(more, for: arriving.tenant) else {
-                refuseLongCommand(connection, session, command: arriving, on: &shard)
-                return skipLongCommand(connection, session, bytes: bytes, on: &shard)
-            }
-            arriving.grow(to: capacity)
-        }
-        arriving.append(bytes)
-        switch arriving.parse(shard[.redis].sessions[session].limits) {
-        case .needMore(let missing):
-            shard.exemptFromTurnShare(connection, bytes: count, missing: missing)
-            return count
-        case .violation(let violation):
-            violation.write(into: &shard[.redis].out)
-            ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
-            connection.flags.insert(.closeAfterReply)
-            flushReplies(connection, on: &shard)
-            return count
-        case .command(let size):
-            connection.turnRequests &-= 1
-            let arguments = unsafe arriving.arguments
-            shard[.redis].mustSend = true
-            let isDone =
-                arguments.count == 0
-                || Dispatch.dispatchCommand(connection, session, arguments: arguments, on: &shard)
-            shard[.redis].mustSend = false
-            clearCommandDeadline(connection)
-            flushReplies(connection, on: &shard)
-            let left = arriving.count - size
-            let awaitsTopic = !isDone && shard[.redis].sessions[session].publishWaitsSinceMs != nil
-            let awaitsWrite = !isDone && connection.flags.contains(.hasOrderedWrite)
-            if connection.flags.contains(.awaitsCluster) || awaitsTopic || awaitsWrite {
-                // The command's last byte stays in the input, so that the retry completes it again.
-                arriving.rewind(to: size - 1)
-                return count - left - 1
-            }
-            dropArrivingCommand(connection, on: &shard)
-            return count - left
-        }
-    }
-
     /// An empty reservation in the share of the connection's user or address.
     static func makeMemoryReservation(for connection: Connection, on shard: inout Shard)
         -> HeldBytes
@@ -266,67 +191,12 @@ enum Sessions {
         HeldBytes(countedIn: shard.clientMemory, keptBy: shard.tenant(of: connection))
     }
 
-    /// Refuses a command for lack of memory, and frees the bytes received so far.
-    private static func refuseLongCommand(
-        _ connection: Connection, _ session: RESPSessionID, command arriving: ArrivingCommand,
-        on shard: inout Shard
-    ) {
-        let refusal: StaticString = "OOM Too many long commands are arriving at the same time"
-        if shard[.redis].sessions[session].replies == .on { shard[.redis].out.writeError(refusal) }
-        if shard.logsRefusals {
-            RefusedCommands.logRefusal(connection, session, ofUnparsed: refusal, on: &shard)
-        }
-        if shard[.redis].sessions[session].replies == .skip {
-            shard[.redis].sessions[session].replies = .on
-        }
-        Dispatch.failOpenTransaction(session, on: &shard)
-        ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
-        var skipper = RESPSkipper()
-        let step = arriving.skipStoredBytes(with: &skipper)
-        if step != .needMore { connection.flags.insert(.closeAfterReply) }
-        dropArrivingCommand(connection, on: &shard)
-        shard[.redis].sessions[session].arriving = ArrivingCommand(
-            capacity: ownBufferBytesMin * 4, skipper: skipper)
-        flushReplies(connection, on: &shard)
-    }
-
-    /// Discards the rest of a refused command. Returns how many bytes belonged to it.
-    private static func skipLongCommand(
-        _ connection: Connection, _ session: RESPSessionID, bytes: RawSpan, on shard: inout Shard
-    ) -> Int {
-        let count = bytes.count
-        guard connection.state == .open, let arriving = shard[.redis].sessions[session].arriving
-        else {
-            return count
-        }
-        switch arriving.skipIfRefused(bytes) {
-        case .needMore:
-            shard.exemptFromTurnShare(
-                connection, bytes: count, missing: arriving.skipper?.missingBytes ?? 0)
-        case .malformed, nil: connection.flags.insert(.closeAfterReply)
-        case .end(let used):
-            dropArrivingCommand(connection, on: &shard)
-            clearCommandDeadline(connection)
-            return used
-        }
-        return count
-    }
-
-    private static func dropArrivingCommand(_ connection: Connection, on shard: inout Shard) {
-        guard let session = connection.resp,
-            let arriving = shard[.redis].sessions[session].arriving
-        else { return }
-        let counted = arriving.capacity - ownBufferBytesMin * 4
-        shard.nodeState.releaseBodyMemory(counted, of: arriving.tenant)
-        shard[.redis].sessions[session].arriving = nil
-    }
-
     // MARK: Time
 
     /// Ends the deadline of the command that has arrived. The next command gets a deadline of its
     /// own.
     @inline(__always)
-    private static func clearCommandDeadline(_ connection: Connection) {
+    static func clearCommandDeadline(_ connection: Connection) {
         let meaning = connection.deadlineMeaning
         if meaning == .head || meaning == .body {
             connection.deadlineMeaning = .idle
@@ -343,7 +213,7 @@ enum Sessions {
                 shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
             }
         } else if connection.input.count > 0,
-            !connection.flags.contains(.runnable), !shard[.redis].sessions[session].isPaused
+            !connection.flags.contains(.runnable), !shard[.redis].sessions[session].delay.isPaused
         {
             if connection.deadlineMeaning != .head {
                 shard.setDeadline(connection, .head, after: shard.settings.headerTimeoutMs)
@@ -364,45 +234,35 @@ enum Sessions {
             }
             return shard.setDeadline(connection, .idle, after: shard.settings.idleTimeoutMs)
         }
-        if let arriving = shard[.redis].sessions[session].arriving {
-            let arrived = arriving.count - arriving.countAtLastCheck
-            if arrived >= shard.settings.bodyBytesDue {
-                arriving.countAtLastCheck = arriving.count
-                return shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
-            }
+        let bytesDue = shard.settings.bodyBytesDue
+        if shard[.redis].sessions[session].arriving?.checkProgress(bytesDue: bytesDue) == true {
+            return shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
         }
         shard[.redis].out.writeError("ERR The command took too long to arrive")
-        ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
-        connection.flags.insert(.closeAfterReply)
-        flushReplies(connection, on: &shard)
+        closeAfterError(connection, on: &shard)
         shard.updateState(of: connection)
-    }
-
-    static func refuseConnection(_ connection: Connection, on shard: inout Shard) {
-        connection.flags.insert(.closeAfterReply)
-        if connection.flags.contains(.needsTLS) {
-            shard[.redis].out.writeError("ERR this node answers over TLS only")
-        } else {
-            shard[.redis].out.writeError("ERR max number of clients reached")
-        }
-        ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
-        flushReplies(connection, on: &shard)
     }
 
     // MARK: Replies
 
+    /// Sends the error that was written last, and then closes the connection.
+    static func closeAfterError(_ connection: Connection, on shard: inout Shard) {
+        ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
+        connection.flags.insert(.closeAfterReply)
+        flushReplies(connection, on: &shard)
+    }
+
     /// Hands the collected replies to the connection. Replies that reveal a write are held back
     /// until the write is durable.
     static func flushReplies(_ connection: Connection, on shard: inout Shard) {
-        let state = unsafe shard.stateAddress(of: .redis)
         guard shard[.redis].out.count > 0 else { return }
         if !shard[.redis].out.isPlain {
             ErrorCounting.countWrittenError(
-                connection, of: ErrorCounting.lastCommand(of: connection, on: shard), on: &shard)
+                connection, of: shard[.redis].sessions.lastCommand(of: connection), on: &shard)
         }
         if shard[.redis].out.count > RESPWriter.keptBytesMax {
-            unsafe LongReplies.moveToClientMemory(
-                &state.pointee.out, from: 0, isNeeded: true, on: &shard)
+            LongReplies.moveToClientMemory(
+                &shard.states[.redis].out, from: 0, isNeeded: true, in: &shard.storage.store)
         }
         let revealed = shard.store.commitPoint.revealed
         if shard.store.commitPoint.waitsForDisk,
@@ -414,9 +274,9 @@ enum Sessions {
             }
             let ticket = shard.enqueuePendingReply(connection, format: [], in: slot)
             unsafe CommandMail.holdReplyUntilDurable(
-                shard[.redis].out.written.bytes,
+                shard.states[.redis].out.written.bytes,
                 parts: LongReplies.referencedParts(of: shard[.redis].out), revealing: revealed,
-                to: shard.shardIndex, ticket: ticket, on: &shard)
+                to: shard.shardIndex, ticket: ticket, at: &shard.storage.store.commitPoint)
         } else {
             if revealed > 0 {
                 connection.revealedTurn = shard.turn.number
@@ -432,5 +292,30 @@ enum Sessions {
         shard.store.commitPoint.takeRevealed()
         shard[.redis].out.removeAll()
     }
+}
 
+/// The connections of a shard that have a session, and the IDs of their clients.
+struct ClientRoster {
+    private(set) var connections: [UInt32] = []
+    private var nextID: UInt64
+    /// The shards take turns, so an ID is unique in the node.
+    private let idStep: UInt64
+
+    init(shardIndex: Int, shardCount: Int) {
+        nextID = UInt64(shardIndex) + 1
+        idStep = UInt64(shardCount)
+    }
+
+    /// Returns the new client's ID.
+    mutating func enroll(_ connection: UInt32) -> UInt64 {
+        connections.append(connection)
+        defer { nextID += idStep }
+        return nextID
+    }
+
+    mutating func remove(_ connection: UInt32) {
+        guard let index = connections.firstIndex(of: connection) else { return }
+        connections.swapAt(index, connections.count - 1)
+        connections.removeLast()
+    }
 }

@@ -111,7 +111,7 @@ enum StrongCommands {
     static func admitCommand(
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
         arguments: RESPArguments, on shard: inout Shard
-    ) -> Monitors.HookVerdict? {
+    ) -> HookVerdict? {
         let context = shard[.redis].sessions[session].context
         let barrierResult = shard[.redis].sessions[session].readBarrier.takeResult()
         if shard[.redis].sessions[session].isSubscribed, context.version == 2 { return nil }
@@ -143,7 +143,7 @@ enum StrongCommands {
 
     /// Keeps a command that needs no consensus behind the connection's ordered writes.
     private static func awaitOrderedWrites(of connection: Connection, on shard: inout Shard)
-        -> Monitors.HookVerdict?
+        -> HookVerdict?
     {
         guard shard.hasPendingOrderedWrite(connection) else { return nil }
         if shard.pauseIfEarlierRepliesPending(connection) { return .waits }
@@ -154,8 +154,8 @@ enum StrongCommands {
     private static func proposeCommand(
         _ metadata: CommandMetadata, _ arguments: RESPArguments, for connection: Connection,
         context: RESPContext, on shard: inout Shard
-    ) -> Monitors.HookVerdict {
-        guard shard.replySlots.hasFreeSlots(.request) else { return waitForReplySlot(on: &shard) }
+    ) -> HookVerdict {
+        guard shard.replySlots.hasFreeSlots(.request) else { return waitForReplySlot(connection, on: &shard) }
         let state = unsafe shard.stateAddress(of: .redis)
         if metadata.command.runsScript,
             unsafe !Scripting.validateScriptCommand(
@@ -171,7 +171,7 @@ enum StrongCommands {
     private static func admitExec(
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
         on shard: inout Shard
-    ) -> Monitors.HookVerdict? {
+    ) -> HookVerdict? {
         guard var queue = shard[.redis].sessions[session].multi.queue,
             !shard[.redis].sessions[session].multi.isBroken
         else { return nil }
@@ -199,9 +199,9 @@ enum StrongCommands {
             }
         }
         guard needsConsensus else { return nil }
-        guard shard.replySlots.hasFreeSlots(.request) else { return waitForReplySlot(on: &shard) }
+        guard shard.replySlots.hasFreeSlots(.request) else { return waitForReplySlot(connection, on: &shard) }
         shard[.redis].sessions[session].multi.discard()
-        InfoCommand.countCommand(metadata, on: &shard)
+        shard.metrics.countCommand(metadata)
         guard fitsDraft, tables.isSubset(of: [shard[.redis].sessions[session].context.table]) else {
             return refuseCommand(
                 "EXECABORT A transaction on a strong or ordered table takes only commands on keys of that table",
@@ -217,7 +217,7 @@ enum StrongCommands {
     /// is parsed again when the result is known.
     private static func awaitReadBarrier(
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
-    ) -> Monitors.HookVerdict {
+    ) -> HookVerdict {
         let index = connection.number
         let wait = ClusterWait.readBarrier(session: shard[.redis].sessions[session].id)
         let isWaiting = shard.afterReadBarrier { shard, isCaughtUp in
@@ -239,7 +239,7 @@ enum StrongCommands {
     private static func propose(
         _ queue: CommandQueue, watched: [WatchedKey]?, for connection: Connection,
         context: RESPContext, on shard: inout Shard
-    ) -> Monitors.HookVerdict {
+    ) -> HookVerdict {
         guard let reservation = shard.replySlots.reserve(for: .clusterRequest) else {
             return refuseCommand(TransactionJournal.busyError, on: &shard)
         }
@@ -267,7 +267,7 @@ enum StrongCommands {
         }
         Sessions.flushReplies(connection, on: &shard)
         guard connection.state == .open else { return .handled }
-        for entry in queue.entries { InfoCommand.countCommand(entry.metadata, on: &shard) }
+        for entry in queue.entries { shard.metrics.countCommand(entry.metadata) }
         let ticket = CommandMail.reserveReplyTicket(for: connection, in: reservation, on: &shard)
         let request = makeStrongRequest(
             queue, watched: watched, names: names, context: context, ticket: ticket, on: &shard)
@@ -300,7 +300,7 @@ enum StrongCommands {
                 let reply = runInDraft(
                     queue, watched: watched, context: context, messages: &messages, on: &shard)
                 return { [messages] in
-                    for message in messages { PubSub.publishToCluster(message, on: &$0) }
+                    for message in messages { PubSub.publishToCluster(message, through: $0.peers.exchange) }
                     postReply(reply, to: caller, ticket: ticket, on: &$0)
                 }
             },
@@ -365,7 +365,7 @@ enum StrongCommands {
                 out.writeRaw(reply)
             }
             if out.count - start > ReplyMemory.inlineBytesMax {
-                LongReplies.accountForLongReply(entry.metadata, from: start, in: &out, on: &shard)
+                LongReplies.accountForLongReply(entry.metadata, from: start, in: &out, &shard.store)
             }
         }
         shard.store.commitPoint.reveal(upTo: revealed)
@@ -379,11 +379,11 @@ enum StrongCommands {
         into out: inout RESPWriter, on shard: inout Shard
     ) {
         let start = out.count
-        LongReplies.limitReplySize(metadata, context: context, into: &out, on: &shard)
+        LongReplies.limitReplySize(metadata, context: context, into: &out, in: shard.store)
         Execution.executeWholeCommand(metadata, arguments, context: context, into: &out, on: &shard)
         out.countMax = 0
         if out.isFull {
-            LongReplies.accountForLongReply(metadata, from: start, in: &out, on: &shard)
+            LongReplies.accountForLongReply(metadata, from: start, in: &out, &shard.store)
         }
     }
 
@@ -416,13 +416,13 @@ enum StrongCommands {
     }
 
     private static func refuseCommand(_ failure: StrongRequest.Failure, on shard: inout Shard)
-        -> Monitors.HookVerdict
+        -> HookVerdict
     {
         shard[.redis].out.writeEncodedError(errorReply(for: failure))
         return .handled
     }
 
-    static func refuseCommand(_ error: StaticString, on shard: inout Shard) -> Monitors.HookVerdict
+    static func refuseCommand(_ error: StaticString, on shard: inout Shard) -> HookVerdict
     {
         shard[.redis].out.writeError(error)
         return .handled
@@ -430,8 +430,8 @@ enum StrongCommands {
 
     /// Waits for a free reply slot. A command that was copied out of the input cannot be retried,
     /// so it is refused.
-    private static func waitForReplySlot(on shard: inout Shard) -> Monitors.HookVerdict {
-        shard[.redis].mustSend ? refuseCommand(TransactionJournal.busyError, on: &shard) : .waits
+    private static func waitForReplySlot(_ connection: Connection, on shard: inout Shard) -> HookVerdict {
+        shard[.redis].sessions.mustSend(connection) ? refuseCommand(TransactionJournal.busyError, on: &shard) : .waits
     }
 }
 

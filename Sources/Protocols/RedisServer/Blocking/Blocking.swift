@@ -90,7 +90,7 @@ enum Blocking {
     }
 
     private static func adjustBlockedCount(by change: Int, on shard: borrowing Shard) {
-        shard[.redis].shared.blockedClients.wrappingAdd(change, ordering: .relaxed)
+        shard[.redis].shared.countBlockedClients(change)
     }
 
     // MARK: Serving
@@ -463,7 +463,7 @@ enum Blocking {
     /// Runs once a turn: retries the commands of woken clients, and replies to clients that timed
     /// out.
     static func pollBlockedClients(on shard: inout Shard) {
-        Monitors.resumePausedConnections(on: &shard)
+        CommandHooks.resumePausedConnections(on: &shard)
         if shard[.redis].blocked.waiting.hasDeparted {
             shard[.redis].blocked.waiting.purgeDepartedClients(
                 keysMax: WaitingClients.purgedKeysPerTurn)
@@ -488,7 +488,7 @@ enum Blocking {
 
     static func nextDeadlineMs(on shard: inout Shard) -> UInt64? {
         let due = shard[.redis].blocked.waiting.nextDeadlineMs
-        guard let endsMs = Monitors.pauseEndsMs(on: &shard) else { return due }
+        guard let endsMs = shard[.redis].paused.dueMs(shard[.redis].shared) else { return due }
         return min(due ?? endsMs, endsMs)
     }
     static func hasPendingWork(on shard: inout Shard) -> Bool {
@@ -500,7 +500,7 @@ enum Blocking {
         guard let parked = shard[.redis].blocked.parked[ticket] else { return }
         if parked.queue.writes {
             switch shard.requestLeases(
-                ClusterCommands.neededLeases(for: parked.queue, on: &shard), isBlindWrite: false)
+                ClusterCommands.neededLeases(for: parked.queue, in: &shard.store), isBlindWrite: false)
             {
             case (.granted, _): break
             case (.waits, let group):
@@ -527,7 +527,7 @@ enum Blocking {
         let bytes = Array(reply.utf8)
         shard.deliverReplyInOrder(ticket) { shard, connection, _ in
             ErrorCounting.countError(
-                bytes, of: ErrorCounting.lastCommand(of: connection, on: shard), for: connection,
+                bytes, of: shard[.redis].sessions.lastCommand(of: connection), for: connection,
                 on: &shard)
             let isSent = shard.appendOutput(connection, bytes.bytes)
             if !isSent { shard.close(connection) }

@@ -4,19 +4,10 @@ import RedisCommands
 import Safety
 import ShardRuntime
 import Storage
-import Synchronization
 import Wire
 
 /// Keyspace notifications: a message for each change, on channels that clients subscribe to.
 enum KeyEvents {
-    /// Sets `notify-keyspace-events` and stores it for later restarts.
-    static func setNotifyKeyspaceEvents(_ classes: KeyEventClasses, on shard: inout Shard) {
-        shard.store.shared.keyEvents.store(classes.rawValue, ordering: .relaxed)
-        shard.updateInternalRecord(key: KeyEventClasses.storedName, in: ReservedTable.settings) {
-            shard, _ in (StoredSetting.encode(shard.store.keyEvents.text), ttlMs: 0)
-        }
-    }
-
     static func publishKeyEvent(_ event: KeyEvent, for changed: ChangedKey, on shard: inout Shard) {
         guard let database = shard.store.selectArgument(of: changed.table) else { return }
         if shard.store.mapView != nil {
@@ -28,30 +19,28 @@ enum KeyEvents {
         context.caller = Caller(changed.owner)
         context.step = .keyEvent
         let chosen = shard.store.keyEvents
+        func announce(_ message: [UInt8], on channel: [UInt8]) {
+            CommandMail.announce(
+                [Array("publish".utf8), channel, message], context: context, on: &shard)
+        }
         if chosen.contains(.keyspace) {
-            publishToAllShards(
-                channel: Array("__keyspace@\(database)__:".utf8) + changed.key, message: name,
-                context: context, on: &shard)
+            announce(name, on: Array("__keyspace@\(database)__:".utf8) + changed.key)
         }
         if chosen.contains(.keyevent) {
-            publishToAllShards(
-                channel: Array("__keyevent@\(database)__:".utf8) + name, message: changed.key,
-                context: context, on: &shard)
+            announce(changed.key, on: Array("__keyevent@\(database)__:".utf8) + name)
         }
     }
 
-    /// Delivers a message to the subscribers of all shards. The other shards send no reply: nobody
-    /// needs the number of receivers.
-    private static func publishToAllShards(
-        channel: [UInt8], message: [UInt8], context: RESPContext, on shard: inout Shard
+    /// Delivers a notification to those of this shard's subscribers that may read the record.
+    static func deliverKeyEvent(
+        _ arguments: RESPArguments, _ context: RESPContext, on shard: inout Shard
     ) {
-        guard let metadata = shard[.redis].metadata(of: .publish) else { return }
-        PackedCommand([Array("publish".utf8), channel, message]).withArguments { arguments in
-            for other in 0..<shard.shardCount where other != shard.shardIndex {
-                CommandMail.postCommand(
-                    metadata, arguments, context: context, to: other, ticket: 0, on: &shard)
-            }
-            PubSub.deliverKeyEvent(arguments, context, on: &shard)
+        let rules = shard.store.rules(of: context.table)
+        let owner = context.caller.principal
+        // A client whose credential names topics gets no keyspace notifications, because they cover
+        // all keys.
+        PubSub.deliver(arguments[2], to: arguments[1], on: &shard) {
+            rules.readableOwners(for: $1).allowsAccess(toRecordOf: owner, for: $1, isNamed: false)
         }
     }
 }

@@ -21,14 +21,13 @@ enum TopicChannels {
         return RecordPath(Array(channel.extracting(droppingFirst: topicPrefix.utf8CodeUnitCount)))
     }
 
-    /// Runs a client's PUBLISH or SPUBLISH once its channel has capacity. A topic refuses it after
-    /// a second. Any other channel never does, as in Redis. False: the command is tried again
-    /// later.
+    /// Holds a client's PUBLISH or SPUBLISH until its channel has capacity. A topic refuses it after
+    /// a second. Any other channel never does, as in Redis.
     @inline(never)
-    static func publishWithBackpressure(
+    static func awaitCapacity(
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
         arguments: RESPArguments, on shard: inout Shard
-    ) -> Bool {
+    ) -> HookVerdict {
         let caller = shard[.redis].sessions[session].context.caller
         let delay =
             metadata.command == .publish ? messageDelay(of: arguments, by: caller, on: &shard) : nil
@@ -37,32 +36,24 @@ enum TopicChannels {
         let waitMs =
             delay == nil
             ? ShardSettings.publisherPauseNsMax / 1_000_000 : ShardSettings.messageWaitMs
-        let sinceMs = shard[.redis].sessions[session].publishWaitsSinceMs.take() ?? shard.turn.nowMs
-        if delay != nil || isSlowed, shard.turn.nowMs < sinceMs + waitMs {
-            shard[.redis].sessions[session].publishWaitsSinceMs = sinceMs
-            if shard[.redis].sessions[session].isPaused { return false }
-            shard[.redis].sessions[session].isPaused = true
+        if shard.states[.redis].sessions[session].delay.holdsPublish(
+            isTopicBusy: delay != nil || isSlowed, waitMs: waitMs, at: shard.turn.nowMs)
+        {
+            guard shard[.redis].sessions[session].delay.pause() else { return .waits }
             let id = shard[.redis].sessions[session].id
             shard.streamServer.wakeWhenTopicsHaveCapacity(on: &shard)
             shard.scheduleRetry { shard in
-                guard let session = Sessions.session(of: connection, withClientID: id, on: shard)
-                else {
-                    return
-                }
-                shard[.redis].sessions[session].isPaused = false
+                guard let session = shard[.redis].sessions.session(of: connection, withClientID: id)
+                else { return }
+                shard[.redis].sessions[session].delay.resume()
                 shard.makeRunnable(connection)
             }
-            return false
+            return .waits
         }
-        if let delay {
-            shard.streamServer.countRefusal(of: caller, after: delay, on: &shard)
-            shard[.redis].out.writeError(topicFullError)
-            return true
-        }
-        shard[.redis].sessions[session].context.hasWaited = true
-        defer { shard[.redis].sessions[session].context.hasWaited = false }
-        return Dispatch.routeGeneralCommand(
-            connection, session, metadata: metadata, arguments: arguments, on: &shard)
+        guard let delay else { return .proceed }
+        shard.streamServer.countRefusal(of: caller, after: delay, on: &shard)
+        shard[.redis].out.writeError(topicFullError)
+        return .handled
     }
 
     private static var topicFullError: StaticString {
@@ -100,11 +91,8 @@ enum TopicChannels {
         guard let table else { return out.writeError(RedisError.noPermission) }
         unsafe path.key.withUnsafeBytes { key in
             var count = 0
-            _ = unsafe PubSub.deliverToSubscribers(
-                channel: arguments[1], message: key.bytes, on: &shard
-            ) {
-                shard, reader in
-                if unsafe shard.store.readAccess(to: table, for: reader).permits(
+            PubSub.deliver(arguments[2], to: arguments[1], on: &shard) { store, reader in
+                if unsafe store.readAccess(to: table, for: reader).permits(
                     key.bytes, ownedBy: caller.author)
                 {
                     count += 1
@@ -144,13 +132,11 @@ enum TopicChannels {
         let start = Array("\(topicPrefix)".utf8) + message.table + [UInt8(ascii: "/")]
         let key = message.key
         let channel = start + key
-        let broadcast = PubSub.deliverToSubscribers(
-            channel: channel.bytes, message: message.value.bytes, on: &shard
-        ) {
-            unsafe $0.store.readAccess(to: table, for: $1).permits(key.bytes, ownedBy: owner)
+        let broadcast = PubSub.deliver(message.value.bytes, to: channel.bytes, on: &shard) {
+            unsafe $0.readAccess(to: table, for: $1).permits(key.bytes, ownedBy: owner)
         }
         guard broadcast.laggingCount > 0,
-            shard.transport.isPaced || !PubSub.hasMemoryForBacklogs(on: shard)
+            shard.transport.isPaced || !shard.clientMemory.hasCapacityForBacklogs
         else { return }
         let hash = shard.store.keyspace.hasher.hash(table, key.bytes)
         shard.streamServer.throttle(

@@ -42,7 +42,7 @@ enum DirectScripts {
         let reservedBytes = TransactionEnd.encodedBytes(otherParticipants: shards - 1)
         guard shard.store.reserveJournalSpace(reservedBytes) else { return false }
         context.transaction = shard.store.transactions.nextID()
-        let isAdmin = Dispatch.mayAdminister(session, on: &shard)
+        let isAdmin = shard[.redis].sessions[session].mayAdminister(hasAdmin: shard.settings.hasAdmin)
         guard
             case .success(let run) = Scripting.beginScript(
                 metadata.command, arguments, context: context, mayAdminister: isAdmin, on: &shard)
@@ -192,7 +192,7 @@ enum DirectScripts {
             id: range.transaction, kind: .single, ticket: ticket, queue: queue, watched: [],
             heldReplies: shard.makeMemoryReservation(for: run.context.caller))
         transaction.reservedBytes = reservedBytes
-        transaction.isMuted = shard[.redis].isReplyMuted
+        transaction.isMuted = shard[.redis].sessions.isMuted(connection)
         transaction.caller = run.context.caller
         transaction.lockSets = lockSet.isEmpty ? [] : [(shard.shardIndex, lockSet)]
         transaction.scanned.command = .max

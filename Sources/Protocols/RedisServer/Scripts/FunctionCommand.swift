@@ -18,8 +18,8 @@ enum FunctionCommand {
         case "flush" where arguments.count > 3, "restore" where arguments.count > 4:
             let text = "ERR unknown subcommand or wrong number of arguments for '\(row.name)'."
             out.writeError("", text + " Try FUNCTION HELP.")
-        case "load" where Monitors.isOverMemoryMax(on: &shard),
-            "restore" where Monitors.isOverMemoryMax(on: &shard):
+        case "load" where shard[.redis].shared.isOverMemoryMax(shard.nodeState.metrics),
+            "restore" where shard[.redis].shared.isOverMemoryMax(shard.nodeState.metrics):
             out.writeError(
                 RedisError.message(for: .outOfMemory, isInCluster: shard.store.isInCluster))
         case "load":

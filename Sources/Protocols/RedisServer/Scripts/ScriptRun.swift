@@ -81,7 +81,7 @@ final class ScriptRun {
             shared.value.scripts.running.add(1, ordering: .relaxed)
             if hasWritten { shared.value.scripts.written.add(1, ordering: .relaxed) }
         }
-        let busyMs = shared.value.busyMs.load(ordering: .relaxed)
+        let busyMs = shared.value.busyMs
         if busyMs > 0, ms >= busyMs, !isOverdue {
             isOverdue = true
             shared.value.scripts.overdue.add(1, ordering: .relaxed)

@@ -273,11 +273,11 @@ enum Scripting {
                             metadata, run.machine.arguments, context: run.context, from: "lua",
                             on: &shard)
                     }
-                    if shard.store.hasTrackers {
-                        let ticket = transaction.ticket
-                        unsafe Tracking.trackReads(
-                            ofScript: ticket, metadata: metadata, arguments: run.machine.arguments,
-                            on: &shard)
+                    if shard.store.hasTrackers,
+                        let session = shard.connection(ofTicket: transaction.ticket)?.resp
+                    {
+                        unsafe shard[.redis].sessions[session].tracking?.trackKeys(
+                            metadata, run.machine.arguments, in: shard.store)
                     }
                     sendCommand(metadata, of: run, in: transaction, at: commandIndex, on: &shard)
                     return false
@@ -321,7 +321,7 @@ enum Scripting {
     ) -> ScriptRun? {
         var mayAdminister = false
         if let session = shard.connection(ofTicket: transaction.ticket)?.resp {
-            mayAdminister = Dispatch.mayAdminister(session, on: &shard)
+            mayAdminister = shard[.redis].sessions[session].mayAdminister(hasAdmin: shard.settings.hasAdmin)
         }
         var context = entry.context
         context.transaction = transaction.id
@@ -356,7 +356,7 @@ enum Scripting {
             return .failure(
                 .init("ERR Can not execute a script with write flag using *_ro command."))
         }
-        if Monitors.isOverMemoryMax(on: &shard), text.hasHeader, found.mayWrite, !found.allowsOOM {
+        if shard[.redis].shared.isOverMemoryMax(shard.nodeState.metrics), text.hasHeader, found.mayWrite, !found.allowsOOM {
             return .failure(
                 .init(
                     "OOM allow-oom flag is not set on the script, can not run it when used memory > 'maxmemory'"
@@ -464,7 +464,7 @@ enum Scripting {
         if flags.contains(.adminOnly), !run.mayAdminister {
             return .refused("ACL failure in script: only the admin may run this command")
         }
-        if let refusal = Dispatch.userRefusal(metadata, arguments, context: run.context, on: &shard)
+        if let refusal = CommandChecks.userRefusal(metadata, arguments, context: run.context, in: &shard.store)
         {
             return .reply(RESPText.error(refusal))
         }
@@ -475,26 +475,26 @@ enum Scripting {
         }
         // A script that has already written continues. One with a `#!` header was checked at its
         // start.
-        if flags.contains(.denyoom), Monitors.isOverMemoryMax(on: &shard), !run.hasWritten,
+        if flags.contains(.denyoom), shard[.redis].shared.isOverMemoryMax(shard.nodeState.metrics), !run.hasWritten,
             !run.text.hasHeader
         {
             return .reply(
                 RESPText.error("OOM command not allowed when used memory > 'maxmemory'."))
         }
-        guard Dispatch.hasStorableKeys(metadata, arguments) else {
+        guard CommandChecks.hasStorableKeys(metadata, arguments) else {
             return .refused("a key must be 1 to 1024 bytes")
         }
         for index in 1..<arguments.count
         where arguments[index].count > shard.store.limits.valueBytesMax {
             return .refused("an argument must be at most --max-value bytes")
         }
-        guard Dispatch.hasShortChannelsAndPatterns(metadata, arguments) else {
+        guard CommandChecks.hasShortChannelsAndPatterns(metadata, arguments) else {
             return .refused("a channel or a pattern must be at most 1024 bytes")
         }
         if metadata.command == .select {
             // SELECT applies only to the rest of the script, not to the connection.
             switch Databases.table(
-                selectedBy: arguments[1], context: run.context, mayCreate: run.mayWrite, on: &shard)
+                selectedBy: arguments[1], context: run.context, mayCreate: run.mayWrite, shared: shard[.redis].sharedState, in: &shard.store)
             {
             case .refused(let reason): return .reply(RESPText.error(reason))
             case .table(let table): run.context.table = table

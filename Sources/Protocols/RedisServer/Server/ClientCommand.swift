@@ -7,145 +7,182 @@ import Wire
 
 /// CLIENT and its subcommands.
 enum ClientCommand {
+    /// Whether a CLIENT command involves the other shards, too.
+    static func involvesAllShards(_ arguments: RESPArguments) -> Bool {
+        guard arguments.count > 1 else { return false }
+        return arguments[1].equalsOption("list") || arguments[1].equalsOption("kill")
+            || arguments[1].equalsOption("unblock")
+    }
+
     static func handleClientCommand(
         _ connection: Connection, _ session: RESPSessionID, arguments: RESPArguments,
         on shard: inout Shard
     ) {
-        let state = unsafe shard.stateAddress(of: .redis)
-        let name = arguments[1]
         guard let row = shard[.redis].out.requireSubcommand(of: .client, arguments) else { return }
         switch row.name {
-        case "id": shard[.redis].out.writeInteger(Int64(shard[.redis].sessions[session].id))
-        case "getname":
-            if shard[.redis].sessions[session].name.isEmpty {
-                shard[.redis].out.writeNull()
-            } else {
-                shard[.redis].out.writeBulk(shard[.redis].sessions[session].name)
-            }
-        case "setname":
-            guard SessionCommands.isValidClientName(arguments[2]) else {
-                return shard[.redis].out.writeError(SessionCommands.badName)
-            }
-            shard[.redis].sessions[session].name = Array(arguments[2])
-            shard[.redis].out.writeOK()
-        case "setinfo":
-            unsafe setLibraryInfo(session, arguments, into: &state.pointee.out, on: &shard)
-        case "getredir":
-            shard[.redis].out.writeInteger(shard[.redis].sessions[session].redirectID)
         case "tracking":
-            unsafe Tracking.handleClientTracking(
-                connection, session, arguments: arguments, into: &state.pointee.out, on: &shard)
-        case "caching":
-            unsafe Tracking.handleClientCaching(
-                session, arguments, into: &state.pointee.out, on: &shard)
-        case "trackinginfo":
-            unsafe Tracking.writeTrackingInfo(session, into: &state.pointee.out, on: &shard)
-        case "no-evict", "no-touch":
-            let option = arguments[2]
-            guard option.equalsOption("on") || option.equalsOption("off") else {
-                return shard[.redis].out.writeError(RedisError.syntax)
-            }
-            shard[.redis].out.writeOK()
-        case "reply":
-            let option = arguments[2]
-            if option.equalsOption("on") {
-                shard[.redis].sessions[session].replies = .on
-                shard[.redis].out.writeOK()
-            } else if option.equalsOption("off") {
-                shard[.redis].sessions[session].replies = .off
-            } else if option.equalsOption("skip") {
-                switch shard[.redis].sessions[session].replies {
-                case .on: shard[.redis].sessions[session].replies = .skip
-                case .skip: shard[.redis].sessions[session].replies = .skipNext
-                case .off, .skipNext: break
-                }
-            } else {
-                shard[.redis].out.writeError(RedisError.syntax)
-            }
+            Tracking.handleClientTracking(
+                connection, session, arguments: arguments, paidBy: shard.tenant(of: connection),
+                in: &shard.states[.redis], &shard.storage.store)
         case "info":
-            let text = clientInfoLine(connection, session, on: &shard)
-            shard[.redis].out.writeVerbatim("txt", text + "\n")
-        case "pause", "unpause":
-            unsafe Monitors.pauseClients(arguments, into: &state.pointee.out, on: &shard)
+            let line = infoLine(of: connection, session, on: &shard)
+            shard[.redis].out.writeVerbatim("txt", line)
+        case "pause": pause(arguments, at: shard.turn.nowMs, in: &shard[.redis])
+        case "unpause":
+            shard[.redis].shared.unpause()
+            shard.nodeState.wakeAllShards()
+            shard[.redis].out.writeOK()
         case "list", "kill", "unblock":
-            unsafe ClientList.listOrKillClients(
-                session, arguments, into: &state.pointee.out, on: &shard)
-        case "help": shard[.redis].out.writeHelp(for: .client)
-        default: shard[.redis].out.writeUnknownSubcommandError(.client, name)
+            // The node has one shard, or the command would be a transaction.
+            guard let filter = ClientFilter.parse(arguments, into: &shard[.redis].out) else {
+                return
+            }
+            let part = filter.apply(for: shard[.redis].sessions[session].id, on: &shard)
+            filter.writeReply(merging: [part], into: &shard[.redis].out)
+        default: handleOwnSetting(row.name, arguments, session, in: &shard[.redis])
         }
     }
 
-    private static func setLibraryInfo(
-        _ session: RESPSessionID, _ arguments: RESPArguments, into out: inout RESPWriter,
-        on shard: inout Shard
+    /// The subcommands that need only the client's own session.
+    private static func handleOwnSetting(
+        _ name: String, _ arguments: RESPArguments, _ session: RESPSessionID,
+        in redis: inout RESPState
     ) {
-        guard SessionCommands.isValidClientName(arguments[3]) else {
-            let isName = arguments[2].equalsOption("lib-name")
-            return out.writeError(
-                isName
-                    ? "ERR lib-name cannot contain spaces, newlines or special characters."
-                    : "ERR lib-ver cannot contain spaces, newlines or special characters.")
+        switch name {
+        case "id": redis.out.writeInteger(Int64(redis.sessions[session].id))
+        case "getname":
+            let name = redis.sessions[session].info.name
+            if name.isEmpty { redis.out.writeNull() } else { redis.out.writeBulk(name) }
+        case "setname":
+            guard ClientInfo.isValidName(arguments[2]) else {
+                return redis.out.writeError(ClientInfo.badName)
+            }
+            redis.sessions[session].info.rename(to: Array(arguments[2]))
+            redis.out.writeOK()
+        case "setinfo": redis.sessions[session].info.setLibraryInfo(arguments, into: &redis.out)
+        case "getredir": redis.out.writeInteger(redis.sessions[session].redirectID)
+        case "caching":
+            Tracking.handleClientCaching(
+                redis.sessions[session].tracking, arguments,
+                isInTransaction: redis.sessions[session].info.lastCommand == .exec, into: &redis.out
+            )
+        case "trackinginfo":
+            Tracking.writeTrackingInfo(redis.sessions[session].tracking, into: &redis.out)
+        case "no-evict", "no-touch":
+            guard arguments[2].equalsOption("on") || arguments[2].equalsOption("off") else {
+                return redis.out.writeError(RedisError.syntax)
+            }
+            redis.out.writeOK()
+        case "reply" where arguments[2].equalsOption("on"):
+            redis.sessions[session].mode.unmute()
+            redis.out.writeOK()
+        case "reply" where arguments[2].equalsOption("off"): redis.sessions[session].mode.mute()
+        case "reply" where arguments[2].equalsOption("skip"):
+            redis.sessions[session].mode.skipNextReply()
+        case "reply": redis.out.writeError(RedisError.syntax)
+        case "help": redis.out.writeHelp(for: .client)
+        default: redis.out.writeUnknownSubcommandError(.client, arguments[1])
         }
-        if arguments[2].equalsOption("lib-name") {
-            shard[.redis].sessions[session].libName = Array(arguments[3])
-        } else if arguments[2].equalsOption("lib-ver") {
-            shard[.redis].sessions[session].libVersion = Array(arguments[3])
-        } else {
-            return out.writeError("ERR Unrecognized option '", quoting: arguments[2], tail: "'")
-        }
-        out.writeOK()
     }
 
-    static func clientInfoLine(
-        _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
+    private static func pause(
+        _ arguments: RESPArguments, at nowMs: UInt64, in redis: inout RESPState
+    ) {
+        guard let ms = RESPNumber.parseInteger(arguments[2]) else {
+            return redis.out.writeError("ERR timeout is not an integer or out of range")
+        }
+        guard ms >= 0 else { return redis.out.writeError("ERR timeout is negative") }
+        let pausesReads = arguments.count <= 3 || arguments[3].equalsOption("all")
+        guard pausesReads || arguments[3].equalsOption("write") else {
+            return redis.out.writeError("ERR CLIENT PAUSE mode must be WRITE or ALL")
+        }
+        redis.shared.pause(untilMs: nowMs &+ UInt64(min(ms, 1 << 50)), includingReads: pausesReads)
+        redis.out.writeOK()
+    }
+
+    /// A client's line in CLIENT LIST.
+    fileprivate static func infoLine(
+        of connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) -> String {
-        let age = (shard.turn.nowMs - shard[.redis].sessions[session].createdMs) / 1000
-        let idle = (shard.turn.nowMs - shard[.redis].sessions[session].lastMs) / 1000
-        let queued = shard[.redis].sessions[session].multi.queue.map { $0.entries.count } ?? -1
-        let user =
-            shard[.redis].sessions[session].user.isEmpty
-            ? "default" : String(decoding: shard[.redis].sessions[session].user, as: UTF8.self)
+        let table = shard[.redis].sessions[session].context.table
+        let database = shard.store.selectArgument(of: table) ?? "0"
+        let fd = shard.transport.fd(of: connection)
+        return infoLine(
+            of: connection, shard[.redis].sessions[session], fd: fd, database: database,
+            isMonitor: shard[.redis].monitors.connections.contains(connection.number),
+            at: shard.turn.nowMs)
+    }
+
+    private static func infoLine(
+        of connection: Connection, _ session: borrowing RESPSession, fd: Int32, database: String,
+        isMonitor: Bool, at nowMs: UInt64
+    ) -> String {
+        let info = session.info
+        let queued = session.multi.queue?.entries.count ?? -1
         let input = connection.input
-        let multiBytes = shard[.redis].sessions[session].multi.queue?.bytes ?? 0
-        let arriving = shard[.redis].sessions[session].arriving?.capacity ?? 0
+        let multiBytes = session.multi.queue?.bytes ?? 0
+        let arriving = session.arriving?.capacity ?? 0
         let outputBytes = Int(connection.blockCount) * BlockPool.blockBytes
         let ownBytes = MemoryLayout<ConnectionSlot>.stride + MemoryLayout<RESPSession>.stride
         let total = ownBytes + Int(input.capacity) + arriving + multiBytes + outputBytes
-        var text =
-            "id=\(shard[.redis].sessions[session].id) addr=\(shard[.redis].sessions[session].address)"
-        text +=
-            " laddr=\(shard[.redis].sessions[session].local) fd=\(shard.transport.fd(of: connection))"
-        text += " name=\(String(decoding: shard[.redis].sessions[session].name, as: UTF8.self))"
-        text += " age=\(age) idle=\(idle)"
-        var flags = shard[.redis].sessions[session].isSubscribed ? "P" : ""
-        if shard[.redis].sessions[session].isMonitor { flags += "O" }
-        if shard[.redis].sessions[session].isPaused { flags += "b" }
+        var text = "id=\(session.id) addr=\(info.address) laddr=\(info.local) fd=\(fd)"
+        text += " name=\(String(decoding: info.name, as: UTF8.self))"
+        text += " age=\((nowMs - info.createdMs) / 1000) idle=\((nowMs - info.lastMs) / 1000)"
+        var flags = session.isSubscribed ? "P" : ""
+        if isMonitor { flags += "O" }
+        if session.delay.isPaused { flags += "b" }
         if queued >= 0 { flags += "x" }
-        if let tracking = shard[.redis].sessions[session].tracking {
-            flags += tracking.options.mode == .broadcast ? "tB" : "t"
-        }
+        if let mode = session.tracking?.options.mode { flags += mode == .broadcast ? "tB" : "t" }
         text += " flags=\(flags.isEmpty ? "N" : flags)"
         // Client libraries read `db` as a number.
-        let selected =
-            shard.store.selectArgument(of: shard[.redis].sessions[session].context.table) ?? "0"
-        text += Int(selected) == nil ? " db=-1 table=\(selected)" : " db=\(selected)"
-        text += " sub=\(shard[.redis].sessions[session].channels.count)"
-        text += " psub=\(shard[.redis].sessions[session].patterns.count)"
-        text += " ssub=\(shard[.redis].sessions[session].shardedChannels.count) multi=\(queued)"
+        text += Int(database) == nil ? " db=-1 table=\(database)" : " db=\(database)"
+        text += " sub=\(session.subscriptions.of(.channel).count)"
+        text += " psub=\(session.subscriptions.of(.pattern).count)"
+        text += " ssub=\(session.subscriptions.of(.sharded).count) multi=\(queued)"
         text += " qbuf=\(input.count) qbuf-free=\(Int(input.capacity) - input.count)"
         text += " argv-mem=\(arriving) multi-mem=\(multiBytes) rbs=0 rbp=0 obl=\(outputBytes)"
-        text += " oll=0 omem=0 tot-mem=\(total) events=r"
-        let command = shard[.redis].sessions[session].lastCommand
-        let hasSubcommands = !CommandTable.row(command).subcommands.isEmpty
-        text += " cmd=\(command.rawValue)"
-        if hasSubcommands { text += "|\(shard[.redis].sessions[session].lastSubcommand)" }
-        text += " user=\(user)"
-        text += " redir=\(shard[.redis].sessions[session].redirectID)"
-        text += " resp=\(shard[.redis].sessions[session].context.version)"
-        text +=
-            " lib-name=\(String(decoding: shard[.redis].sessions[session].libName, as: UTF8.self))"
-        text +=
-            " lib-ver=\(String(decoding: shard[.redis].sessions[session].libVersion, as: UTF8.self))"
-        return text
+        text += " oll=0 omem=0 tot-mem=\(total) events=r cmd=\(info.lastCommand.rawValue)"
+        if !CommandTable.row(info.lastCommand).subcommands.isEmpty {
+            text += "|\(info.lastSubcommand)"
+        }
+        let user = session.login.user
+        text += " user=\(user.isEmpty ? "default" : String(decoding: user, as: UTF8.self))"
+        text += " redir=\(session.redirectID) resp=\(session.context.version)"
+        text += " lib-name=\(String(decoding: info.libName, as: UTF8.self))"
+        return text + " lib-ver=\(String(decoding: info.libVersion, as: UTF8.self))\n"
+    }
+}
+
+extension ClientFilter {
+    /// This shard's part of the reply: its lines of CLIENT LIST, or how many clients it has closed.
+    func apply(for caller: UInt64, on shard: inout Shard) -> [UInt8] {
+        var lines = ""
+        var killed = 0
+        for number in shard[.redis].roster.connections {
+            let connection = shard.transport.connection(number)
+            guard !kills || connection.state == .open, let session = connection.resp,
+                matches(shard[.redis].sessions[session], caller: caller)
+            else { continue }
+            if !kills {
+                lines += ClientCommand.infoLine(of: connection, session, on: &shard)
+            } else if let unblocks {
+                let error = unblocks == .error ? Blocking.unblockedError : nil
+                if Blocking.unblockClient(connection, error: error, on: &shard) { killed += 1 }
+            } else if shard[.redis].sessions[session].id == caller {
+                // The client still gets the reply before its connection closes.
+                connection.flags.insert(.closeAfterReply)
+                killed += 1
+            } else {
+                shard.close(connection)
+                killed += 1
+            }
+        }
+        return kills ? RESPText.integer(killed) : Array(lines.utf8)
+    }
+
+    private func matches(_ session: borrowing RESPSession, caller: UInt64) -> Bool {
+        matches(
+            id: session.id, address: session.info.address, local: session.info.local,
+            user: session.login.user, isSubscribed: session.isSubscribed, caller: caller)
     }
 }

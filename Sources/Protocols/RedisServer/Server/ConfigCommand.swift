@@ -1,3 +1,4 @@
+import Keyspace
 import Machine
 import Monitoring
 import Options
@@ -14,7 +15,8 @@ enum ConfigCommand {
     private static func parameters(on shard: borrowing Shard) -> [(String, String)] {
         let nodeInfo = shard.nodeState.info
         let dump = shard.store.durability.dumpPath.split(separator: "/").last.map(String.init) ?? ""
-        let tuned = shard[.redis].shared.tunables.withLock { $0.shown }
+        let tuned = shard[.redis].shared.shownTunables
+        let memoryMax = shard[.redis].shared.memoryMax
         let options = shard.nodeState.options.current
         // Every user may send CONFIG GET, and the URL of the keys may contain a secret.
         let shared: [(String, String)] = SharedOption.allCases.filter { $0 != .tokenKeys }.map {
@@ -24,7 +26,7 @@ enum ConfigCommand {
             ("port", nodeInfo.port),
             ("databases", "\(RESPDatabases.count)"),
             ("maxclients", "\(shard.settings.connectionsMax)"),
-            ("maxmemory", "\(memoryMax(on: shard))"),
+            ("maxmemory", "\(memoryMax > 0 ? memoryMax : shard.store.limits.memoryBytesMax)"),
             ("proto-max-bulk-len", "\(shard.store.limits.valueBytesMax)"),
             ("dir", nodeInfo.directory),
             ("dbfilename", dump), ("rdbcompression", "yes"), ("rdbchecksum", "yes"),
@@ -36,12 +38,6 @@ enum ConfigCommand {
             ("cluster-enabled", "no"), ("loglevel", shard.log.level.name),
             ("maxmemory-policy", shard.store.limits.evicts ? "allkeys-lru" : "noeviction"),
         ] + tuned + shared
-    }
-
-    /// The limit that `CONFIG SET maxmemory` has set, or else the node's own.
-    private static func memoryMax(on shard: borrowing Shard) -> Int {
-        let configured = shard[.redis].shared.memoryMax.load(ordering: .relaxed)
-        return configured > 0 ? configured : shard.store.limits.memoryBytesMax
     }
 
     static func handleConfigCommand(
@@ -64,122 +60,25 @@ enum ConfigCommand {
                 out.writeBulk(name)
                 out.writeBulk(value)
             }
-        case "set": setParameters(arguments, into: &out, on: &shard)
+        case "set":
+            var change = ConfigChange()
+            guard
+                change.parse(
+                    arguments, current: parameters(on: shard),
+                    options: shard.nodeState.options.current, limits: shard.store.limits,
+                    isLoading: shard.isLoading, into: &out)
+            else { return }
+            change.apply(on: &shard)
+            out.writeOK()
         case "resetstat":
-            InfoCommand.resetStatistics(on: &shard)
+            shard[.redis].shared.resetStatistics(to: RedisInfo.Counts(shard.nodeState.metrics))
             out.writeOK()
         case "rewrite": out.writeError("ERR The server is running without a config file")
         default: out.writeHelp(for: .config)
         }
     }
 
-    private static func setParameters(
-        _ arguments: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
-    ) {
-        guard arguments.count % 2 == 0 else {
-            return out.writeWrongSubcommandArityError(.config, arguments[1])
-        }
-        // Validate all parameters before changing any.
-        var tuned: [(String, String)] = []
-        var names = Set<String>()
-        var logLevel: Logger.Level?
-        var keyEvents: KeyEventClasses?
-        for index in stride(from: 2, to: arguments.count, by: 2) {
-            let name = String(decoding: arguments[index]).lowercased()
-            guard names.insert(name).inserted else {
-                return refuseParameter(name, reason: "duplicate parameter", into: &out)
-            }
-            if Tunables.isKnown(name) {
-                let value = String(decoding: arguments[index + 1])
-                switch Tunables.validate(name, value: value) {
-                case .success(let kept): tuned.append((name, kept))
-                case .failure(let refusal):
-                    return refuseParameter(name, reason: refusal.text, into: &out)
-                }
-                continue
-            }
-            if let option = SharedOption(rawValue: name) {
-                let value = String(decoding: arguments[index + 1])
-                let options = shard.nodeState.options.current
-                if value == options[option] ?? "" { continue }
-                return refuseParameter(
-                    name, reason: OptionChanges.optionRefusal(option, value, on: shard), into: &out)
-            }
-            if name == "maxmemory" {
-                let text = String(decoding: arguments[index + 1])
-                guard let bytes = Tunables.parseQuantity(text), bytes >= 0 else {
-                    return refuseParameter(
-                        name, reason: "argument must be a memory value", into: &out)
-                }
-                tuned.append((name, "\(bytes)"))
-                continue
-            }
-            guard let known = parameters(on: shard).first(where: { $0.0 == name }) else {
-                return out.writeError(
-                    "ERR Unknown option or number of arguments for CONFIG SET - '",
-                    quoting: arguments[index], tail: "'")
-            }
-            let value = String(decoding: arguments[index + 1])
-            if name == "notify-keyspace-events" {
-                keyEvents = KeyEventClasses(value)
-                guard keyEvents != nil else {
-                    return refuseParameter(
-                        name, reason: "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.",
-                        into: &out)
-                }
-            } else if name == "loglevel" {
-                logLevel = Logger.Level(named: value.lowercased())
-                guard logLevel != nil else {
-                    return refuseParameter(
-                        name, reason: "argument must be debug, info, warn or error", into: &out)
-                }
-            } else if value != known.1 {
-                // Redis protects the parameters that say where it writes files.
-                let isGuarded = name == "dir" || name == "dbfilename"
-                return refuseParameter(
-                    name, reason: "can't set \(isGuarded ? "protected" : "immutable") config",
-                    into: &out)
-            }
-        }
-        if let logLevel { changeLogLevel(to: logLevel, on: &shard) }
-        if let keyEvents { KeyEvents.setNotifyKeyspaceEvents(keyEvents, on: &shard) }
-        let shared = shard[.redis].sharedState
-        shared.value.changeTunables { tunables in
-            for (name, value) in tuned {
-                if name == "maxmemory" {
-                    setMemoryMax(Int(value) ?? 0, on: shard)
-                } else {
-                    tunables.set(name, to: value)
-                }
-                if name == "stream-node-max-entries", let step = Int(value) {
-                    shard.store.shared.streamTrimStep.store(step, ordering: .relaxed)
-                }
-            }
-        }
-        out.writeOK()
-    }
-
-    private static func refuseParameter(_ name: String, reason: String, into out: inout RESPWriter)
-    {
-        out.writeError(
-            "ERR CONFIG SET failed (possibly related to argument '", "\(name)') - \(reason)")
-    }
-
-    /// Bounds what Redis clients may write. The node's own limit, `--max-memory`, stays in force.
-    private static func setMemoryMax(_ bytes: Int, on shard: borrowing Shard) {
-        let shared = shard[.redis].sharedState
-        let isBelowNodeLimit = bytes > 0 && bytes < shard.store.limits.memoryBytesMax
-        shared.value.memoryMax.store(isBelowNodeLimit ? bytes : 0, ordering: .relaxed)
-        shared.value.setHooks(.lowerMemoryLimit, enabled: isBelowNodeLimit)
-    }
-
-    /// `CONFIG SET loglevel`. It lasts until the node stops.
-    static func changeLogLevel(to level: Logger.Level, on shard: inout Shard) {
-        Logger.changeLevel(to: level)
-        for target in 0..<shard.shardCount { shard.run(onShard: target) { applyLogLevel(on: &$0) } }
-    }
-
-    private static func applyLogLevel(on shard: inout Shard) {
+    fileprivate static func applyLogLevel(on shard: inout Shard) {
         let isOn = shard.logsRefusals
         if !isOn { shard.metrics.loggedRequests.byConnection = [:] }
         for connectionNumber in shard.transport.connectionNumbers
@@ -192,7 +91,119 @@ enum ConfigCommand {
             } else {
                 connection.flags.remove(.logsRefusals)
             }
-            if let session = connection.resp { shard[.redis].sessions[session].logsRefusals = isOn }
+            if let session = connection.resp {
+                shard[.redis].sessions[session].mode.logRefusals(isOn)
+            }
+        }
+    }
+}
+
+/// What a CONFIG SET changes. All parameters are validated before any is changed.
+private struct ConfigChange {
+    private var tuned: [(String, String)] = []
+    private var memoryMax: Int?
+    private var logLevel: Logger.Level?
+    private var keyEvents: KeyEventClasses?
+
+    /// False: the error has been written.
+    mutating func parse(
+        _ arguments: RESPArguments, current: [(String, String)], options: Configuration,
+        limits: StoreLimits, isLoading: Bool, into out: inout RESPWriter
+    ) -> Bool {
+        guard arguments.count % 2 == 0 else {
+            out.writeWrongSubcommandArityError(.config, arguments[1])
+            return false
+        }
+        var names = Set<String>()
+        for index in stride(from: 2, to: arguments.count, by: 2) {
+            let name = String(decoding: arguments[index]).lowercased()
+            let value = String(decoding: arguments[index + 1])
+            let refusal: String?
+            if !names.insert(name).inserted {
+                refusal = "duplicate parameter"
+            } else if Tunables.isKnown(name) {
+                refusal = tune(name, to: value)
+            } else if let option = SharedOption(rawValue: name) {
+                let isSame = value == options[option] ?? ""
+                refusal =
+                    isSame
+                    ? nil
+                    : OptionChange.refusal(option, value, limits: limits, isLoading: isLoading)
+            } else if let known = current.first(where: { $0.0 == name }) {
+                refusal = change(name, from: known.1, to: value)
+            } else {
+                out.writeError(
+                    "ERR Unknown option or number of arguments for CONFIG SET - '",
+                    quoting: arguments[index], tail: "'")
+                return false
+            }
+            guard let refusal else { continue }
+            out.writeError(
+                "ERR CONFIG SET failed (possibly related to argument '", "\(name)') - \(refusal)")
+            return false
+        }
+        return true
+    }
+
+    /// Returns why the value is refused.
+    private mutating func tune(_ name: String, to value: String) -> String? {
+        switch Tunables.validate(name, value: value) {
+        case .success(let kept): tuned.append((name, kept))
+        case .failure(let refusal): return refusal.text
+        }
+        return nil
+    }
+
+    /// Returns why the value is refused.
+    private mutating func change(_ name: String, from current: String, to value: String) -> String?
+    {
+        switch name {
+        case "maxmemory":
+            guard let bytes = Tunables.parseQuantity(value), bytes >= 0 else {
+                return "argument must be a memory value"
+            }
+            memoryMax = Int(bytes)
+            return nil
+        case "notify-keyspace-events":
+            keyEvents = KeyEventClasses(value)
+            return keyEvents == nil ? "Invalid event class character. Use 'Ag$lshzxeKEtmdn'." : nil
+        case "loglevel":
+            logLevel = Logger.Level(named: value.lowercased())
+            return logLevel == nil ? "argument must be debug, info, warn or error" : nil
+        case _ where value == current: return nil
+        // Redis protects the parameters that say where it writes files.
+        case "dir", "dbfilename": return "can't set protected config"
+        default: return "can't set immutable config"
+        }
+    }
+
+    /// Only `notify-keyspace-events` is stored for later restarts.
+    func apply(on shard: inout Shard) {
+        if let logLevel {
+            Logger.changeLevel(to: logLevel)
+            for target in 0..<shard.shardCount {
+                shard.run(onShard: target) { ConfigCommand.applyLogLevel(on: &$0) }
+            }
+        }
+        if let keyEvents {
+            shard.store.shared.keyEvents.store(keyEvents.rawValue, ordering: .relaxed)
+            shard.updateInternalRecord(key: KeyEventClasses.storedName, in: ReservedTable.settings)
+            {
+                shard, _ in (StoredSetting.encode(shard.store.keyEvents.text), ttlMs: 0)
+            }
+        }
+        let shared = shard[.redis].sharedState
+        shared.value.changeTunables { tunables in
+            if let memoryMax {
+                shared.value.limitMemory(
+                    to: memoryMax, nodeBytesMax: shard.store.limits.memoryBytesMax)
+            }
+            for (name, value) in tuned {
+                tunables.set(name, to: value)
+                if name == "stream-node-max-entries", let step = Int(value) {
+                    shard.store.shared.streamTrimStep.store(step, ordering: .relaxed)
+                }
+            }
         }
     }
 }

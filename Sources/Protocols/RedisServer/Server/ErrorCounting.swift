@@ -59,18 +59,12 @@ enum ErrorCounting {
     ) {
         if let reply {
             return countError(
-                reply, of: lastCommand(of: connection, on: shard), for: connection, on: &shard)
+                reply, of: shard[.redis].sessions.lastCommand(of: connection), for: connection,
+                on: &shard)
         }
         for (entry, reply) in zip(transaction.queue.entries, transaction.replies)
         where RESPText.kind(of: reply) == .error {
             countError(reply, of: entry.metadata.command, for: connection, on: &shard)
         }
-    }
-
-    /// The command that runs, or for whose reply the connection is paused.
-    @inline(__always)
-    static func lastCommand(of connection: Connection, on shard: borrowing Shard) -> RESPCommand? {
-        guard let session = connection.resp else { return nil }
-        return shard[.redis].sessions[session].lastCommand
     }
 }

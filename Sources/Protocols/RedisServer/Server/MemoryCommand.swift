@@ -41,7 +41,7 @@ enum MemoryCommand {
                 out.writeBulk(name)
                 out.writeInteger(Int64(value) ?? 0)
             }
-        case "doctor": out.writeVerbatim("txt", report(for: context.caller, on: &shard))
+        case "doctor": out.writeVerbatim("txt", report(for: context.caller, in: &shard.store))
         case "malloc-stats": out.writeBulk("Stats not supported for the current allocator")
         // The node returns free memory to the operating system automatically.
         case "purge": out.writeOK()
@@ -50,8 +50,8 @@ enum MemoryCommand {
     }
 
     /// The second line, if there is one, has the operator's advice. `needletail status` shows it.
-    private static func report(for caller: Caller, on shard: inout Shard) -> String {
-        let isFull = shard.store.shared.shardsAtMemoryLimit.load(ordering: .relaxed) > 0
+    private static func report(for caller: Caller, in store: inout Store) -> String {
+        let isFull = store.shared.shardsAtMemoryLimit.load(ordering: .relaxed) > 0
         let isShort = problems.all.contains {
             [.memoryFull, .memoryNearlyFull].contains($0.problem)
         }
@@ -62,7 +62,7 @@ enum MemoryCommand {
             isFull
             ? "The records have reached --max-memory: writes are refused, or old records are evicted.\n"
             : "The records are near --max-memory, or were in the last minute.\n"
-        guard let advice = shard.store.memoryAdvice(for: caller) else { return state }
+        guard let advice = store.memoryAdvice(for: caller) else { return state }
         return state + advice + "\n"
     }
 }

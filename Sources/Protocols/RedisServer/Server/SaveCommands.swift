@@ -1,5 +1,6 @@
 import Monitoring
 import RedisCommands
+import Safety
 import ShardRuntime
 import Storage
 import Synchronization
@@ -27,40 +28,28 @@ enum SaveCommands {
             return shard[.redis].out.writeError(alreadySavingError)
         }
         // Without a reply, SAVE is the same as BGSAVE.
-        if shard[.redis].isReplyMuted { return }
+        if shard[.redis].sessions[session].mode.isMuted { return }
         Sessions.flushReplies(connection, on: &shard)
         guard connection.state == .open else { return }
         let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
-        shard[.redis].saves.append(SaveWaiter(ticket: ticket, dump: dump))
+        shard[.redis].saves.add(ticket, waitingFor: dump)
     }
 
-    /// Replies to the clients whose dumps have ended.
-    static func replyToFinishedSaves(on shard: inout Shard) {
-        guard !shard[.redis].saves.isEmpty, let dumper = shard.store.durability.dumper else {
-            return
-        }
-        let ended = shard.store.durability.signals.dumpsEnded.load(ordering: .acquiring)
-        let waiters = shard[.redis].saves
-        shard[.redis].saves.removeAll()
+    /// The replies to the clients whose dumps have ended.
+    static func takeReplies(for saves: inout SaveWaiters, in store: inout Store) -> [(
+        UInt64, String
+    )] {
+        guard !saves.isEmpty, let dumper = store.durability.dumper else { return [] }
+        let ended = store.durability.signals.dumpsEnded.load(ordering: .acquiring)
         let reply = dumper.metrics.lastFailed ? "-ERR\r\n" : "+OK\r\n"
-        for waiter in waiters {
-            guard waiter.dump <= ended else {
-                shard[.redis].saves.append(waiter)
-                continue
-            }
-            Blocking.sendReply(ticket: waiter.ticket, reply, on: &shard)
-        }
+        return saves.takeTickets(ofDumpsThrough: ended).map { ($0, reply) }
     }
 
-    /// BGSAVE, LASTSAVE and BGREWRITEAOF, which reply immediately.
+    /// BGSAVE and BGREWRITEAOF, which reply immediately.
     static func handleBackgroundSaveCommand(
-        _ metadata: CommandMetadata, _ arguments: RESPArguments, into out: inout RESPWriter,
-        on shard: inout Shard
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, libraries: [[UInt8]],
+        isInTransaction: Bool, at nowMs: UInt64, into out: inout RESPWriter, in store: inout Store
     ) {
-        if metadata.command == .lastsave {
-            let startedS = shard.nodeState.info.startedMs / 1000
-            return out.writeInteger(shard.store.durability.dumper?.metrics.lastSaveS ?? startedS)
-        }
         if metadata.command == .bgsave, arguments.count > 1,
             arguments.count > 2 || !arguments[1].equalsOption("schedule")
         {
@@ -68,34 +57,46 @@ enum SaveCommands {
         }
         if metadata.command == .bgsave {
             guard
-                shard.store.durability.dumper?.requestDump(
-                    at: shard.turn.nowMs, libraries: FunctionCommand.libraryTexts(on: shard)) != nil
+                store.durability.dumper?.requestDump(
+                    at: nowMs, libraries: libraries) != nil
             else {
                 return out.writeError(alreadySavingError)
             }
             // Redis waits for the end of a transaction before it forks, and its reply says so.
             return out.writeSimpleString(
-                shard[.redis].scratch.isInTransaction
+                isInTransaction
                     ? "Background saving scheduled" : "Background saving started")
         }
-        guard !shard.store.durability.signals.isRunning else {
+        guard !store.durability.signals.isRunning else {
             return out.writeError("ERR Background append only file rewriting already in progress")
         }
-        guard shard.store.durability.snapshotter?.requestSnapshot(at: shard.turn.nowMs) == true
+        guard store.durability.snapshotter?.requestSnapshot(at: nowMs) == true
         else {
             return out.writeError(
                 "ERR Can't execute an AOF background rewriting. Please check the server logs for more information."
             )
         }
         out.writeSimpleString(
-            shard[.redis].scratch.isInTransaction
+            isInTransaction
                 ? "Background append only file rewriting scheduled"
                 : "Background append only file rewriting started")
     }
 }
 
-/// A connection that waits for the reply to SAVE, and the dump it asked for.
-struct SaveWaiter: BitwiseCopyable {
-    var ticket: UInt64
-    var dump: UInt64
+/// The connections of a shard that wait for the reply to SAVE.
+package struct SaveWaiters {
+    private var waiters: [(ticket: UInt64, dump: UInt64)] = []
+
+    package init() {}
+
+    package var isEmpty: Bool { waiters.isEmpty }
+
+    package mutating func add(_ ticket: UInt64, waitingFor dump: UInt64) {
+        waiters.append((ticket, dump))
+    }
+
+    package mutating func takeTickets(ofDumpsThrough ended: UInt64) -> [UInt64] {
+        defer { waiters.removeAll { $0.dump <= ended } }
+        return waiters.filter { $0.dump <= ended }.map(\.ticket)
+    }
 }

@@ -22,7 +22,7 @@ enum ServerCommands {
             InfoCommand.writeInfo(
                 arguments, databases: DatabaseMetrics.all(in: &shard.store), into: &out, on: &shard)
         case .config: ConfigCommand.handleConfigCommand(arguments, into: &out, on: &shard)
-        case .cluster: handleClusterCommand(arguments, into: &out, on: &shard)
+        case .cluster: ClusterCommand.handleClusterCommand(arguments, into: &out, on: &shard)
         case .time:
             var now = timespec()
             unsafe clock_gettime(CLOCK_REALTIME, &now)
@@ -43,30 +43,39 @@ enum ServerCommands {
             // A single node has no replicas, and inside MULTI a cluster member cannot wait for its
             // replicas.
             out.writeInteger(0)
-        case .bgsave, .lastsave, .bgrewriteaof:
-            SaveCommands.handleBackgroundSaveCommand(metadata, arguments, into: &out, on: &shard)
-        case .replicaof, .slaveof: handleReplicaOf(arguments, into: &out, on: &shard)
+        case .lastsave:
+            let startedS = shard.nodeState.info.startedMs / 1000
+            out.writeInteger(shard.store.durability.dumper?.metrics.lastSaveS ?? startedS)
+        case .bgsave, .bgrewriteaof:
+            SaveCommands.handleBackgroundSaveCommand(
+                metadata, arguments, libraries: FunctionCommand.libraryTexts(on: shard),
+                isInTransaction: shard[.redis].scratch.isInTransaction, at: shard.turn.nowMs,
+                into: &out, in: &shard.store)
+        case .replicaof, .slaveof:
+            let isAlone = shard.clusterNodes.count <= 1
+            ClusterCommand.handleReplicaOf(arguments, isAlone: isAlone, shard.nodeState, into: &out)
         default: invariantBroken("not a command about the server")
         }
     }
+}
 
-    // MARK: CLUSTER
-
+/// CLUSTER and REPLICAOF.
+enum ClusterCommand {
     private static var joinsAtStartError: StaticString {
         "ERR A node joins a cluster when it starts: needletail LISTEN MEMBER"
     }
 
     /// A running node neither joins nor leaves a cluster, so the error gives the command that does.
-    private static func handleReplicaOf(
-        _ arguments: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
+    fileprivate static func handleReplicaOf(
+        _ arguments: RESPArguments, isAlone: Bool, _ node: borrowing NodeState,
+        into out: inout RESPWriter
     ) {
-        let nodeInfo = shard.nodeState.info
         let advice: String
         if arguments[1].equalsOption("no"), arguments[2].equalsOption("one") {
-            guard shard.clusterNodes.count > 1 else { return out.writeOK() }
+            if isAlone { return out.writeOK() }
             advice =
                 "A running node cannot leave its cluster. Stop it, and send to another node: "
-                + "CLUSTER FORGET \(nodeInfo.nodeID)"
+                + "CLUSTER FORGET \(node.info.nodeID)"
         } else {
             let host = String(decoding: arguments[1])
             guard let port = UInt16(String(decoding: arguments[2])) else {
@@ -75,7 +84,7 @@ enum ServerCommands {
             guard let member = Address("\(Address(host: host, port: port))") else {
                 return out.writeError(joinsAtStartError)
             }
-            let listen = shard.nodeState.options.current.listen
+            let listen = node.options.current.listen
             advice =
                 "A node joins a cluster when it starts. Stop this one, set the cluster's "
                 + "CLUSTER_SECRET, and run: needletail \(listen) \(member) --dir EMPTY_DIRECTORY"
@@ -102,7 +111,8 @@ enum ServerCommands {
         let needsAll = shard.peers.exchange.view.withLock { $0?.needsAllMembers == true }
         let hasMajority = 2 * aliveCount > nodes.count && !isLogLost && !needsAll
         let gone = hasMajority ? [node.origin] : nodes.filter { !$0.isAlive }.map(\.origin)
-        let loss = Self.dataLoss(without: gone, on: &shard)
+        let copies = shard.peers.exchange.view.withLock { $0?.copies } ?? CopyCount()
+        let loss = copies.loss(without: Set(gone))
         if let lost = loss.text, isForced {
             shard.log.warn("last copies given up", ("of", lost))
         } else if let lost = loss.text {
@@ -133,7 +143,7 @@ enum ServerCommands {
         out.writeSimpleString("OK")
     }
 
-    private static func handleClusterCommand(
+    fileprivate static func handleClusterCommand(
         _ arguments: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
     ) {
         guard let row = out.requireSubcommand(of: .cluster, arguments) else { return }
@@ -141,7 +151,11 @@ enum ServerCommands {
         let nodes = shard.clusterNodes
         switch row.name {
         case "reshard" where nodes.count > 1:
-            handleClusterReshard(arguments, into: &out, on: &shard)
+            let node =
+                arguments.count == 4 ? unsafe shard.member(named: arguments[2].unsafeBuffer) : nil
+            handleClusterReshard(
+                arguments, node: node, of: nodes, map: shard.store.mapView,
+                through: shard.peers.exchange, into: &out)
         case "meet", "reshard": out.writeError(joinsAtStartError)
         case "forget": handleClusterForget(arguments, into: &out, on: &shard)
         case "audit":
@@ -163,7 +177,10 @@ enum ServerCommands {
                     + "cluster_my_epoch:\(epoch)\r\n")
         case "nodes": out.writeVerbatim("txt", clusterNodesText(on: &shard))
         case "slots": writeSlots(of: Redirects.masters(on: &shard), into: &out)
-        case "shards": writeShards(of: Redirects.masters(on: &shard), into: &out, on: shard)
+        case "shards":
+            writeShards(
+                of: Redirects.masters(on: &shard), position: Int64(shard.store.keyspace.position),
+                into: &out)
         case "countkeysinslot":
             guard let slot = out.requireInteger(arguments[2]) else { return }
             guard slot >= 0, slot < Int64(Slot.count) else {
@@ -190,7 +207,7 @@ enum ServerCommands {
     }
 
     private static func writeShards(
-        of masters: [Master], into out: inout RESPWriter, on shard: borrowing Shard
+        of masters: [Master], position: Int64, into out: inout RESPWriter
     ) {
         out.beginArray(masters.count)
         for master in masters {
@@ -215,7 +232,7 @@ enum ServerCommands {
             out.writeBulk("role")
             out.writeBulk("master")
             out.writeBulk("replication-offset")
-            out.writeInteger(Int64(shard.store.keyspace.position))
+            out.writeInteger(position)
             out.writeBulk("health")
             out.writeBulk(master.isAlive ? "online" : "failed" as String)
         }
@@ -247,32 +264,29 @@ enum ServerCommands {
     /// Sends the new map to this shard's subscribers, as CLUSTER NODES shows it.
     static func publishTopology(on shard: inout Shard) {
         let text = Array(clusterNodesText(on: &shard).utf8)
-        PubSub.deliverFromOtherNode(
-            channel: topologyChannel.bytes, message: text.bytes, isSharded: false, on: &shard)
+        PubSub.deliver(text.bytes, to: topologyChannel.bytes, on: &shard)
     }
 
     private static var weightMax: Double { 100 }
 
     /// `CLUSTER RESHARD [id weight]`.
-    static func handleClusterReshard(
-        _ arguments: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
+    private static func handleClusterReshard(
+        _ arguments: RESPArguments, node: ClusterView.Node?, of nodes: [ClusterView.Node],
+        map mapView: MapView?, through exchange: ClusterExchange, into out: inout RESPWriter
     ) {
         guard arguments.count == 2 || arguments.count == 4 else {
             return out.writeError(RedisError.syntax)
         }
         var weights: [Origin: Int] = [:]
-        let nodes = shard.clusterNodes
         if arguments.count == 4 {
-            guard let node = unsafe shard.member(named: arguments[2].unsafeBuffer) else {
-                return out.writeError("ERR Unknown node")
-            }
+            guard let node else { return out.writeError("ERR Unknown node") }
             guard let weight = Double(String(decoding: arguments[3])),
                 weight == 0 || (0.01...weightMax).contains(weight)
             else {
                 return out.writeError(
                     "ERR The weight must be 0, or from 0.01 to 100. The default is 1")
             }
-            guard let map = shard.store.mapView?.map else {
+            guard let map = mapView?.map else {
                 return out.writeError(
                     "ERR Every node holds every record: add nodes, or lower replicas")
             }
@@ -291,20 +305,15 @@ enum ServerCommands {
             return out.writeError(
                 "CLUSTERDOWN Moving groups needs a majority of the nodes")
         }
-        if shard.store.mapView != nil { shard.peers.exchange.sendToThread(.reshard(weights)) }
+        if mapView != nil { exchange.sendToThread(.reshard(weights)) }
         out.writeOK()
-    }
-
-    static func dataLoss(without gone: [Origin], on shard: inout Shard) -> CopyCount.Loss {
-        let copies = shard.peers.exchange.view.withLock { $0?.copies } ?? CopyCount()
-        return copies.loss(without: Set(gone))
     }
 }
 
 /// The node's address as host and port, for the replies to CLUSTER.
 struct ClusterAddress {
-    var host: String
-    var port: Int
+    let host: String
+    let port: Int
 
     init(_ text: String) {
         let parts = text.split(separator: ":", omittingEmptySubsequences: false)

@@ -23,7 +23,7 @@ enum ProxiedSessions {
         packer.put(settings.readsLocally)
         packer.put(settings.tracking != .off)
         packer.put(connection.resp.map { shard[.redis].sessions[$0].isTrusted } ?? false)
-        packer.put(connection.resp.map { shard[.redis].sessions[$0].address } ?? "")
+        packer.put(connection.resp.map { shard[.redis].sessions[$0].info.address } ?? "")
         return packer.bytes
     }
 
@@ -38,16 +38,14 @@ enum ProxiedSessions {
         let session = Sessions.makeSession(connection, allowsInline: false, on: &shard)
         connection.session = .resp(session.rawValue)
         shard[.redis].sessions[session].proxy.acceptAllGroups()
-        shard[.redis].sessions[session].context.caller = caller
-        shard[.redis].sessions[session].context.table = table
-        shard[.redis].sessions[session].apiKey = from.read(UInt64.self)
-        shard[.redis].sessions[session].context.version = from.read(UInt8.self)
-        shard[.redis].sessions[session].readsLocally = from.readFlag()
-        if from.readFlag() {
-            shard[.redis].shared.hasSelectedByName.store(true, ordering: .sequentiallyConsistent)
-        }
-        shard[.redis].sessions[session].isTrusted = from.readFlag()
-        shard[.redis].sessions[session].address = from.readText()
+        var client = RESPContext(table: table, caller: caller)
+        let apiKey = from.read(UInt64.self)
+        client.version = from.read(UInt8.self)
+        let readsLocally = from.readFlag()
+        if from.readFlag() { shard[.redis].shared.recordSelectionByName() }
+        shard[.redis].sessions[session].standIn(
+            for: client, apiKey: apiKey, readsLocally: readsLocally, isTrusted: from.readFlag(),
+            address: from.readText())
         Sessions.applyLogin(connection, session, on: &shard)
         flow.handler = { shard, _, event in
             guard case .message(let error, ProxyControl.unblockTag) = event else {
@@ -63,7 +61,7 @@ enum ProxiedSessions {
     static func bounceIfGroupNotServed(
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
         arguments: RESPArguments, use: SpreadKeys.SpreadUse, on shard: inout Shard
-    ) -> Monitors.HookVerdict? {
+    ) -> HookVerdict? {
         if metadata.command == .echo {
             return handleControlCommand(connection, session, arguments: arguments, on: &shard)
         }
@@ -89,7 +87,7 @@ enum ProxiedSessions {
     private static func handleControlCommand(
         _ connection: Connection, _ session: RESPSessionID, arguments: RESPArguments,
         on shard: inout Shard
-    ) -> Monitors.HookVerdict {
+    ) -> HookVerdict {
         if arguments[1].equalsOption("catch-up") {
             guard
                 let sendReply = ProxyLinks.reserveReplyHandler(connection, pauses: true, on: &shard)
@@ -99,7 +97,7 @@ enum ProxiedSessions {
             let id = shard[.redis].sessions[session].id
             catchUpWithPeers(on: &shard) { shard, hasAll in
                 if !hasAll,
-                    let session = Sessions.session(of: connection, withClientID: id, on: shard)
+                    let session = shard[.redis].sessions.session(of: connection, withClientID: id)
                 {
                     shard[.redis].sessions[session].proxy.refuseAllGroups()
                 }
@@ -154,7 +152,7 @@ enum ProxiedSessions {
         if !(old?.served ?? .all).isSubset(of: mapView.served)
             || old?.map.exceptions != mapView.map.exceptions
         {
-            Tracking.invalidateAllKeys(on: &shard)
+            InvalidatedKeys.everything.notifyTrackers(on: &shard)
             for client in shard[.redis].blocked.waiting.all {
                 unblockIfKeyMoved(client, on: &shard)
             }

@@ -40,7 +40,7 @@ enum ProxyLinks {
             tracking = options.hasNoLoop ? .withoutOwnWrites : .on
         }
         return ProxiedSessionSettings(
-            table: context.table, caller: context.caller, apiKey: shard[.redis].sessions[session].apiKey,
+            table: context.table, caller: context.caller, apiKey: shard[.redis].sessions[session].login.apiKey,
             version: context.version, readsLocally: shard[.redis].sessions[session].readsLocally,
             tracking: tracking)
     }
@@ -50,7 +50,7 @@ enum ProxyLinks {
     /// Leaves the command in the input until the forwarded ones are answered.
     static func waitForForwardedCommands(
         _ connection: Connection, _ forwarding: ForwardedCommands, on shard: inout Shard
-    ) -> Monitors.HookVerdict {
+    ) -> HookVerdict {
         shard.pauseForCluster(connection, until: .forwardedCommands)
         // Then it waits for another shard or for capacity, which do not report here.
         if forwarding.isIdle { shard.scheduleRetry { resumeConnectionIfIdle(forwarding, on: &$0) } }

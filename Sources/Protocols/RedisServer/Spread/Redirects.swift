@@ -55,14 +55,14 @@ enum Redirects {
     static func redirectQueuedCommand(
         _ session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
-    ) -> Monitors.HookVerdict? {
+    ) -> HookVerdict? {
         guard isEnabled(on: shard), !shard[.redis].sessions[session].isProxied,
             metadata.command != .watch,
             case .slot(let slot) = SpreadKeys.slotScope(
                 metadata, arguments, context: shard[.redis].sessions[session].context, on: &shard),
             let moved = movedError(for: slot, session: session, metadata: metadata, on: &shard)
         else { return nil }
-        Dispatch.failOpenTransaction(session, on: &shard)
+        shard[.redis].sessions[session].multi.fail()
         shard[.redis].out.writeEncodedReply(moved.bytes)
         return .handled
     }
@@ -73,7 +73,7 @@ enum Redirects {
             shard.turn.nowMs < before.untilMs ? before.groups.union(groups) : groups,
             shard.turn.nowMs + gracePeriodMs
         )
-        if isEnabled(on: shard) { ServerCommands.publishTopology(on: &shard) }
+        if isEnabled(on: shard) { ClusterCommand.publishTopology(on: &shard) }
     }
 
     /// The nodes as CLUSTER SLOTS, SHARDS and NODES show them. Only primaries are named,

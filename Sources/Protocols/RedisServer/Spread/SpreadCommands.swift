@@ -22,7 +22,7 @@ enum SpreadCommands {
     static func routeCommand(
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
         arguments: RESPArguments, on shard: inout Shard
-    ) -> Monitors.HookVerdict? {
+    ) -> HookVerdict? {
         if shard[.redis].sessions[session].isSubscribed
             && shard[.redis].sessions[session].context.version == 2
         {
@@ -77,7 +77,7 @@ enum SpreadCommands {
     static func replyAndDiscardTransaction(
         _ session: RESPSessionID, _ reply: [UInt8], on shard: inout Shard
     )
-        -> Monitors.HookVerdict
+        -> HookVerdict
     {
         shard[.redis].sessions[session].multi.discardIfOpen()
         shard[.redis].out.writeEncodedReply(reply.bytes)
@@ -103,7 +103,7 @@ enum SpreadCommands {
         _ slot: SpreadKeys.TableSlot, for connection: Connection, session: RESPSessionID,
         forwarding: ForwardedCommands, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
-    ) -> Monitors.HookVerdict? {
+    ) -> HookVerdict? {
         if let moved = Redirects.movedError(
             for: slot, session: session, metadata: metadata, on: &shard)
         {
@@ -259,7 +259,7 @@ enum SpreadCommands {
     private static func splitAcrossGroups(
         _ connection: Connection, _ session: RESPSessionID, forwarding: ForwardedCommands,
         metadata: CommandMetadata, arguments: RESPArguments, on shard: inout Shard
-    ) -> Monitors.HookVerdict? {
+    ) -> HookVerdict? {
         let settings = ProxyLinks.settings(of: session, on: shard)
         let step = Int(metadata.keyStep)
         guard (arguments.count - 1) % step == 0 else {
@@ -380,11 +380,11 @@ enum SpreadCommands {
     private static func forwardWait(
         _ connection: Connection, _ forwarding: ForwardedCommands, arguments: RESPArguments,
         on shard: inout Shard
-    ) -> Monitors.HookVerdict? {
+    ) -> HookVerdict? {
         let links = forwarding.links.filter(\.hasWritten)
         guard !links.isEmpty, forwarding.receiptsMax == nil,
             let wanted = RESPNumber.parseInteger(arguments[1]),
-            RESPNumber.parseInteger(arguments[2]) ?? -1 >= 0, !shard[.redis].isReplyMuted
+            RESPNumber.parseInteger(arguments[2]) ?? -1 >= 0, !shard[.redis].sessions.isMuted(connection)
         else { return nil }
         for link in links {
             let request = ForwardedRequest()

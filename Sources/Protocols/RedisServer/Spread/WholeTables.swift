@@ -29,7 +29,7 @@ enum WholeTables {
     static func runOnAllGroups(
         _ connection: Connection, _ session: RESPSessionID, forwarding: ForwardedCommands,
         metadata: CommandMetadata, arguments: RESPArguments, on shard: inout Shard
-    ) -> Monitors.HookVerdict? {
+    ) -> HookVerdict? {
         let settings = ProxyLinks.settings(of: session, on: shard)
         // A cluster client asks every node itself.
         if metadata.command != .flushall, Redirects.usesRedirects(for: settings.table, on: &shard) {
@@ -188,7 +188,7 @@ enum WholeTables {
     static func runOnPrimaryGroups(
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
         arguments: RESPArguments, on shard: inout Shard
-    ) -> Monitors.HookVerdict? {
+    ) -> HookVerdict? {
         let context = shard[.redis].sessions[session].context
         guard metadata.command == .dbsize || metadata.command == .flushdb,
             shard.store.isSpread(context.table), let groups = shard.store.mapView?.primaryGroups
@@ -220,7 +220,7 @@ enum WholeTables {
         else {
             return .handled
         }
-        InfoCommand.countCommand(metadata, on: &shard)
+        shard.metrics.countCommand(metadata)
         shard[.redis].spread.tableWalks += 1
         let finish = { (shard: inout Shard, parts: [PrefixResult]) in
             shard[.redis].spread.tableWalks -= 1

@@ -67,7 +67,7 @@ enum CommandLocks {
             let target =
                 metadata.command == .copy && index == 2
                 ? Execution.targetTable(metadata, arguments, context: context, on: shard) : nil
-            guard shard.mayLock(arguments[index], in: target ?? context.table, user: context.caller)
+            guard shard.store.mayLock(arguments[index], in: target ?? context.table, user: context.caller)
             else {
                 return false
             }

@@ -308,7 +308,7 @@ enum CommandParts {
         let caller = clientID(of: transaction, on: &shard)
         let version = queued.context.version
         shard.collectFromAllShards {
-            ClientList.listOrKillOnThisShard(filter, caller: caller, on: &$0)
+            filter.apply(for: caller, on: &$0)
         } then: { shard, replies in
             let reply = captureReply(version: version, on: &shard) {
                 filter.writeReply(merging: replies, into: &$1)
@@ -571,7 +571,7 @@ enum CommandParts {
     ) {
         switch context.step {
         case .whole, .estimateCost: break
-        case .keyEvent: PubSub.deliverKeyEvent(arguments, context, on: &shard)
+        case .keyEvent: KeyEvents.deliverKeyEvent(arguments, context, on: &shard)
         case .monitor: Monitors.deliverToMonitors(arguments, context, on: &shard)
 
         case .databases:

@@ -104,7 +104,7 @@ struct CommandQueue {
             entries[index].context = context
             guard entries[index].metadata.command == .select else { continue }
             let selected = withArguments(at: index) {
-                Databases.table(selectedBy: $0[1], context: context, on: &shard)
+                Databases.table(selectedBy: $0[1], context: context, shared: shard[.redis].sharedState, in: &shard.store)
             }
             if case .table(let table) = selected { context.table = table }
         }

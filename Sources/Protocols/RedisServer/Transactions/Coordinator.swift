@@ -26,7 +26,7 @@ enum Coordinator {
     /// Starts a command that involves several shards.
     static func beginCoordinatedCommand(
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
-        arguments: RESPArguments, on shard: inout Shard
+        arguments: RESPArguments, hasWaited: Bool = false, on shard: inout Shard
     ) -> Bool {
         if metadata.command == .mset || metadata.command == .msetnx, arguments.count % 2 == 0 {
             shard[.redis].out.writeWrongArityError(metadata.command)
@@ -36,7 +36,7 @@ enum Coordinator {
             shard[.redis].out.writeError(Scripting.busyScript)
             return true
         }
-        guard let queue = makeQueue(session, metadata: metadata, arguments: arguments, on: &shard)
+        guard let queue = makeQueue(session, metadata: metadata, arguments: arguments, hasWaited: hasWaited, on: &shard)
         else {
             shard.replyMemory.signalMemoryPressure()
             shard[.redis].out.writeError(RedisError.outOfClientMemory)
@@ -49,9 +49,10 @@ enum Coordinator {
     /// A queue of one command; nil: client memory is full.
     private static func makeQueue(
         _ session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
-        on shard: inout Shard
+        hasWaited: Bool, on shard: inout Shard
     ) -> CommandQueue? {
-        let context = shard[.redis].sessions[session].context
+        var context = shard[.redis].sessions[session].context
+        context.hasWaited = hasWaited
         if KeyBatches.needsBatches(metadata, arguments),
             let arrived = shard[.redis].sessions[session].arriving
         {
@@ -75,7 +76,7 @@ enum Coordinator {
     ) -> Bool {
         let state = unsafe shard.stateAddress(of: .redis)
         guard let slot = shard.replySlots.reserve(for: .request) else {
-            guard shard[.redis].mustSend else { return false }
+            guard shard[.redis].sessions.mustSend(connection) else { return false }
             shard[.redis].out.writeError(TransactionJournal.busyError)
             return true
         }
@@ -102,7 +103,7 @@ enum Coordinator {
         )
         register(transaction, on: &shard)
         transaction.reservedBytes = reservedBytes
-        transaction.isMuted = shard[.redis].isReplyMuted
+        transaction.isMuted = shard[.redis].sessions.isMuted(connection)
         if let session = connection.resp {
             transaction.caller = shard[.redis].sessions[session].context.caller
         }
@@ -258,7 +259,7 @@ enum Coordinator {
     ) {
         let user = transaction.caller
         let commandIndex = transaction.scanned.command
-        if user.isOrdinaryUser, !shard.mayLock(key, in: table, user: user) {
+        if user.isOrdinaryUser, !shard.store.mayLock(key, in: table, user: user) {
             // The command fails. It must not write even if the admin changes the rules meanwhile.
             if commandIndex < transaction.queue.entries.count {
                 transaction.queue.denyWrites(at: commandIndex, to: user)

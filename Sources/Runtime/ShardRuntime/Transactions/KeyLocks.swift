@@ -334,12 +334,7 @@ extension Shard {
 
     // MARK: Rights
 
-    /// Whether the table's rules and the credential let a user read or write this key.
-    package mutating func mayLock(_ key: RawSpan, in table: TableNumber, user: Caller) -> Bool {
-        unsafe store.readAccess(to: table, for: user).mayDiscover(key)
-            || store.writeAccess(to: table, for: user).mayDiscover(key)
-    }
-
+    /// Whether the table's rules and the credential let a user read or write this record.
     package mutating func mayLock(_ record: Record, user: Caller) -> Bool {
         unsafe store.isVisible(record, to: user)
             || store.writeAccess(to: record.table, for: user).permits(record)
@@ -384,5 +379,13 @@ extension Shard {
         transactions.locks.enqueue(
             KeyLocks.Waiter(
                 lockSet: lockSet, transaction: 0, caller: shard, ticket: 0, message: copy))
+    }
+}
+
+extension Store {
+    /// Whether the table's rules and the credential let a user read or write this key.
+    package mutating func mayLock(_ key: RawSpan, in table: TableNumber, user: Caller) -> Bool {
+        unsafe readAccess(to: table, for: user).mayDiscover(key)
+            || writeAccess(to: table, for: user).mayDiscover(key)
     }
 }
