@@ -11,8 +11,8 @@ public struct CallerCache: ~Copyable {
         @usableFromInline var endsAtMs: Int64 = 0
         /// The number of revocations at the time when the token was checked.
         @usableFromInline var revocationCount = 0
-        /// See `Authorization.hasLocalHeaders`. Only forwarded reads need it, so it is false with a
-        /// single shard.
+        /// The part of `Authorization.isLocalRequest` that the header fields decide. Only forwarded
+        /// reads need it, so it is false with a single shard.
         @usableFromInline var hasLocalHeaders = false
     }
 

@@ -151,8 +151,7 @@ extension DurableCall {
         withConnection(on: &shard) { shard, connection in
             if found.follows, let reason = shard.notReadyReason, !shard.isProxiedSession(connection)
             {
-                return ReadinessGate.replyNotReady(
-                    reason, to: connection, format: format, on: &shard)
+                return connection.replyNotReady(format, reason, on: &shard)
             }
             let mayFollow = !connection.hasPendingReplies && !shard.refusesNewStreams
             if isEvents {

@@ -52,7 +52,7 @@ enum LogRoute {
     ) throws(DurableReply) -> DurableCall {
         let writes = request.method != .get && request.method != .head
         if writes, !credential.hasSignedIn {
-            throw .error(.unauthorized, Authorization.tokenRefusal(request, on: &shard))
+            throw .error(.unauthorized, shard.accounts.tokenRefusal(request, in: shard.turn))
         }
         guard let consistency = request.consistency else { throw .badRequest(.badConsistency) }
         let call = DurableCall(

@@ -212,7 +212,7 @@ public final class Call: Client {
             connection, request, accessToken: token, on: &shard)
         signIn(as: credential, revocationCursor: cursor, on: &shard)
         guard !credential.hasSignedIn else { return }
-        tokenRefusal = Authorization.tokenRefusal(request, accessToken: token, on: &shard)
+        tokenRefusal = shard.accounts.tokenRefusal(request, accessToken: token, in: shard.turn)
     }
 
     override func send(_ refusal: Refusal, to connection: Connection, on shard: inout Shard) {

@@ -90,7 +90,7 @@ extension Declarations {
     ) {
         route(.get, "/{path...}", summary: "A page", traits: traits, handler: handler)
         let route = routes.removeLast()
-        onEachShard { $0[.routes].pages.append((exists, route)) }
+        onEachShard { $0[.routes].addPages(route, where: exists) }
     }
 
     func findMistakeInRoutes() -> String? {

@@ -1,7 +1,9 @@
 import Accounts
 import Buffers
+import Cluster
 import HTTPAPI
 import Keyspace
+import Live
 import Pools
 import Safety
 import ShardRuntime
@@ -12,22 +14,11 @@ import Wire
 /// turn, the node's check of its memory, and a write of another node that it has to see.
 public enum Admission {
     /// Whether a request has to wait until a worker has checked its token's signature.
-    @inline(__always)
+    @inline(never)
     static func mustWaitForSignature(
         _ connection: Connection, _ raw: RawSpan, on shard: inout Shard
-    )
-        -> Bool
-    {
-        guard shard.accounts.signatures != nil else { return false }
-        return mustWaitForSignatureCheck(connection, raw, on: &shard)
-    }
-
-    @inline(never)
-    private static func mustWaitForSignatureCheck(
-        _ connection: Connection, _ raw: RawSpan, on shard: inout Shard
     ) -> Bool {
-        let request = unsafe shard[.http].request(raw)
-        let tokenRange = request.tokenRange ?? 0..<0
+        let tokenRange = unsafe shard[.http].heads.request(raw).tokenRange ?? 0..<0
         return shard.mustWaitForSignatureCheck(connection, ofToken: raw.extracting(tokenRange))
     }
 
@@ -44,7 +35,7 @@ public enum Admission {
             if sender.isSignedIn { shard.replyMemory.tenant = Tenant(sender) }
             return shard.replyMemory.tenant
         }
-        if sender.isSignedIn || Router.isFromBackend(request, on: &shard) {
+        if sender.isSignedIn || shard[.routes].isFromBackend(request, atMs: shard.turn.wallMs) {
             shard.setTenant(sender.isSignedIn ? Tenant(sender) : .backend, of: connection)
             if !shard.isFromTrustedProxy(connection) { connection.flags.remove(.needsTenant) }
         } else if shard.isFromTrustedProxy(connection) || !shard.tenant(of: connection).isAddress {
@@ -61,16 +52,34 @@ public enum Admission {
         "The node is about to run out of memory: try again soon"
     }
 
-    /// True: the request is answered. Probes and other nodes are still served.
+    /// For a node that is not ready to serve, or short of memory. True: the request is answered.
     @inline(never)
-    static func refuseIfOverMemory(
-        _ route: Route, for connection: Connection, request: borrowing Request, format: ReplyFormat,
+    static func refuseIfUnable(
+        toServe route: Route, for connection: Connection, request: borrowing Request,
+        format: ReplyFormat,
         on shard: inout Shard
     ) -> Bool {
+        // Probes and other nodes are still served.
         if route == .health || route == .ready || route == .join { return false }
+        if let reason = shard.notReadyReason {
+            switch route {
+            case .subscribe, .subscribeKey, .subscribeTable, .privateStream, .privateStreams:
+                // A WebSocket is opened and then closed, as in a drain.
+                guard request.webSocketHandshake == .none else { break }
+                shard.drainParentSession(of: connection)
+                connection.refuseStreamForNow(
+                    format, .unavailable(ErrorText(reason.message)), on: &shard)
+                return true
+            case _ where route == .publish || reason == .wrongData:
+                connection.replyNotReady(format, reason, on: &shard)
+                return true
+            default: break
+            }
+        }
         return refuseIfOverMemory(connection, request: request, format: format, on: &shard)
     }
 
+    /// True: the request is answered.
     static func refuseIfOverMemory(
         _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
@@ -78,10 +87,8 @@ public enum Admission {
         guard shard.isRefusedForMemory(Authorization.caller(of: request, on: &shard)) else {
             return false
         }
-        if Requests.isStreamRequest(request, on: &shard) {
-            SubscribeRoutes.refuseStreamForNow(
-                connection, format: format, status: .serviceUnavailable,
-                reason: ErrorText(outOfMemory), on: &shard)
+        if request.asksForStream(scratch: shard.requestScratch) {
+            connection.refuseStreamForNow(format, .unavailable(ErrorText(outOfMemory)), on: &shard)
         } else {
             connection.replyUnavailable(format, ErrorText(outOfMemory), on: &shard)
         }
@@ -97,7 +104,7 @@ public enum Admission {
         guard connection.flags.contains(.needsTenant) else { return false }
         let formerTenant = shard.tenant(of: connection)
         let tenant = unsafe resolveTenant(
-            of: shard[.http].request(raw), for: connection, on: &shard)
+            of: shard[.http].heads.request(raw), for: connection, on: &shard)
         if shard.isFromTrustedProxy(connection) {
             return shard.postponeInputIfNeeded(of: connection)
         }
@@ -110,24 +117,34 @@ public enum Admission {
     static func mustWaitForRemoteWrite(
         _ connection: Connection, _ raw: RawSpan, on shard: inout Shard
     ) -> Bool {
-        if shard.hasPendingOrderedWrite(connection), !isOrderedWrite(raw, on: &shard) {
+        let request = unsafe shard[.http].heads.request(raw)
+        let scratch = shard.requestScratch
+        if shard.hasPendingOrderedWrite(connection),
+            !request.isOrderedWrite(in: &shard.store, scratch: scratch)
+        {
             return true
         }
-        let field = shard[.http].head.valueRange(of: .xNeedletailToken)
-        let stamp = field.flatMap {
-            UInt64(String(decoding: raw.slice($0)))
-        }
+        let field = shard[.http].heads.current.valueRange(of: .xNeedletailToken)
+        let stamp = field.flatMap { UInt64(String(decoding: raw.slice($0))) }
         if shard.store.mapView != nil {
             // Another node may make the reply to a request about a log, which can't be kept for later.
-            if connection.flags.contains(.defersReplies), pathKind(raw, on: shard) == .log {
+            if connection.flags.contains(.defersReplies),
+                TablePath.parse(request.path, scratch: scratch).kind == .log
+            {
                 return true
             }
             shard.peers.forwarding.tokens[connection.number] = stamp.map { Stamp(rawValue: $0) }
         }
-        let needsTable = isStrongListOfUnknownTable(raw, on: &shard)
+        // A write on another node may have just created the table.
+        let needsTable =
+            (request.value(of: .xConsistency) != nil || shard.store.limits.isStrongByDefault)
+            && !shard.isLoading
+            && shard.needsConsensus(
+                table: nil, requested: request.consistency ?? .inherited, isRead: true)
+            && request.listsUnknownTable(in: &shard.store)
         let hasWaited = connection.flags.remove(.hasWrite) != nil
         guard !hasWaited, field != nil || needsTable else { return false }
-        let isHead = shard[.http].head.method == .head
+        let isHead = request.method == .head
         if field != nil, stamp == nil {
             connection.refuseRequest(
                 .badRequest, "X-Needletail-Token takes the value from the reply to a write",
@@ -153,46 +170,6 @@ public enum Admission {
         return true
     }
 
-    /// Whether the request whose head was just parsed queues behind earlier ordered writes of its key.
-    private static func isOrderedWrite(_ raw: RawSpan, on shard: inout Shard) -> Bool {
-        let method = shard[.http].head.method
-        let range = shard[.http].head.path
-        let path = TablePath.parse(raw.slice(range), scratch: shard.requestScratch)
-        if method == .post { return path.kind == .append || path.kind == .log }
-        guard path.kind == .key, method == .put || method == .patch || method == .delete,
-            let table = shard.store.table(path.table, adding: false)
-        else { return false }
-        return shard.store.isOrdered(table)
-    }
-
-    /// What the request whose head was just parsed is about.
-    private static func pathKind(_ raw: RawSpan, on shard: borrowing Shard) -> TablePath.Kind {
-        let range = shard[.http].head.path
-        let path = raw.slice(range)
-        return TablePath.parse(path, scratch: shard.requestScratch).kind
-    }
-
-    /// Whether the request is a strong read of many keys in a table that this node does not know. A
-    /// write on another node may have just created the table.
-    private static func isStrongListOfUnknownTable(_ raw: RawSpan, on shard: inout Shard) -> Bool {
-        let field = shard[.http].head.valueRange(of: .xConsistency)
-        guard field != nil || shard.store.limits.isStrongByDefault, !shard.isLoading else {
-            return false
-        }
-        let requested = field.flatMap {
-            Request.parseConsistency(raw.slice($0))
-        }
-        let path = shard[.http].head.path
-        let parts = Array(raw.slice(path)).split(separator: UInt8(ascii: "/"))
-        guard shard.needsConsensus(table: nil, requested: requested ?? .inherited, isRead: true),
-            let last = parts.last,
-            parts.count <= 2,
-            ["keys", "store", "count"].contains(where: { last.elementsEqual($0.utf8) })
-        else { return false }
-        let name = parts.count == 2 ? Array(parts[0]) : Array("\(TableName.defaultName)".utf8)
-        return shard.store.table(name.bytes, adding: false) == nil
-    }
-
     /// Suspends a request, which stays in the input. The returned closure resumes it, or refuses it
     /// with a reason.
     private static func suspendRequest(
@@ -213,5 +190,27 @@ public enum Admission {
             connection.refuseRequest(
                 .serviceUnavailable, ErrorText(refusal), toHead: isHead, on: &shard)
         }
+    }
+}
+
+extension Request {
+    /// Whether it queues behind earlier ordered writes of its key.
+    fileprivate func isOrderedWrite(in store: inout Store, scratch: ByteWriter) -> Bool {
+        let path = TablePath.parse(path, scratch: scratch)
+        if method == .post { return path.kind == .append || path.kind == .log }
+        guard path.kind == .key, method == .put || method == .patch || method == .delete,
+            let table = store.table(path.table, adding: false)
+        else { return false }
+        return store.isOrdered(table)
+    }
+
+    /// Whether it is about many keys in a table that this node does not know.
+    fileprivate func listsUnknownTable(in store: inout Store) -> Bool {
+        let parts = Array(path).split(separator: UInt8(ascii: "/"))
+        guard let last = parts.last, parts.count <= 2,
+            ["keys", "store", "count"].contains(where: { last.elementsEqual($0.utf8) })
+        else { return false }
+        let name = parts.count == 2 ? Array(parts[0]) : Array("\(TableName.defaultName)".utf8)
+        return store.table(name.bytes, adding: false) == nil
     }
 }

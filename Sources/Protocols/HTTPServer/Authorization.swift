@@ -1,6 +1,6 @@
 public import Accounts
 public import HTTPAPI
-import Keyspace
+public import Keyspace
 import Machine
 import Safety
 public import ShardRuntime
@@ -41,61 +41,84 @@ extension ErrorText {
     }
 }
 
-/// Finds out who has sent a request, and says why a token was refused.
-public enum Authorization {
+extension ShardAccounts {
     /// Why the request is not authenticated. Computed only after a refusal. `token` is the value of
     /// `?access_token=`, on routes that accept it.
-    public static func tokenRefusal(
-        _ request: borrowing Request, accessToken token: [UInt8]? = nil, on shard: inout Shard
+    public func tokenRefusal(
+        _ request: borrowing Request, accessToken token: [UInt8]? = nil, in turn: Turn
     ) -> ErrorText {
         let authorization = request.value(of: .authorization)
         let apiKey = request.value(of: .xAPIKey)
+        let nowS = turn.wallMs / 1000
         if authorization == nil, apiKey == nil, let token {
-            return ErrorText(
-                shard.accounts.authenticator.rejectionReason(
-                    token: token.bytes, nowS: shard.turn.wallMs / 1000))
+            return ErrorText(authenticator.rejectionReason(token: token.bytes, nowS: nowS))
         }
         return ErrorText(
-            shard.accounts.authenticator.rejectionReason(
-                authorization: authorization, apiKey: apiKey, nowS: shard.turn.wallMs / 1000
-            ))
+            authenticator.rejectionReason(authorization: authorization, apiKey: apiKey, nowS: nowS))
     }
 
-    /// Who sent a request, with the rights of a local client if it is one. `accessToken` is the value of
-    /// `?access_token=`, if the request has one.
+    /// The same as a 401.
+    func unauthorized(_ request: borrowing Request, accessToken: [UInt8]? = nil, in turn: Turn)
+        -> RequestRefusal
+    {
+        RequestRefusal(
+            status: .unauthorized,
+            message: tokenRefusal(request, accessToken: accessToken, in: turn))
+    }
+}
+
+/// Finds out who has sent a request.
+public enum Authorization {
+    /// Who sent a request, with the rights of a local client if it is one. An invalid credential counts
+    /// as anonymous. `accessToken` is the value of `?access_token=`, where a browser can't set a field.
     public static func credential(
         _ connection: Connection, _ request: borrowing Request, accessToken: [UInt8]?,
         on shard: inout Shard
     ) -> Credential {
-        guard let accessToken else {
-            return credential(connection, request, token: nil, on: &shard)
+        var authentication = authenticate(of: request, on: &shard)
+        if authentication == .nobody, let accessToken {
+            authentication = shard.authenticate(token: accessToken.bytes)
         }
-        return credential(connection, request, token: accessToken.bytes, on: &shard)
+        var credential = shard.credential(of: authentication)
+        if isLocalRequest(connection, request, on: &shard) { credential.addLocalRights() }
+        return credential
     }
 
-    /// Also the reply to a client with a valid token that is not the admin's.
-    static func adminRequiredError(on shard: borrowing Shard) -> ErrorText {
-        if shard.settings.isLocalMode {
-            return
+    /// Who sent the request. Nil: it has no valid credentials, so it may not write.
+    @inline(__always)
+    public static func signedInCaller(of request: borrowing Request, on shard: inout Shard)
+        -> Caller?
+    {
+        if let section = request.section, let known = cachedCaller(of: section, on: &shard),
+            known.isSignedIn
+        {
+            return known
+        }
+        return authenticateAndCache(request, on: &shard)
+    }
+
+    /// The same, but it throws 401.
+    @inline(__always)
+    static func requireCaller(of request: borrowing Request, on shard: inout Shard)
+        throws(RequestRefusal) -> Caller
+    {
+        if let caller = signedInCaller(of: request, on: &shard) { return caller }
+        throw shard.accounts.unauthorized(request, in: shard.turn)
+    }
+
+    /// Throws 403 unless the caller is the admin.
+    static func requireAdmin(_ caller: Caller, under settings: ShardSettings) throws(RequestRefusal)
+    {
+        if caller.mayAdminister { return }
+        let message: ErrorText =
+            if settings.isLocalMode {
                 "Only the admin may do this: send {} to POST /auth/admin on the node's machine, or take a token from needletail token --admin"
-        }
-        return shard.settings.hasAdmin
-            ? "Only the admin may do this: log in with POST /auth/admin and the node's ADMIN_PASSWORD"
-            : "Only the admin may do this: start the node with ADMIN_PASSWORD, or take a token from needletail token --admin"
-    }
-
-    /// Whether the query has only parameters that the route knows. If not, the error reply has been
-    /// sent.
-    static func validateQuery(
-        against known: QueryParameters, for connection: Connection, request: borrowing Request,
-        format: ReplyFormat, on shard: inout Shard
-    ) -> Bool {
-        guard let refusal = known.unknownParameterError(of: request.queryItems, in: request.span)
-        else {
-            return true
-        }
-        connection.replyError(format, .badRequest, message: refusal, on: &shard)
-        return false
+            } else if settings.hasAdmin {
+                "Only the admin may do this: log in with POST /auth/admin and the node's ADMIN_PASSWORD"
+            } else {
+                "Only the admin may do this: start the node with ADMIN_PASSWORD, or take a token from needletail token --admin"
+            }
+        throw RequestRefusal(status: .forbidden, message: message)
     }
 
     /// Who sent a request, by its header fields.
@@ -123,7 +146,8 @@ public enum Authorization {
     /// Who sent a request, or nil if it has no valid credentials. Later requests with the same section
     /// find the sender in `cachedCaller`.
     @inline(never)
-    static func authenticateAndCache(_ request: borrowing Request, on shard: inout Shard) -> Caller?
+    private static func authenticateAndCache(_ request: borrowing Request, on shard: inout Shard)
+        -> Caller?
     {
         // Another thread may revoke the token after its check. The entry must then be out of date.
         let revocationCount = shard.accounts.authenticator.revocationCount
@@ -133,41 +157,22 @@ public enum Authorization {
         return authentication.caller
     }
 
-    static func cacheAnonymousCaller(of request: borrowing Request, on shard: inout Shard) {
-        cacheCaller(
-            .nobody, of: request, revocationCount: shard.accounts.authenticator.revocationCount,
-            on: &shard)
-    }
-
     /// Also records a new user's name.
-    private static func cacheCaller(
+    static func cacheCaller(
         _ authentication: Authentication, of request: borrowing Request, revocationCount: Int,
         on shard: inout Shard
     ) {
         // All requests share one head, so it is read before anything is written.
         let section = request.section
-        let isLocal = section != nil && shard.shardCount > 1 && hasLocalHeaders(request, on: &shard)
+        let isLocal =
+            section != nil && shard.shardCount > 1 && shard.settings.isLocalMode
+            && request.namesThisMachine
         let credential = shard.credential(of: authentication)
         guard let section else { return }
         shard[.http].callers.store(
             section, caller: credential.caller(atMs: shard.turn.wallMs),
             endsAtMs: min(credential.endsAtMs, shard.turn.wallMs + CallerCache.lifetimeMs),
             revocationCount: revocationCount, hasLocalHeaders: isLocal)
-    }
-
-    /// Authenticates a new stream or WebSocket by a header field, or by `?access_token=` where a
-    /// browser cannot set one. An invalid credential counts as anonymous.
-    static func credential(
-        _ connection: Connection, _ request: borrowing Request, token: RawSpan?,
-        on shard: inout Shard
-    ) -> Credential {
-        var authentication = authenticate(of: request, on: &shard)
-        if authentication == .nobody, let token = token {
-            authentication = shard.authenticate(token: token)
-        }
-        var credential = shard.credential(of: authentication)
-        if isLocalRequest(connection, request, on: &shard) { credential.addLocalRights() }
-        return credential
     }
 
     /// Who sent a request, by its header fields or by `?access_token=`.
@@ -182,13 +187,6 @@ public enum Authorization {
     }
 
     /// Gives a local request access to records without an owner.
-    static func addLocalRights(
-        to work: inout TableWork, for connection: Connection, request: borrowing Request,
-        on shard: inout Shard
-    ) {
-        addLocalRights(to: &work.caller, for: connection, request: request, on: &shard)
-    }
-
     @inline(always)
     static func addLocalRights(
         to caller: inout Caller, for connection: Connection, request: borrowing Request,
@@ -209,11 +207,7 @@ public enum Authorization {
     public static func isLocalRequest(
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
     ) -> Bool {
-        hasLocalHeaders(request, on: &shard) && shard.isFromSameOSUser(connection)
+        shard.settings.isLocalMode && request.namesThisMachine && shard.isFromSameOSUser(connection)
     }
 
-    /// The part of `isLocalRequest` that depends only on the header fields.
-    static func hasLocalHeaders(_ request: borrowing Request, on shard: inout Shard) -> Bool {
-        shard.settings.isLocalMode && request.namesThisMachine
-    }
 }

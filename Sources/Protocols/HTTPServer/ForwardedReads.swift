@@ -1,4 +1,3 @@
-import Accounts
 import Buffers
 import HTTPAPI
 import Keyspace
@@ -10,7 +9,7 @@ import Storage
 import Wire
 
 /// A plain read that another shard has forwarded. It refers to the message in the mailbox.
-@unsafe struct ForwardedRead {
+@unsafe private struct ForwardedRead {
     var head: UnsafePointer<Message.Reads>? = nil
     var name = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     var table: TableNumber = 0
@@ -25,174 +24,15 @@ import Wire
 ///
 /// Each read has a ticket of its own. So in all other cases (no such key, a locked key, a long value,
 /// a record that is not on disk yet) that read alone takes the general path, which gives the same reply.
-enum ForwardedReads {
-    // MARK: On the connection's shard
-
-    /// Answers or forwards the first `count` of `pipelinedReads`, which have the same header
-    /// fields. Returns how many it has served. It stops at a read that must wait, or needs the
-    /// general path.
-    @inline(always)
-    static func serveOrForward(
-        _ connection: Connection, input bytes: UnsafePointer<UInt8>, count: Int, table: TableNumber,
-        on shard: inout Shard
-    ) -> Int {
-        let reads = shard[.http].pipelinedReads
-        let remote = unsafe assignReadsToShards(bytes, count: count, table: table, on: &shard)
-        let forwarded =
-            remote == 0 ? nil : forwardedCaller(connection, section: reads[0].section, on: &shard)
-        var served = 0
-        while served < count {
-            if reads[served].shard == shard.shardIndex {
-                let key = unsafe Key(
-                    table, reads[served].keyBytes(in: bytes), hash: reads[served].hash)
-                guard
-                    let record = unsafe shard.store.keyspace.get(
-                        key, prefetched: reads[served].record, at: shard.turn.wallMs),
-                    let size = unsafe PlainReads.measureReply(record, on: &shard),
-                    let destination = unsafe reservePlainReply(
-                        connection, size: size, isFirst: served == 0, on: &shard)
-                else { break }
-                unsafe PlainReads.writePlainReply(record, size, to: destination, on: &shard)
-                shard.metrics.counters.replies2xx &+= 1
-            } else {
-                guard let forwarded,
-                    let ticket = shard.tryEnqueuePendingReply(connection, format: forwarded.format)
-                else {
-                    break
-                }
-                reads[served].ticket = ticket
-            }
-            served &+= 1
-        }
-        if let forwarded {
-            let head = Message.Reads(
-                table: table, tenant: shard.tenant(of: connection), caller: forwarded.caller)
-            unsafe forwardReads(remote & lowBitMask(served), input: bytes, head: head, on: &shard)
-        }
-        return served
+///
+/// It is safe because the shard serves the queued reads before it releases their messages.
+@safe struct ForwardedReads {
+    /// Reads that are answered together: fewer than `batchMax`, and those of one more message.
+    private let reads = unsafe ImmortalArray(count: 2 * PlainRead.batchMax) { _ in
+        unsafe ForwardedRead()
     }
 
-    /// Finds the shards of `pipelinedReads`, and prefetches the records of this one. Returns a bit
-    /// for each read of another shard's key.
-    @inline(always)
-    private static func assignReadsToShards(
-        _ bytes: UnsafePointer<UInt8>, count: Int, table: TableNumber, on shard: inout Shard
-    ) -> UInt32 {
-        let reads = shard[.http].pipelinedReads
-        let offset = shard.store.tables[table].slotOffset
-        let shards = shard.shardCount
-        // This also spares the loop the checks of its division.
-        invariant(shards > 1, "reads are forwarded without other shards")
-        var local: UInt32 = 0
-        for index in 0..<count {
-            let name = unsafe reads[index].keyBytes(in: bytes)
-            let slot = unsafe Slot.forKey(name.bytes, offset: offset)
-            let target = Slot.shard(ofGroup: Slot.group(of: slot), shards: shards)
-            reads[index].shard = target
-            guard target == shard.shardIndex else { continue }
-            local |= 1 &<< UInt32(truncatingIfNeeded: index)
-            let hash = unsafe shard.store.keyspace.hasher.hash(table, name.bytes)
-            reads[index].hash = hash
-            shard.store.keyspace.prefetchBucket(hash)
-        }
-        var rest = local
-        while rest != 0 {
-            let index = rest.trailingZeroBitCount
-            rest &= rest &- 1
-            reads[index].record = shard.store.keyspace.prefetchRecord(reads[index].hash)
-        }
-        return ~local & lowBitMask(count)
-    }
-
-    @inline(always)
-    private static func lowBitMask(_ count: Int) -> UInt32 {
-        (1 &<< UInt32(truncatingIfNeeded: count)) &- 1
-    }
-
-    /// What the general path needs to know, should a forwarded read take it. nil: the identity is
-    /// not cached.
-    @inline(always)
-    private static func forwardedCaller(
-        _ connection: Connection, section: HTTPHeadCache.Section, on shard: inout Shard
-    ) -> (caller: Caller, format: ReplyFormat)? {
-        // Reading a record without an owner needs a permission, even in an open table.
-        guard
-            var caller = shard[.http].callers.caller(
-                for: section, nowMs: shard.turn.wallMs,
-                revocationCount: shard.accounts.authenticator.revocationCount)
-        else { return nil }
-        if shard[.http].callers.hasLocalHeaders(section), shard.isFromSameOSUser(connection) {
-            caller = caller.adding(.ownerless)
-        }
-        // The record may turn out to be long enough for compression.
-        let accepted = unsafe shard[.http].heads.value(of: .acceptEncoding, in: section)
-        let format: ReplyFormat =
-            unsafe accepted.map { unsafe ReplyFormat(accepting: $0.bytes) } ?? []
-        return (caller, format)
-    }
-
-    /// The address for the connection's next reply, which the caller must fill; nil: there is no
-    /// space.
-    @inline(always)
-    private static func reservePlainReply(
-        _ connection: Connection, size: PlainReads.ReplySize, isFirst: Bool, on shard: inout Shard
-    ) -> UnsafeMutableRawPointer? {
-        if connection.flags.contains(.defersReplies) {
-            return unsafe shard.reserveDeferredReply(
-                connection, count: size.count, capacity: size.total)
-        }
-        // Only the first reply may add a block, so that `serveInput` limits the connection's
-        // output.
-        guard !isFirst || shard.ensureOutputBlock(connection) else { return nil }
-        var output = unsafe shard.lastBlockWriter(for: connection)
-        guard output.hasCapacity(size.total) else { return nil }
-        let destination = unsafe UnsafeMutableRawPointer(output.appendUninitialized(size.count))
-        shard.commitToLastBlock(connection, from: output)
-        return unsafe destination
-    }
-
-    /// Sends one message to each shard that has keys of the `pipelinedReads` whose bits are set.
-    @inline(never)
-    private static func forwardReads(
-        _ mask: UInt32, input bytes: UnsafePointer<UInt8>, head: Message.Reads,
-        on shard: inout Shard
-    ) {
-        let reads = shard[.http].pipelinedReads
-        // Less than `Message.requestBytesMax`, for which `serveInput` found space in every mailbox.
-        let partBytes = PlainRead.batchMax &* (MessageParts.headBytes &+ Key.bytesMax)
-        var unsent = mask
-        while unsent != 0 {
-            let target = reads[unsent.trailingZeroBitCount].shard
-            let box = shard.mailbox(to: target)
-            guard var message = unsafe box.beginMessage(head, partBytes: partBytes) else {
-                return refuseReads(unsent, on: &shard)
-            }
-            var rest = unsent
-            unsent = 0
-            while rest != 0 {
-                let index = rest.trailingZeroBitCount
-                rest &= rest &- 1
-                guard reads[index].shard == target else {
-                    unsent |= 1 &<< UInt32(truncatingIfNeeded: index)
-                    continue
-                }
-                let count = reads[index].keyCount
-                unsafe message.reservePart(ticket: reads[index].ticket, count: count)
-                    .copyMemory(from: bytes + reads[index].key, byteCount: count)
-            }
-            box.trimLastMessage(to: message.count)
-        }
-    }
-
-    @inline(never)
-    private static func refuseReads(_ mask: UInt32, on shard: inout Shard) {
-        for index in 0..<PlainRead.batchMax where mask & (1 << index) != 0 {
-            shard.sendReply(
-                status: .serviceUnavailable, extras: ReplyExtras(retryAfterS: 1),
-                body: .error(.tooBusy), ticket: shard[.http].pipelinedReads[index].ticket)
-        }
-    }
-
+    /// On the connection's shard: takes the replies that `serve` has sent.
     @inline(never)
     static func receiveReadReplies(_ message: MessageView, on shard: inout Shard) {
         var replies = MessageParts(of: message, after: MemoryLayout<Message.Kind>.size)
@@ -206,13 +46,10 @@ enum ForwardedReads {
         shard.metrics.counters.messages &+= count &- 1
     }
 
-    // MARK: On the key's shard
-
-    /// Answers the first `count` of `forwardedReads`. All of their records are prefetched before
+    /// Answers the first `count` queued reads. All of their records are prefetched before
     /// the first one is needed.
     @inline(never)
-    static func serveForwardedReads(_ count: Int, from sender: Int, on shard: inout Shard) {
-        let reads = unsafe shard[.http].forwardedReads
+    func serve(count: Int, from sender: Int, on shard: inout Shard) {
         for index in 0..<count {
             unsafe reads[index].record = shard.store.keyspace.prefetchRecord(reads[index].hash)
         }
@@ -230,13 +67,12 @@ enum ForwardedReads {
         }
     }
 
-    /// Answers the first of these `forwardedReads` in one message, as far as they are plain and
+    /// Answers the first of these reads in one message, as far as they are plain and
     /// fit. Returns the index of the first one that is left.
     @inline(always)
-    private static func replyInOneMessage(
+    private func replyInOneMessage(
         _ indices: Range<Int>, isPrefetched: Bool, to target: Int, on shard: inout Shard
     ) -> Int {
-        let reads = unsafe shard[.http].forwardedReads
         var next = indices.lowerBound
         let table = unsafe reads[next].table
         // The table may have stopped being public since the read was forwarded.
@@ -255,7 +91,8 @@ enum ForwardedReads {
             guard
                 let record = unsafe shard.store.keyspace.get(
                     key, prefetched: reads[next].record, at: shard.turn.wallMs),
-                let size = unsafe PlainReads.measureReply(record, on: &shard)
+                let size = unsafe shard.states[.http].templates.measure(
+                    record, in: &shard.storage.store)
             else { break }
             if !message.hasCapacity(MessageParts.headBytes &+ size.total) {
                 // The longest plain reply is a block.
@@ -268,7 +105,7 @@ enum ForwardedReads {
             }
             let destination = unsafe message.reservePart(
                 ticket: reads[next].ticket, count: size.count)
-            unsafe PlainReads.writePlainReply(record, size, to: destination, on: &shard)
+            unsafe shard[.http].templates.write(record, size, to: destination)
             next &+= 1
         }
         if message.count > 0 { shard.mailbox(to: target).trimLastMessage(to: message.count) }
@@ -277,8 +114,7 @@ enum ForwardedReads {
 
     /// Takes the general path.
     @inline(never)
-    private static func executeAsWork(_ read: ForwardedRead, to target: Int, on shard: inout Shard)
-    {
+    private func executeAsWork(_ read: ForwardedRead, to target: Int, on shard: inout Shard) {
         guard let head = unsafe read.head?.pointee else {
             invariantBroken("a read without a message")
         }
@@ -300,10 +136,10 @@ enum ForwardedReads {
         }
     }
 
-    /// Adds a message's reads to `forwardedReads`, and returns their new number. Each counts as a
+    /// Adds a message's reads to the queue, and returns their new number. Each counts as a
     /// message.
     @inline(never)
-    static func queueForwardedReads(
+    func queue(
         _ message: MessageView, after earlier: Int, on shard: inout Shard
     )
         -> Int
@@ -315,7 +151,7 @@ enum ForwardedReads {
         var count = earlier
         while let key = keys.next() {
             let hash = unsafe shard.store.keyspace.hasher.hash(head.pointee.table, key.bytes)
-            unsafe shard[.http].forwardedReads[count] = ForwardedRead(
+            unsafe reads[count] = ForwardedRead(
                 head: head, name: key.bytes.unsafeBuffer, table: head.pointee.table, hash: hash,
                 ticket: key.ticket)
             shard.store.keyspace.prefetchBucket(hash)

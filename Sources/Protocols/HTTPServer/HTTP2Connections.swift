@@ -6,9 +6,11 @@ import ShardRuntime
 import Synchronization
 import Wire
 
-/// HTTP/2 connections and the connections that they carry.
-enum HTTP2Connections {
-    static func beginHTTP2(_ connection: Connection, on shard: inout Shard) {
+/// What the runtime asks of HTTP/2.
+extension HTTPConversation {
+    static var http2: any ConnectionServer.Type { HTTP2Conversation.self }
+
+    static func beginHTTP2(for connection: Connection, on shard: inout Shard) {
         // A proxy's connection carries many clients, so it loses last.
         if shard.isFromTrustedProxy(connection) { shard.setTenant(.backend, of: connection) }
         var limits = shard.settings.http2
@@ -20,6 +22,38 @@ enum HTTP2Connections {
         connection.session = unsafe .http2(session)
     }
 
+    static func produceFrames(
+        of session: HTTP2Session, for connection: Connection, on shard: inout Shard
+    ) {
+        unsafe shard.streamServer.sendHeartbeats(in: session, on: &shard)
+        unsafe HTTP2Connections.handleStreamEvents(connection, session, on: &shard)
+        // A write without output may still unblock a stream, so stop only after two in a row.
+        var idleCalls = 0
+        while connection.state == .open, connection.blockCount < ShardSettings.frameBlocksMax,
+            idleCalls < 2,
+            unsafe session.hasOutput
+        {
+            let count = unsafe session.writeFrames(into: shard.transport.frameScratch.memory)
+            unsafe HTTP2Connections.handleStreamEvents(connection, session, on: &shard)
+            guard count > 0 else {
+                idleCalls += 1
+                continue
+            }
+            idleCalls = 0
+            let buffer = shard.transport.frameScratch
+            let frames = buffer.span.extracting(0..<count)
+            guard shard.appendOutput(connection, frames) else { return shard.close(connection) }
+        }
+        guard connection.state == .open, unsafe !session.hasOutput else { return }
+        if unsafe session.isOver || shard.acceptsNoMoreRequests && session.streamCount == 0 {
+            connection.flags.insert(.closeAfterReply)
+        }
+        shard.updateState(of: connection)
+    }
+}
+
+/// The connections that the streams of an HTTP/2 connection carry.
+enum HTTP2Connections {
     /// Handles the stream events of an HTTP/2 connection.
     static func handleStreamEvents(
         _ parent: Connection, _ session: HTTP2Session, on shard: inout Shard
@@ -79,32 +113,4 @@ enum HTTP2Connections {
         return connection
     }
 
-    static func produceFrames(
-        _ connection: Connection, _ session: HTTP2Session, on shard: inout Shard
-    ) {
-        unsafe shard.streamServer.sendHeartbeats(in: session, on: &shard)
-        unsafe handleStreamEvents(connection, session, on: &shard)
-        // A write without output may still unblock a stream, so stop only after two in a row.
-        var idleCalls = 0
-        while connection.state == .open, connection.blockCount < ShardSettings.frameBlocksMax,
-            idleCalls < 2,
-            unsafe session.hasOutput
-        {
-            let count = unsafe session.writeFrames(into: shard.transport.frameScratch.memory)
-            unsafe handleStreamEvents(connection, session, on: &shard)
-            guard count > 0 else {
-                idleCalls += 1
-                continue
-            }
-            idleCalls = 0
-            let buffer = shard.transport.frameScratch
-            let frames = buffer.span.extracting(0..<count)
-            guard shard.appendOutput(connection, frames) else { return shard.close(connection) }
-        }
-        guard connection.state == .open, unsafe !session.hasOutput else { return }
-        if unsafe session.isOver || shard.acceptsNoMoreRequests && session.streamCount == 0 {
-            connection.flags.insert(.closeAfterReply)
-        }
-        shard.updateState(of: connection)
-    }
 }

@@ -1,7 +1,6 @@
 import Accounts
 import Buffers
 import Glibc
-import HTTP2
 import HTTPAPI
 import Keyspace
 import Live
@@ -42,7 +41,7 @@ enum HTTPConversation: RequestServer {
             }
             // The client waits for the node here, so pipelined requests get no header deadline.
             let waitMs =
-                Listings.isReplyHeadPending(connection, on: &shard)
+                Listings.listing(of: connection, on: shard)?.isReplyHeadPending == true
                 ? 2 * ShardSettings.memoryWaitMs : shard.settings.idleTimeoutMs
             shard.setDeadline(connection, .idle, after: waitMs)
         } else if connection.input.count > 0, !connection.flags.contains(.runnable) {
@@ -58,9 +57,11 @@ enum HTTPConversation: RequestServer {
     static func handleTimeout(of connection: Connection, on shard: inout Shard) {
         switch connection.deadlineMeaning {
         case .heartbeat: Streams.handleDeadline(of: connection, on: &shard)
-        case .idle where Listings.isReplyHeadPending(connection, on: &shard):
-            Listings.refuseTimedOutListing(connection, on: &shard)
         case .idle:
+            if let listing = Listings.listing(of: connection, on: shard), listing.isReplyHeadPending
+            {
+                return listing.fail(.outOfClientMemory, for: connection, on: &shard)
+            }
             // The client waits for the node, as for the snapshot of a backup, however long that takes.
             if case .produced = connection.stream {
                 return updateDeadline(of: connection, on: &shard)
@@ -71,21 +72,13 @@ enum HTTPConversation: RequestServer {
             connection.refuseRequest(
                 .requestTimeout, "The request headers took too long to arrive", on: &shard)
         case .body:
-            // A minimum number of bytes must arrive in each period. A fast start must not let a
-            // client hold the body budget for long.
-            if let id = connection.arriving {
-                let arrived =
-                    shard[.http].arriving[id].receivedCount
-                    - shard[.http].arriving[id].receivedBefore
-                if arrived >= shard.settings.bodyBytesDue {
-                    shard[.http].arriving[id].receivedBefore =
-                        shard[.http].arriving[id].receivedCount
-                    return shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
-                }
-            }
-            if Uploads.uploadReceiver(for: connection, on: shard)?.checkBodyProgress(
-                of: connection, on: &shard)
-                == true
+            // A minimum number of bytes must arrive in each period.
+            let bytesDue = shard.settings.bodyBytesDue
+            let upload = shard.producer(of: connection) as? any UploadReceiver
+            if connection.arriving.map({
+                shard[.http].arriving[$0].checkProgress(bytesDue: bytesDue)
+            }) == true
+                || upload?.checkBodyProgress(of: connection, on: &shard) == true
             {
                 return shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
             }
@@ -105,8 +98,10 @@ enum HTTPConversation: RequestServer {
     }
 
     static func close(_ connection: Connection, on shard: inout Shard) {
-        Listings.dropListing(connection, on: &shard)
-        RequestBodies.dropArrivingRequest(connection, on: &shard)
+        Listings.listing(of: connection, on: shard)?.drop(from: connection, on: &shard)
+        if let id = connection.arriving {
+            shard[.http].arriving.remove(id, from: connection).release(on: &shard)
+        }
         shard.producer(of: connection)?.cancel(for: connection, on: &shard)
     }
 
@@ -143,20 +138,6 @@ enum HTTPConversation: RequestServer {
         Listings.listing(of: connection, on: shard)?.bufferBytes ?? 0
     }
 
-    // MARK: HTTP/2
-
-    static var http2: any ConnectionServer.Type { HTTP2Conversation.self }
-
-    static func beginHTTP2(for connection: Connection, on shard: inout Shard) {
-        HTTP2Connections.beginHTTP2(connection, on: &shard)
-    }
-
-    static func produceFrames(
-        of session: HTTP2Session, for connection: Connection, on shard: inout Shard
-    ) {
-        unsafe HTTP2Connections.produceFrames(connection, session, on: &shard)
-    }
-
     // MARK: Replies
 
     static func sendReply(
@@ -177,9 +158,8 @@ enum HTTPConversation: RequestServer {
         _ reply: WorkReply, long: SharedBytes?, asPart index: Int, of request: UInt32,
         on shard: inout Shard
     ) {
-        unsafe ManyKeysRoutes.receivePartReply(
-            for: SlotID(rawValue: request), slot: index, result: reply, sharedBody: long, on: &shard
-        )
+        let many = shard[.http].awaitedKeys.remove(SlotID(rawValue: request))
+        unsafe many.receive(reply, sharedBody: long, at: index, on: &shard)
     }
 
     static func replyTicket(of request: UInt32, in states: borrowing ModuleStates) -> UInt64 {
@@ -187,13 +167,18 @@ enum HTTPConversation: RequestServer {
     }
 
     static func produceOutput(for connection: Connection, on shard: inout Shard) {
-        Requests.produceReply(connection, on: &shard)
+        shard.replyMemory.tenant = shard.tenant(of: connection)
+        if let listing = Listings.listing(of: connection, on: shard) {
+            return listing.advance(for: connection, on: &shard)
+        }
+        if case .filler = connection.stream { TestRoutes.produceFiller(connection, on: &shard) }
+        shard.producer(of: connection)?.produceOutput(for: connection, on: &shard)
     }
 
     static func writeStreamHead(
         to connection: Connection, format: ReplyFormat, on shard: inout Shard
     ) {
-        SubscribeRoutes.writeStreamHead(connection, format, on: &shard)
+        connection.writeStreamHead(format, on: &shard)
     }
 
     static func refuseStream(
@@ -221,18 +206,19 @@ enum HTTPConversation: RequestServer {
     static func queueReads(
         of message: MessageView, after earlier: Int, from sender: Int, on shard: inout Shard
     ) -> Int {
-        let count = ForwardedReads.queueForwardedReads(message, after: earlier, on: &shard)
+        let reads = shard[.http].forwardedReads
+        let count = reads.queue(message, after: earlier, on: &shard)
         guard count >= PlainRead.batchMax else { return count }
         serveQueuedReads(count: count, from: sender, on: &shard)
         return 0
     }
 
     static func serveQueuedReads(count: Int, from sender: Int, on shard: inout Shard) {
-        ForwardedReads.serveForwardedReads(count, from: sender, on: &shard)
+        let reads = shard[.http].forwardedReads
+        reads.serve(count: count, from: sender, on: &shard)
     }
 
     static func dateDidChange(on shard: inout Shard) {
-        shard[.http].okHead = ReplyTemplate(.ok, date: shard.turn.date)
-        shard[.http].createdHead = ReplyTemplate(.created, date: shard.turn.date)
+        shard[.http].templates = ReplyTemplates(date: shard.turn.date)
     }
 }

@@ -20,7 +20,9 @@ enum InsecureRequests {
             return JoinRoute.serve(connection, request: request, format: format, on: &shard)
         }
         if request.method == .post, request.rawTarget.equals("/cluster/file"),
-            FeatureRouter.serve(connection, request: request, format: format, on: &shard)
+            case let routes = shard[.routes].declared.matching(request.path),
+            FeatureRouter.serve(
+                connection, request: request, format: format, among: routes, on: &shard)
         {
             return
         }

@@ -25,3 +25,13 @@ extension PathHandler {
     /// False.
     public func isFromBackend(_ request: borrowing Request, atMs nowMs: Int64) -> Bool { false }
 }
+
+extension [any PathHandler] {
+    /// False: no handler has taken the request.
+    func serve(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        on shard: inout Shard
+    ) -> Bool {
+        contains { $0.serveIfMatching(connection, request: request, format: format, on: &shard) }
+    }
+}

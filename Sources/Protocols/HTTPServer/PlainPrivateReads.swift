@@ -13,15 +13,15 @@ import Wire
 ///
 /// Every other request takes the general path (`PrivateSpaceRoutes`), which gives the same reply.
 enum PlainPrivateReads {
-    /// The length of `GET /v1/kv/`.
-    private static var keyOffset: Int { 11 }
-
-    /// Whether the bytes begin with `GET /v1/kv/`.
+    /// The length of `GET /v1/kv/` if the bytes begin with that; otherwise 0.
     @inline(__always)
-    static func isPrivateRead(_ bytes: UnsafeRawPointer, count: Int) -> Bool {
-        unsafe count > keyOffset
+    static func keyOffsetOfGet(in bytes: UnsafeRawPointer, count: Int) -> Int {
+        let length = 11
+        let isRead =
+            unsafe count > length
             && bytes.loadUnaligned(as: UInt64.self) == 0x2F31_762F_2054_4547
             && bytes.loadUnaligned(fromByteOffset: 7, as: UInt32.self) == 0x2F76_6B2F
+        return isRead ? length : 0
     }
 
     /// Answers the fast-path GETs at the start of the input. Returns how many bytes they consumed.
@@ -36,8 +36,13 @@ enum PlainPrivateReads {
             !(shard.store.isInCluster
                 && (shard.store.limits.isStrongByDefault || shard.store.mapView != nil))
         else { return 0 }
-        let reads = shard[.http].pipelinedReads
-        let parsed = unsafe parsePipeline(connection, input: bytes, count: count, on: &shard)
+        let pipeline = shard[.http].pipeline
+        let reads = pipeline.reads
+        var keyOffset = unsafe keyOffsetOfGet(in: bytes, count: count)
+        let parsed = unsafe pipeline.parse(
+            .privateSpace, of: connection, input: bytes, from: 0, count: count,
+            keyOffset: &keyOffset,
+            countMax: Int(connection.turnRequests), table: 0, on: &shard)
         guard parsed > 0,
             let caller = Authorization.cachedCaller(of: reads[0].section, on: &shard),
             caller.isSignedIn
@@ -50,8 +55,7 @@ enum PlainPrivateReads {
         var served = 0
         var bytesOut = 0
         while served < allowed, shard.hasBlockCapacity(connection) {
-            let name = unsafe UnsafeRawBufferPointer(
-                start: bytes + reads[served].key, count: reads[served].keyCount)
+            let name = unsafe reads[served].keyBytes(in: bytes)
             let key = unsafe Key(
                 table, name, hash: shard.store.keyspace.hasher.hash(table, name.bytes))
             // A key of another shard is not found here, so it takes the general path.
@@ -66,7 +70,15 @@ enum PlainPrivateReads {
                     upTo: parsed, for: .user(user), nowNs: shard.turn.startNs)
                 if allowed == 0 { break }
             }
-            unsafe replyPlainValue(connection, record, on: &shard)
+            var writer = unsafe connection.beginValueReply(
+                [], .ok, type: record.contentType, count: record.valueCount, on: &shard)
+            let tagBytes =
+                unsafe EntityTag.fieldBytes &+ ByteWriter.decimalDigitCount(of: record.version)
+            _ = unsafe EntityTag.writeField(
+                version: record.version, stamp: record.stamp,
+                to: writer.appendUninitialized(tagBytes))
+            unsafe writer.write(record.value)
+            shard.commitOutput(connection, from: writer)
             served &+= 1
             unsafe bytesOut &+= record.valueCount
         }
@@ -78,38 +90,8 @@ enum PlainPrivateReads {
         shard.countUsage(
             UsageCounts(reads: UInt64(served), bytesOut: UInt64(bytesOut)),
             of: caller.principal.rawValue)
-        connection.turnRequests &-= Int32(served)
-        if connection.deadlineMeaning == .head { connection.deadlineMeaning = .idle }
+        connection.countRequests(Int32(served))
         return reads[served - 1].end
-    }
-
-    /// Fills `pipelinedReads` with the first requests that have the same header fields. Returns
-    /// their number.
-    private static func parsePipeline(
-        _ connection: Connection, input bytes: UnsafePointer<UInt8>, count: Int,
-        on shard: inout Shard
-    ) -> Int {
-        let reads = shard[.http].pipelinedReads
-        let parsedMax = min(PlainRead.batchMax, Int(connection.turnRequests))
-        var parsed = 0
-        var offset = 0
-        while parsed < parsedMax, unsafe isPrivateRead(bytes + offset, count: count &- offset) {
-            let raw = unsafe UnsafeRawBufferPointer(start: bytes + offset, count: count &- offset)
-            guard
-                let (keyEnd, headEnd, section) = unsafe shard[.http].heads.parsePlainGetFromCache(
-                    raw.bytes, keyOffset: keyOffset, connection: connection.number,
-                    limits: shard.settings.limits),
-                keyEnd > keyOffset, keyEnd &- keyOffset <= Key.bytesMax,
-                parsed == 0 || section == reads[0].section
-            else { break }
-            reads[parsed].key = offset &+ keyOffset
-            reads[parsed].keyCount = keyEnd &- keyOffset
-            reads[parsed].section = section
-            offset &+= headEnd
-            reads[parsed].end = offset
-            parsed &+= 1
-        }
-        return parsed
     }
 
     /// The head of a reply with the longest content type and ETag.
@@ -119,18 +101,4 @@ enum PlainPrivateReads {
         ShardSettings.replyReserveBytes - valueHeadBytesMax
     }
 
-    @inline(__always)
-    private static func replyPlainValue(
-        _ connection: Connection, _ record: Record, on shard: inout Shard
-    ) {
-        var writer = unsafe PrivateSpaceRoutes.writeValueHead(
-            connection, format: [], status: .ok, type: record.contentType, count: record.valueCount,
-            on: &shard)
-        let tagBytes =
-            unsafe EntityTag.fieldBytes &+ ByteWriter.decimalDigitCount(of: record.version)
-        _ = unsafe EntityTag.writeField(
-            version: record.version, stamp: record.stamp, to: writer.appendUninitialized(tagBytes))
-        unsafe writer.write(record.value)
-        shard.commitOutput(connection, from: writer)
-    }
 }

@@ -20,18 +20,18 @@ public enum RateLimits {
     {
         guard !shard.isLoading, !connection.flags.contains(.refused) else { return nil }
 
-        let request = unsafe shard[.http].request(raw)
-        guard countsAgainstRate(request, on: &shard),
+        let request = unsafe shard[.http].heads.request(raw)
+        guard isCounted(request), !shard[.routes].isFromBackend(request, atMs: shard.turn.wallMs),
             let sender = rateSubject(of: request, from: connection, on: &shard)
         else { return nil }
         let verdict = shard.accounts.rates.buckets.acquire(for: sender, nowNs: shard.turn.startNs)
         if verdict.allowed { return nil }
-        countRefusal(of: sender, on: &shard)
+        countRefusal(of: sender, in: &shard.store)
         Requests.beginLogEntry(connection, request, on: &shard)
         defer { shard.attachLoggedRequestToReply(on: connection) }
 
-        var used = Int(shard[.http].head.headByteCount)
-        switch shard[.http].head.body {
+        var used = Int(shard[.http].heads.current.headByteCount)
+        switch shard[.http].heads.current.body {
         case .none: break
         case .length(let length) where length <= UInt64(raw.count - used): used += Int(length)
         case .length, .chunked:
@@ -41,9 +41,9 @@ public enum RateLimits {
         var format = Requests.replyFormat(connection, request, on: &shard)
         if connection.flags.contains(.closeAfterReply) { format.insert(.closes) }
         shard.beginTrackingRefusal(on: connection)
-        if Requests.isStreamRequest(request, on: &shard) {
-            SubscribeRoutes.refuseStreamForNow(
-                connection, format: format, status: .tooManyRequests, reason: .overRate, on: &shard)
+        if request.asksForStream(scratch: shard.requestScratch) {
+            connection.refuseStreamForNow(
+                format, RequestRefusal(status: .tooManyRequests, message: .overRate), on: &shard)
         } else {
             var writer = unsafe connection.beginReply(format, .tooManyRequests, on: &shard)
             HTTPReplyHead.writeField("Retry-After", decimal: verdict.retryAfterS, into: &writer)
@@ -58,33 +58,29 @@ public enum RateLimits {
         return used
     }
 
-    /// Whether the request whose head was just parsed is for `/v1`.
+    /// Whether the `path` of a request is below `/v1`.
     @inline(__always)
-    static func isPrivateSpacePath(_ raw: RawSpan, on shard: borrowing Shard) -> Bool {
-        let path = shard[.http].head.path
+    static func isPrivateSpacePath(_ path: ByteRange, in raw: RawSpan) -> Bool {
         guard path.end >= path.start + 4 else { return false }
         return raw.integer(at: Int(path.start), as: UInt32.self)
             == UInt32(littleEndian: 0x2F31_762F)
     }
 
-    /// Health probes, a browser's preflight requests and those that a backend has signed are not
-    /// counted.
-    static func countsAgainstRate(_ request: borrowing Request, on shard: inout Shard) -> Bool {
+    /// Health probes, a browser's preflight requests and other nodes are not counted.
+    private static func isCounted(_ request: borrowing Request) -> Bool {
         let path = request.path
-        return request.method != .options
+        return request.method != .options && !path.equals("/cluster/file")
             && !(path.equals("/health") || path.equals("/ready") || path.equals("/metrics"))
-            && !path.equals("/cluster/file") && !Router.isFromBackend(request, on: &shard)
     }
 
-    static func countRefusal(of subject: RateSubject, on shard: inout Shard) {
+    static func countRefusal(of subject: RateSubject, in store: inout Store) {
         var user = RecordOwner.anonymous
-
         if case .user(let id) = subject,
-            let number = shard.store.owners.number(adding: id, name: RawSpan())
+            let number = store.owners.number(adding: id, name: RawSpan())
         {
             user = RecordOwner(rawValue: number)
         }
-        shard.store.countRefusal(at: .rate, of: user)
+        store.countRefusal(at: .rate, of: user)
     }
 
     /// Counts an operation that is no HTTP request. False: it exceeds `--rate`.

@@ -39,7 +39,7 @@ public enum RefusedRequests {
     ) -> ActivityEvent {
         var event = ActivityEvent(from: shard.clientAddress(of: request, on: connection))
         event.request = "\(request.method.name) " + LoggedRequest.printable(Array(request.path))
-        event.topics = topics(of: request, on: &shard)
+        event.topics = topics(of: request, scratch: shard.requestScratch)
         guard !shard.isLoading, let tokenRange = request.tokenRange else { return event }
         shard.addIdentity(of: Authorization.caller(of: request, on: &shard), to: &event)
         if event.user == nil {
@@ -48,9 +48,9 @@ public enum RefusedRequests {
         return event
     }
 
-    private static func topics(of request: borrowing Request, on shard: inout Shard) -> [String] {
+    private static func topics(of request: borrowing Request, scratch: ByteWriter) -> [String] {
         if request.path.equals("/subscribe") { return subscribedTopics(of: request, nil) }
-        let path = TablePath.parse(request.path, scratch: shard.requestScratch)
+        let path = TablePath.parse(request.path, scratch: scratch)
         let table = Array(path.table)
         let key = Array(path.key)
         switch path.kind {
@@ -75,31 +75,34 @@ public enum RefusedRequests {
     // MARK: Origins
 
     /// Whether a page has sent the request that is neither the node's own nor in `--cors-origin`.
-    public static func hasForeignOrigin(_ request: borrowing Request, on shard: inout Shard) -> Bool
+    public static func hasForeignOrigin(_ request: borrowing Request, under settings: ShardSettings)
+        -> Bool
     {
-        guard !shard.settings.origins.allowsAny, let origin = request.value(of: .origin) else {
+        guard !settings.origins.allowsAny, let origin = request.value(of: .origin) else {
             return false
         }
-        if shard.settings.origins.originID(of: origin) > 0 { return false }
+        if settings.origins.originID(of: origin) > 0 { return false }
         guard let host = request.value(of: .host) else { return true }
         let scheme = origin.begins(with: "https://") ? 8 : 7
         return !(origin.begins(with: "http://") || scheme == 8)
             || !origin.extracting(droppingFirst: scheme).equals(host)
     }
 
-    /// The node answers such a request, but the browser keeps the reply from the page.
+    /// The format of a reply to a page. The node also answers one of a foreign origin, but the browser
+    /// keeps the reply from it. So that is recorded as a refusal.
     @inline(never)
-    static func recordForeignOrigin(
+    static func crossOriginFormat(
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
-    ) {
-        guard request.webSocketHandshake == .none, hasForeignOrigin(request, on: &shard),
-            !request.isSameOrigin
-        else {
-            return
+    ) -> ReplyFormat {
+        let origin = shard.settings.origins.originID(of: request.value(of: .origin))
+        if origin == 0, !shard.settings.origins.allowsAny, request.webSocketHandshake == .none,
+            hasForeignOrigin(request, under: shard.settings), !request.isSameOrigin
+        {
+            shard.recordActivity(
+                .refused, event: activityEvent(for: connection, request: request, on: &shard),
+                because: logOriginRefusal(of: request, on: &shard))
         }
-        shard.recordActivity(
-            .refused, event: activityEvent(for: connection, request: request, on: &shard),
-            because: logOriginRefusal(of: request, on: &shard))
+        return ReplyFormat(origin: origin)
     }
 
     /// Returns the reason. Browsers show it to no script, so the log gets it once a minute.

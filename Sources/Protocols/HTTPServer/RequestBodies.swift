@@ -1,10 +1,9 @@
-import Glibc
 import HTTPAPI
 import Machine
 import Pools
 import Safety
 import ShardRuntime
-import Wire
+public import Wire
 
 /// Request bodies that arrive in several pieces. They have memory of their own, under one budget
 /// for the node.
@@ -13,69 +12,70 @@ import Wire
 /// reserve memory by announcing a large body. The body of a request that will be refused is read
 /// and discarded, so that the connection stays usable.
 enum RequestBodies {
-    /// The first allocation for a body. Each later one doubles it.
-    private static let bodyBytesFirst = 16 * 1024
-
     static func beginBody(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard) {
-        if Uploads.isUpload(connection, bytes, on: shard) {
-            return Uploads.routeUpload(connection, bytes, on: &shard)
+        let request = unsafe shard[.http].heads.request(bytes)
+        if shard[.routes].isUpload(request, on: connection) {
+            return routeUpload(connection, request, on: &shard)
         }
-        let headCount = Int(shard[.http].head.headByteCount)
         let acceptsBody =
             !connection.flags.contains(.refused)
-            && Router.acceptsBody(shard[.http].head, bytes, on: shard)
-        if shard[.http].head.expectsContinue {
-            // The client decides whether it still sends a refused body, so the node could not tell
-            // that body from the next request. This reply is final and closes the connection.
-            guard acceptsBody else {
-                connection.flags.insert(.closeAfterReply)
-
-                return unsafe Requests.serveRequest(
-                    connection, shard[.http].request(bytes), on: &shard)
-            }
+            && shard[.routes].acceptsBody(
+                of: request, hasTestRoutes: shard.settings.testRoutes, scratch: shard.requestScratch
+            )
+        // The client decides whether it still sends a refused body, so the node could not tell
+        // that body from the next request. This reply is final and closes the connection.
+        if request.expectsContinue, !acceptsBody {
+            connection.flags.insert(.closeAfterReply)
+            return Requests.serveRequest(connection, request, on: &shard)
         }
         var tenant = Tenant.backend
-        let isLongHead = budgetedBytes(ofHead: headCount) > 0
+        let headCount = Int(shard[.http].heads.current.headByteCount)
+        let isLongHead = ArrivingRequest.budgetedBytes(ofHead: headCount) > 0
         // The body may have to wait for its sender's turn.
         if isLongHead || connection.flags.contains(.needsTenant) {
-            tenant = unsafe Admission.resolveTenant(
-                of: shard[.http].request(bytes), for: connection, on: &shard)
+            tenant = Admission.resolveTenant(of: request, for: connection, on: &shard)
         }
-        if isLongHead {
-            guard shard.reserveBodyMemory(headCount, for: tenant) else {
-                return connection.refuseBodyOverBudget(bytes, on: &shard)
-            }
+        if isLongHead, !shard.reserveBodyMemory(headCount, for: tenant) {
+            return connection.refuseRequest(
+                .serviceUnavailable, overBudget, toHead: bytes.begins(with: "HEAD "), raw: bytes,
+                on: &shard)
         }
-        if shard[.http].head.expectsContinue, bytes.count == headCount {
+        if request.expectsContinue, bytes.count == headCount {
             var writer = unsafe shard.outputWriter(for: connection)
             writer.write(HTTPReplyHead.continueLine)
             shard.commitOutput(connection, from: writer)
         }
-
-        var chunks: HTTPChunkedDecoder? = nil
-        var remaining: UInt64 = 0
-        switch shard[.http].head.body {
-        case .chunked: chunks = HTTPChunkedDecoder()
-        case .length(let length): remaining = length
-        case .none: break
-        }
-        // The head and a short body share a block of the pool: in a pipeline, every receive buffer
-        // ends inside some request.
-        let isShort = chunks == nil && Int(clamping: remaining) <= BlockPool.blockBytes - headCount
-        var request: ArrivingRequest
-        if isShort, let block = shard.acquireInputBlock() {
-            request = unsafe ArrivingRequest(
-                shard[.http].head, bytes, block: block, at: shard.baseAddress(ofInputBlock: block),
-                bodyCapacity: Int(remaining))
-        } else {
-            request = ArrivingRequest(shard[.http].head, bytes)
-        }
-        request.chunks = chunks
-        request.remaining = remaining
-        request.discards = !acceptsBody
-        request.tenant = tenant
-        connection.arriving = shard[.http].arriving.insertAssumingCapacity(request)
+        let isShort = ArrivingRequest.fitsBlock(
+            shard[.http].heads.current.body, headCount: headCount)
+        let block = isShort ? shard.acquireInputBlock() : nil
+        let arriving = unsafe ArrivingRequest(
+            shard[.http].heads.current, bytes, discards: !acceptsBody, tenant: tenant,
+            block: block.map {
+                unsafe ($0, UnsafeMutableRawPointer(shard.baseAddress(ofInputBlock: $0)))
+            })
+        connection.arriving = shard[.http].arriving.insertAssumingCapacity(arriving)
         connection.phase = .body
+    }
+
+    private static var overBudget: ErrorText {
+        "Too many request bodies are arriving at once: try again"
+    }
+
+    /// Routes an upload before its body has arrived, because that may be longer than any value. A reply
+    /// that comes before the body's end closes the connection.
+    @inline(never)
+    private static func routeUpload(
+        _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
+    ) {
+        let format = Requests.replyFormat(connection, request, on: &shard)
+        connection.flags.insert(.closeAfterReply)
+        Requests.beginLogEntry(connection, request, on: &shard)
+        Router.route(connection, request: request, format: format.union(.closes), on: &shard)
+        shard.attachLoggedRequestToReply(on: connection)
+        let upload = shard.producer(of: connection) as? any UploadReceiver
+        if upload?.expectBody(keepingAlive: !format.contains(.closes)) == true {
+            connection.flags.remove(.closeAfterReply)
+        }
     }
 
     /// Consumes bytes of the body and returns how many. The request is answered with its last byte.
@@ -83,125 +83,77 @@ enum RequestBodies {
         -> Int
     {
         guard let id = connection.arriving else {
-            return Uploads.receiveUploadBody(connection, bytes, on: &shard)
+            let upload = shard.producer(of: connection) as? any UploadReceiver
+            return upload?.receiveBody(bytes, from: connection, on: &shard) ?? 0
         }
-        let count = bytes.count
-        if shard[.http].arriving[id].chunks == nil {
-            let length = Int(min(UInt64(count), shard[.http].arriving[id].remaining))
-            shard[.http].arriving[id].remaining -= UInt64(length)
-            shard[.http].arriving[id].receivedCount += length
-            guard
-                appendToBody(connection, id: id, bytes: bytes.extracting(first: length), on: &shard)
-            else {
-                return count
+        if let (length, isLast) = shard[.http].arriving[id].take(upTo: bytes.count) {
+            guard append(bytes.extracting(first: length), to: id, of: connection, on: &shard) else {
+                return bytes.count
             }
-            if shard[.http].arriving[id].remaining == 0 {
-                completeRequest(connection, id, on: &shard)
-            }
+            if isLast { complete(id, of: connection, on: &shard) }
             return length
         }
+        let limits = shard.settings.limits
         var used = 0
         while true {
-            let rest = bytes.extracting(droppingFirst: used)
-            let step = shard[.http].arriving[id].chunks!.decode(rest, limits: shard.settings.limits)
-            switch step {
-            case .needMore:
-                shard[.http].arriving[id].receivedCount += count
-                return count
+            switch shard[.http].arriving[id].decodeChunk(in: bytes, at: used, limits: limits) {
+            case .needMore: return bytes.count
             case .data(let start, let size):
-                guard
-                    appendToBody(
-                        connection, id: id, bytes: rest.extracting(start..<start + size), on: &shard
-                    )
-                else {
-                    return count
-                }
+                let data = bytes.extracting(used + start..<used + start + size)
+                guard append(data, to: id, of: connection, on: &shard) else { return bytes.count }
                 used += start + size
             case .end(let consumed):
-                completeRequest(connection, id, on: &shard)
+                complete(id, of: connection, on: &shard)
                 return used + consumed
             case .violation(let violation):
                 connection.refuseRequest(violation.status, ErrorText(violation.message), on: &shard)
-                return count
+                return bytes.count
             }
         }
     }
 
     /// False: the request was refused, and the rest of the input is ignored.
-    private static func appendToBody(
-        _ connection: Connection, id: ArrivingRequestID, bytes: RawSpan, on shard: inout Shard
+    private static func append(
+        _ bytes: RawSpan, to id: ArrivingRequestID, of connection: Connection, on shard: inout Shard
     ) -> Bool {
-        if shard[.http].arriving[id].discards || bytes.isEmpty { return true }
-        let needed = shard[.http].arriving[id].bodyCount + bytes.count
-        if needed > shard[.http].arriving[id].bodyCapacity {
-            guard growBody(connection, id, to: needed, on: &shard) else { return false }
+        if let capacity = shard[.http].arriving[id].capacityNeeded(toAppend: bytes.count) {
+            var tenant = shard[.http].arriving[id].tenant
+            if shard[.http].arriving[id].needsTenant {
+                // A copy, because the shard can't change while one of its requests is lent.
+                let head = shard[.http].arriving[id].copyHeadBytes()
+                let copy = unsafe ArrivingRequest(shard[.http].arriving[id].head, head.bytes)
+                tenant = copy.withRequest {
+                    Admission.resolveTenant(of: $0, for: connection, on: &shard)
+                }
+            }
+            let growth = capacity - shard[.http].arriving[id].bodyCapacity
+            guard shard.reserveBodyMemory(growth, for: tenant) else {
+                connection.refuseRequest(.serviceUnavailable, overBudget, on: &shard)
+                return false
+            }
+            shard[.http].arriving[id].growBody(to: capacity, chargedTo: tenant)
         }
         shard[.http].arriving[id].append(bytes)
         return true
     }
 
-    private static func growBody(
-        _ connection: Connection, _ id: ArrivingRequestID, to needed: Int, on shard: inout Shard
-    ) -> Bool {
-        let before = shard[.http].arriving[id].bodyCapacity
-        var capacity = max(needed, 2 * before, bodyBytesFirst)
-        if case .length(let length) = shard[.http].arriving[id].head.body {
-            // The parser has checked the length against the limit, so it fits an Int.
-            capacity = min(capacity, max(Int(length), needed))
-        }
-        if before == 0, budgetedBytes(ofHead: shard[.http].arriving[id].headCount) == 0 {
-            // A copy, because the shard can't change while one of its requests is lent.
-            let bytes = shard[.http].arriving[id].copyHeadBytes()
-            let copy = ArrivingRequest(shard[.http].arriving[id].head, bytes.bytes)
-            let tenant = copy.withRequest {
-                Admission.resolveTenant(of: $0, for: connection, on: &shard)
-            }
-            shard[.http].arriving[id].tenant = tenant
-        }
-        if !shard.reserveBodyMemory(capacity - before, for: shard[.http].arriving[id].tenant) {
-            connection.refuseBodyOverBudget(nil, on: &shard)
-            return false
-        }
-        shard[.http].arriving[id].growBody(to: capacity)
-        return true
-    }
-
-    /// A long head counts against the body budget: over HTTP/2, a few bytes can repeat it on every
-    /// stream.
-    private static func budgetedBytes(ofHead count: Int) -> Int { count > 1024 ? count : 0 }
-
     /// The body is complete: answers the request.
-    private static func completeRequest(
-        _ connection: Connection, _ id: ArrivingRequestID, on shard: inout Shard
+    private static func complete(
+        _ id: ArrivingRequestID, of connection: Connection, on shard: inout Shard
     ) {
-        // A route that refuses the request calls `dropArrivingRequest`, and the request is read
-        // after that.
-        let request = shard[.http].arriving.remove(id)
-        shard[.http].arriving.shrinkIfEmpty()
-        connection.arriving = nil
-        connection.phase = .head
+        // A route that refuses the request would release it, and it is read after that.
+        let request = shard[.http].arriving.remove(id, from: connection)
         connection.deadlineMeaning = .idle
         request.withRequest { Requests.serveRequest(connection, $0, on: &shard) }
-        releaseMemory(of: request, on: &shard)
+        request.release(on: &shard)
     }
+}
 
-    static func dropArrivingRequest(_ connection: Connection, on shard: inout Shard) {
-        guard let id = connection.arriving else { return }
-        connection.arriving = nil
-        if connection.phase == .body { connection.phase = .head }
-        let request = shard[.http].arriving.remove(id)
-        shard[.http].arriving.shrinkIfEmpty()
-        releaseMemory(of: request, on: &shard)
-    }
-
-    private static func releaseMemory(of request: consuming ArrivingRequest, on shard: inout Shard)
-    {
-        let head = budgetedBytes(ofHead: request.headCount)
-        guard let block = request.block else {
-            return shard.nodeState.releaseBodyMemory(
-                head + request.bodyCapacity, of: request.tenant)
-        }
-        shard.nodeState.releaseBodyMemory(head, of: request.tenant)
-        shard.releaseInputBlock(block)
+extension HTTPLimits {
+    /// The limits of a request whose receiver bounds the body itself.
+    public var forUploads: HTTPLimits {
+        var limits = self
+        limits.bodyBytesMax = 1 << 60
+        return limits
     }
 }

@@ -8,9 +8,9 @@ extension Message {
     struct Reads: MessageHead, BitwiseCopyable {
         static var kind: Kind { .read }
         let kind = Self.kind
-        var table: TableNumber
-        var tenant: Tenant
-        var caller: Caller
+        let table: TableNumber
+        let tenant: Tenant
+        let caller: Caller
     }
 
     /// Requests a page of a table's records, in key order. The prefix follows, then the key after
@@ -18,14 +18,14 @@ extension Message {
     struct List: MessageHead {
         static var kind: Kind { .list }
         let kind = Self.kind
-        var connection: UInt32
+        let connection: UInt32
         /// Distinguishes this listing from earlier ones of the same slot.
-        var serial: UInt32
-        var table: TableNumber
-        var withRecords: Bool
-        var caller: Caller
-        var tenant: Tenant
-        var prefixCount: UInt32
-        var afterCount: UInt32
+        let serial: UInt32
+        let table: TableNumber
+        let withRecords: Bool
+        let caller: Caller
+        let tenant: Tenant
+        let prefixCount: UInt32
+        let afterCount: UInt32
     }
 }

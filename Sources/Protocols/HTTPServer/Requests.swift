@@ -22,24 +22,23 @@ public enum Requests {
             let plain = unsafe PlainReads.servePipelinedGets(
                 connection, input: bytes, count: count, on: &shard)
             if plain > 0 { return plain }
-            if unsafe PlainPrivateReads.isPrivateRead(bytes, count: count) {
+            if unsafe PlainPrivateReads.keyOffsetOfGet(in: bytes, count: count) > 0 {
                 let own = unsafe PlainPrivateReads.servePipelinedGets(
                     connection, input: bytes, count: count, on: &shard)
                 if own > 0 { return own }
             }
         }
 
-        if shard[.http].loadCachedHead(
+        if shard[.http].heads.recall(
             raw, connection: connection.number, limits: shard.settings.limits)
         {
             return handleParsedHead(connection, raw, on: &shard)
         }
-        switch HTTPRequestParser.parse(raw, limits: shard.settings.limits, into: &shard[.http].head)
-        {
+        switch shard[.http].heads.parse(raw, limits: shard.settings.limits) {
         case .needMore: return 0
         case .violation(let violation):
-            if violation == .bodyTooLarge, Uploads.reparseAsUpload(connection, raw, on: &shard) {
-                return handleLongUpload(connection, raw, on: &shard)
+            if violation == .bodyTooLarge, let used = readLongUpload(connection, raw, on: &shard) {
+                return used
             }
             let isToHead = raw.begins(with: "HEAD ")
             connection.refuseRequest(
@@ -47,7 +46,7 @@ public enum Requests {
                 on: &shard)
             return count
         case .head:
-            shard[.http].cacheHead(raw, connection: connection.number)
+            shard[.http].heads.remember(raw, connection: connection.number)
             return handleParsedHead(connection, raw, on: &shard)
         }
     }
@@ -59,7 +58,8 @@ public enum Requests {
         -> Int
     {
         if mustWaitForEarlierReplies(connection, raw, on: &shard)
-            || Admission.mustWaitForSignature(connection, raw, on: &shard)
+            || shard.accounts.signatures != nil
+                && Admission.mustWaitForSignature(connection, raw, on: &shard)
         {
             return 0
         }
@@ -67,25 +67,22 @@ public enum Requests {
         if shard.store.isInCluster, Admission.mustWaitForRemoteWrite(connection, raw, on: &shard) {
             return 0
         }
-        connection.turnRequests &-= 1
-        // The head is complete, so its deadline ends. The next head gets its own.
-        if connection.deadlineMeaning == .head {
-            connection.deadlineMeaning = .idle
-        }
-        if shard.accounts.rates.countsAll || RateLimits.isPrivateSpacePath(raw, on: shard),
+        connection.countRequests(1)
+        if shard.accounts.rates.countsAll
+            || RateLimits.isPrivateSpacePath(shard[.http].heads.current.path, in: raw),
             let refused = RateLimits.refuseIfOverRate(connection, raw, on: &shard)
         {
             return refused
         }
-        let headCount = Int(shard[.http].head.headByteCount)
-        switch shard[.http].head.body {
+        let headCount = Int(shard[.http].heads.current.headByteCount)
+        switch shard[.http].heads.current.body {
         case .none:
-            unsafe serveRequest(connection, shard[.http].request(raw), on: &shard)
+            unsafe serveRequest(connection, shard[.http].heads.request(raw), on: &shard)
             if isClockDue(for: connection) { shard.endShareIfTimeIsUp(connection) }
             return headCount
         case .length(let length) where length <= UInt64(raw.count - headCount):
             let body = raw.extracting(headCount..<headCount + Int(length))
-            unsafe serveRequest(connection, shard[.http].request(raw, body: body), on: &shard)
+            unsafe serveRequest(connection, shard[.http].heads.request(raw, body: body), on: &shard)
             if length > shortBodyBytesMax || isClockDue(for: connection) {
                 shard.endShareIfTimeIsUp(connection)
             }
@@ -104,12 +101,16 @@ public enum Requests {
         connection.turnRequests & (Shard.clockedRequests / 4 - 1) == 0
     }
 
-    /// Kept apart, so that `readRequest` stays small.
+    /// Parses a head again whose body is too long for a record. nil: it is no upload.
     @inline(never)
-    private static func handleLongUpload(
+    private static func readLongUpload(
         _ connection: Connection, _ raw: RawSpan, on shard: inout Shard
-    ) -> Int {
-        handleParsedHead(connection, raw, on: &shard)
+    ) -> Int? {
+        let limits = shard.settings.limits.forUploads
+        guard shard[.http].heads.parse(raw, limits: limits) == .head else { return nil }
+        let request = unsafe shard[.http].heads.request(raw)
+        guard shard[.routes].isUpload(request, on: connection) else { return nil }
+        return handleParsedHead(connection, raw, on: &shard)
     }
 
     /// Whether the request must wait until all earlier requests of the connection are answered. A
@@ -123,11 +124,13 @@ public enum Requests {
         let defersReplies = connection.flags.contains(.defersReplies)
         guard defersReplies || shard.isLoading else { return false }
         // A switch to another protocol has to wait, too.
-        if defersReplies, shard[.http].head.isUpgrade { return true }
-        guard shard[.http].head.method == .get || shard[.http].head.method == .head else {
+        if defersReplies, shard[.http].heads.current.isUpgrade { return true }
+        guard
+            shard[.http].heads.current.method == .get || shard[.http].heads.current.method == .head
+        else {
             return false
         }
-        let range = shard[.http].head.path
+        let range = shard[.http].heads.current.path
         let raw = bytes.slice(range)
         let path = TablePath.parse(raw, scratch: shard.requestScratch)
         if path.kind == .subscribe || path.kind == .privateStream || raw.equals("/subscribe") {
@@ -160,10 +163,9 @@ public enum Requests {
         _ use: (inout Shard, borrowing Request) -> Void
     ) -> Bool {
         guard
-            case .head = HTTPRequestParser.parse(
-                head.bytes, limits: shard.settings.limits, into: &shard[.http].head)
+            case .head = shard[.http].heads.parse(head.bytes, limits: shard.settings.limits)
         else { return false }
-        let request = unsafe shard[.http].request(head.bytes, body: body.bytes)
+        let request = unsafe shard[.http].heads.request(head.bytes, body: body.bytes)
         withExtendedLifetime((head, body)) { use(&shard, request) }
         return true
     }
@@ -182,10 +184,8 @@ public enum Requests {
         if !connection.flags.contains(.refused) {
             InsecureRequests.redirectOrRefuse(
                 connection, request: request, format: format, on: &shard)
-        } else if isStreamRequest(request, on: &shard) {
-            SubscribeRoutes.refuseStreamForNow(
-                connection, format: format, status: .serviceUnavailable,
-                reason: noCapacityForConnection, on: &shard)
+        } else if request.asksForStream(scratch: shard.requestScratch) {
+            connection.refuseStreamForNow(format, .unavailable(noCapacityForConnection), on: &shard)
         } else {
             connection.refuseOverConnectionLimit(format, on: &shard)
         }
@@ -201,77 +201,15 @@ public enum Requests {
     public static func replyFormat(
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
     ) -> ReplyFormat {
-        var format = request.replyFormat { crossOriginFormat(connection, request, on: &shard) }
+        var format = request.replyFormat {
+            RefusedRequests.crossOriginFormat(connection, request, on: &shard)
+        }
         if !request.keepAlive || shard.acceptsNoMoreRequests || connection.flags.contains(.refused)
         {
             connection.flags.insert(.closeAfterReply)
             format.insert(.closes)
         }
         return format
-    }
-
-    @inline(never)
-    private static func crossOriginFormat(
-        _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
-    ) -> ReplyFormat {
-        let origin = shard.settings.origins.originID(of: request.value(of: .origin))
-        if origin == 0, !shard.settings.origins.allowsAny {
-            RefusedRequests.recordForeignOrigin(connection, request, on: &shard)
-        }
-        return ReplyFormat(origin: origin)
-    }
-
-    static func isStreamRequest(_ request: borrowing Request, on shard: inout Shard) -> Bool {
-        guard request.method == .get, request.webSocketHandshake == .none else { return false }
-        if request.path.equals("/subscribe") { return true }
-        let kind = TablePath.parse(request.path, scratch: shard.requestScratch).kind
-        return kind == .subscribe || kind == .privateStream
-    }
-
-    /// The bytes that begin with a request which is refused before it is routed.
-    static func unroutedBytes(_ connection: Connection, _ raw: RawSpan?, on shard: borrowing Shard)
-        -> [UInt8]
-    {
-        if let id = connection.arriving { return shard[.http].arriving[id].copyHeadBytes() }
-        if let raw { return Array(raw) }
-        return connection.input.copyUnread()
-    }
-
-    /// Begins the log entry of a request that is refused before it is routed. False: none was
-    /// needed.
-    static func beginLogEntry(
-        _ connection: Connection, unrouted raw: RawSpan?, on shard: inout Shard
-    )
-        -> Bool
-    {
-        guard shard.logsRefusals, !shard.metrics.loggedRequests.isOpen else { return false }
-        let head = unroutedBytes(connection, raw, on: shard)
-        shard.rememberRequestForLog(LoggedRequest(requestLine: head.bytes), on: connection)
-        return true
-    }
-
-    /// Allows pages of other origins to read the reply, as far as `--cors-origin` permits.
-    static func writeCORSFields(
-        _ format: ReplyFormat, into writer: inout ByteWriter, on shard: inout Shard
-    ) {
-        shard.settings.origins.writeAllowOrigin(format.origin, into: &writer)
-        HTTPReplyHead.writeField(
-            "Access-Control-Expose-Headers",
-            "ETag, Idempotent-Replayed, Link, RateLimit-Limit, RateLimit-Remaining, RateLimit-Reset, Retry-After, X-Needletail-Token",
-            into: &writer)
-        guard shard.store.limits.quota != nil else { return }
-        writer.write(
-            ", Quota-Keys-Limit, Quota-Keys-Remaining, Quota-Bytes-Limit, Quota-Bytes-Remaining")
-    }
-
-    /// Continues a reply that is produced while its client reads it, up to a few blocks ahead.
-    static func produceReply(_ connection: Connection, on shard: inout Shard) {
-        shard.replyMemory.tenant = shard.tenant(of: connection)
-        if let listing = Listings.listing(of: connection, on: shard) {
-            return Listings.continueListing(connection, listing, on: &shard)
-        }
-        if case .filler = connection.stream { TestRoutes.produceFiller(connection, on: &shard) }
-        shard.producer(of: connection)?.produceOutput(for: connection, on: &shard)
     }
 
     @inline(never)
@@ -284,5 +222,15 @@ public enum Requests {
         entry.path = unsafe LoggedRequest.printable(Array(request.rawPath))
         entry.principal = shard.principalName(Authorization.caller(of: request, on: &shard))
         shard.rememberRequestForLog(entry, on: connection)
+    }
+}
+
+extension Connection {
+    /// Counts requests against the connection's share of the turn.
+    @inline(always)
+    func countRequests(_ count: Int32) {
+        turnRequests &-= count
+        // The head is complete, so its deadline ends. The next head gets its own.
+        if deadlineMeaning == .head { deadlineMeaning = .idle }
     }
 }

@@ -1,3 +1,4 @@
+import Cluster
 import HTTPAPI
 import Machine
 import Monitoring
@@ -25,7 +26,7 @@ enum Router {
                 on: &shard)
         }
         if request.target == .asterisk {
-            return replyOptions(connection, request: request, format: format, on: &shard)
+            return connection.replyAllowedMethods(format, anyMethod, to: request, on: &shard)
         }
         let start = Clock.cycleCount()
         if connection.flags.contains(.needsTenant) {
@@ -43,17 +44,19 @@ enum Router {
     private static func replyHealth(
         _ connection: Connection, _ format: ReplyFormat, on shard: inout Shard
     ) {
-        if shard.store.isInCluster { return replyHealthInCluster(connection, format, on: &shard) }
-        unsafe connection.replyJSON(format, shard[.http].healthBody.bytes, on: &shard)
+        guard shard.store.isInCluster else {
+            return unsafe connection.replyJSON(format, shard[.http].healthBody.bytes, on: &shard)
+        }
+        let body = healthBody(inClusterOf: shard.peers.exchange, node: shard.nodeState)
+        connection.replyJSON(format, body.bytes, on: &shard)
     }
 
     @inline(never)
-    private static func replyHealthInCluster(
-        _ connection: Connection, _ format: ReplyFormat, on shard: inout Shard
-    ) {
-        let queueSize = shard.peers.exchange.view.withLock { $0?.unstored ?? 0 }
-        let body = Array(shard.nodeState.info.healthJSON(queueSize: queueSize).utf8)
-        connection.replyJSON(format, body.bytes, on: &shard)
+    private static func healthBody(inClusterOf exchange: ClusterExchange, node: borrowing NodeState)
+        -> [UInt8]
+    {
+        let queueSize = exchange.view.withLock { $0?.unstored ?? 0 }
+        return Array(node.info.healthJSON(queueSize: queueSize).utf8)
     }
 
     @inline(__always)
@@ -62,16 +65,17 @@ enum Router {
         on shard: inout Shard
     ) {
         if let route = Route.matchFrequentPath(request.path) {
-            return serveFixedPath(
+            return serve(
                 route, for: connection, request: request, format: format, on: &shard)
         }
         if shard.settings.testRoutes, request.path.begins(with: "/_test/") {
             return TestRoutes.serve(connection, request: request, format: format, on: &shard)
         }
         if shard[.routes].declared.reservesNames,
-            serveIfReserved(connection, request: request, format: format, on: &shard)
+            shard[.routes].declared.reserves(request.path, for: request.method)
         {
-            return
+            return serveFeature(
+                connection, request: request, format: format, isBelowTable: false, on: &shard)
         }
         let path = TablePath.parse(request.path, scratch: shard.requestScratch)
         if shard.isLoading, path.kind != .none, request.method != .options {
@@ -83,10 +87,8 @@ enum Router {
         }
         switch path.kind {
         case .log:
-            let isServed = FeatureRouter.serve(
+            serveFeature(
                 connection, request: request, format: format, isBelowTable: true, on: &shard)
-            if isServed { return }
-            connection.replyError(format, .notFound, message: notInThisVersion, on: &shard)
         case .badTable: connection.replyError(format, .badRequest, message: .badTable, on: &shard)
         case .badKey:
             connection.replyError(
@@ -100,24 +102,24 @@ enum Router {
         }
     }
 
-    /// False: no feature has reserved the request's path.
+    /// Serves a path that only a feature can have.
     @inline(never)
-    private static func serveIfReserved(
+    private static func serveFeature(
         _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        isBelowTable: Bool,
         on shard: inout Shard
-    ) -> Bool {
-        guard shard[.routes].declared.reserves(request.path, for: request.method) else {
-            return false
-        }
-        if !FeatureRouter.serve(connection, request: request, format: format, on: &shard) {
+    ) {
+        let routes = shard[.routes].declared.matching(request.path, isBelowTable: isBelowTable)
+        if !FeatureRouter.serve(
+            connection, request: request, format: format, among: routes, on: &shard)
+        {
             connection.replyError(format, .notFound, message: notInThisVersion, on: &shard)
         }
-        return true
     }
 
     /// nil: the path is malformed, or leads to no table.
     @inline(__always)
-    private static func tableRoute(of path: TablePath) -> Route? {
+    static func tableRoute(of path: TablePath) -> Route? {
         let hasKey = path.key.count > 0
         return switch path.kind {
         case .key: .record
@@ -139,28 +141,15 @@ enum Router {
         }
     }
 
-    /// Serves a path without a table, unless it belongs to the listener of `--operations`.
-    private static func serveFixedPath(
-        _ route: Route, for connection: Connection, request: borrowing Request, format: ReplyFormat,
-        on shard: inout Shard
-    ) {
-        if route == .ready, refuseOnMainListener(connection, format: format, on: &shard) {
+    /// For a route of operators, which `--operations` takes away from the main listener.
+    static func requireOperationsListener(of connection: Connection, under settings: ShardSettings)
+        throws(RequestRefusal)
+    {
+        guard settings.hasOperationsListener, !connection.flags.contains(.operations) else {
             return
         }
-        serve(route, for: connection, request: request, format: format, on: &shard)
-    }
-
-    /// For a route of operators. True: the request is answered.
-    static func refuseOnMainListener(
-        _ connection: Connection, format: ReplyFormat, on shard: inout Shard
-    ) -> Bool {
-        guard shard.settings.hasOperationsListener, !connection.flags.contains(.operations) else {
-            return false
-        }
-        connection.replyError(
-            format, .notFound, message: "This path is served only at the address of --operations",
-            on: &shard)
-        return true
+        throw RequestRefusal(
+            status: .notFound, message: "This path is served only at the address of --operations")
     }
 
     /// Calls the route's handler, if the route takes the method and the query.
@@ -168,87 +157,95 @@ enum Router {
         _ route: Route, for connection: Connection, request: borrowing Request, format: ReplyFormat,
         path: TablePath = .none, on shard: inout Shard
     ) {
-        guard let operation = route.row.operation(request.method) else {
-            return serveOtherMethod(
-                at: route, for: connection, request: request, format: format, on: &shard)
-        }
-        guard
-            Authorization.validateQuery(
-                against: operation.parameters, for: connection, request: request, format: format,
-                on: &shard)
-        else {
-            return
-        }
-        if shard.turn.mayRefuseRequests {
-            if ReadinessGate.refuseIfNotReady(
-                route, for: connection, request: request, format: format, on: &shard)
+        do throws(RequestRefusal) {
+            if route == .ready {
+                try requireOperationsListener(of: connection, under: shard.settings)
+            }
+            guard let operation = route.row.operation(request.method) else {
+                return serveOtherMethod(
+                    at: route, for: connection, request: request, format: format, on: &shard)
+            }
+            if let error = operation.parameters.unknownParameterError(
+                of: request.queryItems, in: request.span)
+            {
+                throw .badRequest(error)
+            }
+            if shard.turn.mayRefuseRequests,
+                Admission.refuseIfUnable(
+                    toServe: route, for: connection, request: request, format: format, on: &shard)
             {
                 return
             }
-            if Admission.refuseIfOverMemory(
-                route, for: connection, request: request, format: format, on: &shard)
-            {
-                return
+            if case .admin = operation.access {
+                let caller = try Authorization.requireCaller(of: request, on: &shard)
+                try Authorization.requireAdmin(caller, under: shard.settings)
             }
+            try callHandler(
+                of: route, request, at: path, to: connection, format: format, on: &shard)
+        } catch {
+            connection.replyError(format, error.status, message: error.message, on: &shard)
         }
-        if case .admin = operation.access,
-            !TableRoutes.requireAdmin(connection, request: request, format: format, on: &shard)
-        {
-            return
-        }
+    }
+
+    /// A handler replies itself, or throws before it has written anything.
+    @inline(always)
+    private static func callHandler(
+        of route: Route, _ request: borrowing Request, at path: TablePath,
+        to connection: Connection,
+        format: ReplyFormat, on shard: inout Shard
+    ) throws(RequestRefusal) {
         switch route {
         case .record:
-            KeyRoute.serve(connection, request: request, format: format, path: path, on: &shard)
-        case .append:
-            AppendRoute.serve(connection, request: request, format: format, path: path, on: &shard)
-        case .batchAppend:
-            BatchAppend.serve(
-                request, table: path.table, to: connection, format: format, on: &shard)
-        case .entries, .mark:
-            EntryRoute.serve(request, at: path, to: connection, format: format, on: &shard)
-        case .count:
-            PrefixRoutes.serve(connection, request: request, format: format, path: path, on: &shard)
-        case .keys, .records:
-            let kind: ManyKeysRequest.Kind = route == .keys ? .read : .store
-            if request.method == .post {
-                ManyKeysRoutes.serve(
-                    connection, request: request, format: format, kind: kind, table: path.table,
-                    on: &shard)
-            } else if request.method == .delete {
-                PrefixRoutes.serve(
-                    connection, request: request, format: format, path: path, on: &shard)
+            try KeyRoute.serve(request, at: path, to: connection, format: format, on: &shard)
+        case .append, .batchAppend:
+            if shard.seemsNotReady, shard.notReadyReason == .cutOff {
+                connection.replyNotReady(format, .cutOff, on: &shard)
+            } else if route == .append {
+                try AppendRoute.serve(request, at: path, to: connection, format: format, on: &shard)
             } else {
-                TableRoutes.serveListing(
-                    connection, request: request, format: format, path: path,
-                    withRecords: route == .records, on: &shard)
+                try BatchAppend(
+                    request, table: path.table, to: connection, format: format, on: &shard
+                ).step(on: &shard)
             }
-        case .table:
-            TableRoutes.serveSettings(
-                connection, request: request, format: format, path: path, on: &shard)
-        case .subscribeKey, .subscribeTable, .privateStream, .privateStreams:
-            SubscribeRoutes.serveSubscribe(
-                connection, request: request, format: format, path: path, on: &shard)
-        case .privateRecord:
-            PrivateSpaceRoutes.serveKey(
-                connection, request: request, format: format, path: path, on: &shard)
+        case .entries, .mark:
+            try EntryRoute.serve(request, at: path, to: connection, format: format, on: &shard)
+        case .count, .keys, .records:
+            if request.method == .post {
+                try ManyKeysRequest.serve(
+                    route == .keys ? .read : .store, request, table: path.table, to: connection,
+                    format: format, on: &shard)
+            } else if route == .count || request.method == .delete {
+                try PrefixRequest.serve(
+                    request, at: path, to: connection, format: format, on: &shard)
+            } else {
+                try TableRoutes.serveListing(
+                    request, at: path, to: connection, format: format, on: &shard)
+            }
         case .privateKeys:
-            PrivateSpaceRoutes.serveKeyList(
-                connection, request: request, format: format, on: &shard)
+            try TableRoutes.serveListing(
+                request, at: path, to: connection, format: format, on: &shard)
+        case .table:
+            try TableRoutes.serveSettings(
+                request, at: path, to: connection, format: format, on: &shard)
+        case .subscribeKey, .subscribeTable, .privateStream, .privateStreams:
+            try SubscribeRoutes.serve(request, at: path, to: connection, format: format, on: &shard)
         case .subscribe:
-            SubscribeRoutes.serveSubscribe(
-                connection, request: request, format: format, path: nil, on: &shard)
+            try SubscribeRoutes.serve(request, at: nil, to: connection, format: format, on: &shard)
         case .subscribers:
-            SubscribeRoutes.serveSubscriberCount(
-                connection, request: request, format: format, path: path, on: &shard)
+            SubscriberCount.serve(request, at: path, to: connection, format: format, on: &shard)
+        case .privateRecord:
+            try PrivateSpaceRoutes.serveKey(
+                request, at: path, to: connection, format: format, on: &shard)
         case .publish:
-            PublishRoute.serve(connection, request: request, format: format, path: path, on: &shard)
+            try PublishRoute.serve(request, at: path, to: connection, format: format, on: &shard)
         case .home:
             let name = TableName.defaultName
-            ManyKeysRoutes.serve(
-                connection, request: request, format: format, kind: .store, table: name.bytes,
-                on: &shard)
+            try ManyKeysRequest.serve(
+                .store, request, table: name.bytes, to: connection, format: format, on: &shard)
         case .health: replyHealth(connection, format, on: &shard)
-        case .ready: replyReady(connection, format, on: &shard)
+        case .ready:
+            let body = try readyBody(of: shard.nodeState, store: shard.store)
+            connection.replyJSON(format, body.bytes, on: &shard)
         case .join: JoinRoute.serve(connection, request: request, format: format, on: &shard)
         }
     }
@@ -262,47 +259,34 @@ enum Router {
         let declared = route == .home ? shard[.routes].declared.matching(request.path) : []
         let method = request.method
         if declared.contains(where: { $0.takes(method) }),
-            FeatureRouter.serve(connection, request: request, format: format, on: &shard)
+            FeatureRouter.serve(
+                connection, request: request, format: format, among: declared, on: &shard)
         {
             return
         }
-        replyAllowedMethods(to: connection, request: request, format: format, on: &shard) {
-            method in
+        let allowed = allowedMethods { method in
             route.row.operation(method) != nil || declared.contains { $0.takes(method) }
         }
+        connection.replyAllowedMethods(format, allowed, to: request, on: &shard)
     }
 
-    private static func replyReady(
-        _ connection: Connection, _ format: ReplyFormat, on shard: inout Shard
-    ) {
-        if let reason = shard.nodeState.problemCheck.notReadyError {
-            return connection.replyError(format, .serviceUnavailable, message: reason, on: &shard)
-        }
-        if let problem = worstDiskProblem(on: shard) {
-            return connection.replyError(
-                format, .serviceUnavailable, message: ErrorText(problem.message), on: &shard)
+    /// Throws 503 if the node should be taken out of service.
+    @inline(never)
+    private static func readyBody(of node: borrowing NodeState, store: borrowing Store)
+        throws(RequestRefusal) -> StaticString
+    {
+        if let reason = node.problemCheck.notReadyError { throw .unavailable(reason) }
+        let worstTrouble = node.metrics.reduce(0) { max($0, $1.counters.diskTrouble) }
+        if let problem = DiskProblem(rawValue: worstTrouble) {
+            throw .unavailable(ErrorText(problem.message))
         }
         // Reads still work at the memory limit, so the node stays in service.
-        let isFull = shard.store.shared.shardsAtMemoryLimit.load(ordering: .relaxed) > 0
-        let isRefusing = shard.store.shared.shardsRefusingWrites.load(ordering: .relaxed) > 0
-        let body: StaticString =
-            if !isFull {
-                "{\"status\":\"ready\"}"
-            } else if !isRefusing {
-                "{\"status\":\"ready\",\"memory\":\"at --max-memory: least recently used records are evicted\"}"
-            } else {
-                "{\"status\":\"ready\",\"memory\":\"at --max-memory: writes are refused\"}"
-            }
-        connection.replyJSON(format, body.bytes, on: &shard)
-    }
-
-    /// The worst disk problem of all shards.
-    private static func worstDiskProblem(on shard: borrowing Shard) -> DiskProblem? {
-        var worst: UInt64 = 0
-        for index in 0..<shard.shardCount {
-            worst = max(worst, shard.nodeState.metrics[index].counters.diskTrouble)
-        }
-        return DiskProblem(rawValue: worst)
+        let isFull = store.shared.shardsAtMemoryLimit.load(ordering: .relaxed) > 0
+        let isRefusing = store.shared.shardsRefusingWrites.load(ordering: .relaxed) > 0
+        guard isFull else { return "{\"status\":\"ready\"}" }
+        return isRefusing
+            ? "{\"status\":\"ready\",\"memory\":\"at --max-memory: writes are refused\"}"
+            : "{\"status\":\"ready\",\"memory\":\"at --max-memory: least recently used records are evicted\"}"
     }
 
     /// Handles a path that leads to no table. It may contain percent-encoding that it does not need.
@@ -311,12 +295,21 @@ enum Router {
         path: TablePath, on shard: inout Shard
     ) {
         if let route = Route.matchFixedPath(request.path) {
-            return serveFixedPath(
+            return serve(
                 route, for: connection, request: request, format: format, on: &shard)
         }
-        if FeatureRouter.serve(connection, request: request, format: format, on: &shard) { return }
-        if serveByPathHandler(connection, request: request, format: format, on: &shard) { return }
-        if FeatureRouter.servePage(connection, request: request, format: format, on: &shard) {
+        let declared = shard[.routes].declared.matching(request.path)
+        if FeatureRouter.serve(
+            connection, request: request, format: format, among: declared, on: &shard)
+        {
+            return
+        }
+        let handlers = shard[.routes].pathHandlers
+        if handlers.serve(connection, request: request, format: format, on: &shard) { return }
+        let pages = shard[.routes].pageRoutes(at: Array(request.path))
+        if FeatureRouter.serve(
+            connection, request: request, format: format, among: pages, on: &shard)
+        {
             return
         }
         if !PercentEncoding.isPlain(request.path, as: .path) {
@@ -327,7 +320,7 @@ enum Router {
                     on: &shard)
             }
             if let route = Route.matchFixedPath(decoded.bytes) {
-                return serveFixedPath(
+                return serve(
                     route, for: connection, request: request, format: format, on: &shard)
             }
         }
@@ -338,7 +331,7 @@ enum Router {
                 message: "No table can be called \(name): the name is reserved", on: &shard)
         }
         if request.method == .options {
-            return replyOptions(connection, request: request, format: format, on: &shard)
+            return connection.replyAllowedMethods(format, anyMethod, to: request, on: &shard)
         }
         connection.replyError(
             format, .notFound, message: notFoundMessage(for: request.path, parsed: path), on: &shard
@@ -367,81 +360,17 @@ enum Router {
             "There is nothing at this path: the record is at /\(part: texts[0])/key/\(part: texts[1])"
     }
 
-    /// Whether a route takes the request's body. If not, the body is read and discarded.
-    static func acceptsBody(_ head: HTTPRequestHead, _ bytes: RawSpan, on shard: borrowing Shard)
-        -> Bool
-    {
-        guard head.method == .put || head.method == .post || head.method == .patch else {
-            return false
-        }
-        let raw = bytes.slice(head.path)
-        if shard.settings.testRoutes, raw.equals("/_test/echo") { return true }
-        let path = TablePath.parse(raw, scratch: shard.requestScratch)
-        if path.kind == .none,
-            shard[.routes].pathHandlers.contains(where: { $0.acceptsBody(at: raw) })
-        {
-            return true
-        }
-        let route = path.kind == .none ? Route.matchFixedPath(raw) : tableRoute(of: path)
-        if let operation = route?.row.operation(head.method), operation.body != .none {
-            return true
-        }
-        let method = head.method
-        let declared = shard[.routes].declared
-        let isBelowTable = path.kind == .log && !declared.reserves(raw, for: method)
-        let taking = declared.matching(raw, isBelowTable: isBelowTable).first { $0.takes(method) }
-        return taking.map { $0.body != .none } ?? false
-    }
+    /// What a path that is no route allows.
+    static let anyMethod = "GET, HEAD, OPTIONS, PUT, POST, PATCH, DELETE"
 
-    // MARK: Methods
-
-    private static var anyMethod: StaticString { "GET, HEAD, OPTIONS, PUT, POST, PATCH, DELETE" }
-
-    /// Answers OPTIONS, or a method that the path does not take.
-    static func replyAllowedMethods(
-        to connection: Connection, request: borrowing Request, format: ReplyFormat,
-        isLog: Bool = false, on shard: inout Shard, where isAllowed: (HTTPMethod) -> Bool
-    ) {
+    /// The value of the field `Allow`.
+    static func allowedMethods(where isAllowed: (HTTPMethod) -> Bool) -> String {
         let methods = [HTTPMethod.get, .head, .put, .post, .patch, .delete].filter(isAllowed)
-        let allowed = (methods + [.options]).map { "\($0.name)" }.joined(separator: ", ")
-        guard request.method != .options else {
-            return replyOptions(
-                connection, request: request, format: format, allowed: allowed, isLog: isLog,
-                on: &shard)
-        }
-        var writer = unsafe connection.beginReply(format, .methodNotAllowed, on: &shard)
-        allowed.withBytes { HTTPReplyHead.writeField("Allow", $0, into: &writer) }
-        connection.finishErrorReply(
-            format, .methodNotAllowed, message: ErrorText("This path takes only " + allowed),
-            writer: writer, on: &shard)
-    }
-
-    /// Also answers a CORS preflight, which a browser sends before the real request. A path that is
-    /// no route allows every method.
-    private static func replyOptions(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        allowed: String = "\(anyMethod)", isLog: Bool = false, on shard: inout Shard
-    ) {
-        var writer = unsafe connection.beginReply(format, .noContent, on: &shard)
-        allowed.withBytes { HTTPReplyHead.writeField("Allow", $0, into: &writer) }
-        if format.contains(.crossOrigin), request.value(of: .accessControlRequestMethod) != nil {
-            HTTPReplyHead.writeField("Access-Control-Allow-Methods", anyMethod, into: &writer)
-            HTTPReplyHead.writeField(
-                "Access-Control-Allow-Headers",
-                "Authorization, Content-Type, Datastar-Request, Idempotency-Key, If-Match, If-None-Match, Last-Event-ID, X-API-Key, X-Consistency, X-Needletail-Token",
-                into: &writer)
-            if isLog {
-                writer.write(", ")
-                writer.write(DurableReply.requestFields)
-            }
-            HTTPReplyHead.writeField("Access-Control-Max-Age", "86400", into: &writer)
-        }
-        HTTPReplyHead.writeEnd(into: &writer)
-        shard.commitOutput(connection, from: writer)
+        return (methods + [.options]).map { "\($0.name)" }.joined(separator: ", ")
     }
 
     @inline(never)
-    static func chargeSlowRequest(
+    private static func chargeSlowRequest(
         _ connection: Connection, _ request: borrowing Request, since start: UInt64,
         on shard: inout Shard
     ) {
@@ -455,28 +384,4 @@ enum Router {
         shard.endShareIfTimeIsUp(connection)
     }
 
-    /// False: no feature has taken the request.
-    static func serveByPathHandler(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        on shard: inout Shard
-    ) -> Bool {
-        for handler in shard[.routes].pathHandlers
-        where handler.serveIfMatching(connection, request: request, format: format, on: &shard) {
-            return true
-        }
-        return false
-    }
-
-    /// Every request comes here, so a node without such handlers counts no reference.
-    @inline(__always)
-    static func isFromBackend(_ request: borrowing Request, on shard: inout Shard) -> Bool {
-        !shard[.routes].pathHandlers.isEmpty && hasBackendSignature(request, on: &shard)
-    }
-
-    @inline(never)
-    private static func hasBackendSignature(_ request: borrowing Request, on shard: inout Shard)
-        -> Bool
-    {
-        shard[.routes].pathHandlers.contains { $0.isFromBackend(request, atMs: shard.turn.wallMs) }
-    }
 }

@@ -2,9 +2,12 @@ public import HTTPAPI
 public import Live
 import Safety
 public import ShardRuntime
+import Wire
 
 /// What features have added to one shard's router.
-public struct Routes {
+///
+/// It is not copyable, so that a request which asks it counts no reference.
+public struct Routes: ~Copyable {
     package typealias DeclaredHandler =
         @Sendable (Connection, borrowing Request, ReplyFormat, inout Shard) -> Void
     /// Answers the handshake of a subscribe URL that asks for a WebSocket, even a malformed one. The topics
@@ -16,12 +19,18 @@ public struct Routes {
 
     private(set) var declared = DeclaredRoutes()
     private(set) var pathHandlers: [any PathHandler] = []
-    package var pages: [(exists: ([UInt8]) -> Bool, route: DeclaredRoute)] = []
+    private var pages: [(exists: ([UInt8]) -> Bool, route: DeclaredRoute)] = []
     private var states: [ObjectIdentifier: AnyObject] = [:]
     private(set) var upgrade: UpgradeHandler?
-    private(set) var uploadPrefix: StaticString?
+    private var uploadPrefix: StaticString?
 
     package mutating func add(_ route: DeclaredRoute) { declared.add(route) }
+
+    package mutating func addPages(
+        _ route: DeclaredRoute, where exists: @escaping ([UInt8]) -> Bool
+    ) {
+        pages.append((exists, route))
+    }
 
     /// The one object of this class that a feature's handlers share on this shard.
     public mutating func state<State: AnyObject>(orMake make: () -> State) -> State {
@@ -46,6 +55,53 @@ public struct Routes {
         invariant(uploadPrefix == nil, "two features accept uploads")
         uploadPrefix = prefix
     }
+
+    // MARK: Requests
+
+    func pageRoutes(at path: [UInt8]) -> [DeclaredRoute] {
+        pages.filter { $0.exists(path) }.map(\.route)
+    }
+
+    /// Whether the request is an upload which the node will examine.
+    @inline(never)
+    func isUpload(_ request: borrowing Request, on connection: Connection) -> Bool {
+        guard let uploadPrefix else { return false }
+        return request.method == .put && connection.flags.isDisjoint(with: [.refused, .needsTLS])
+            && request.path.begins(with: uploadPrefix)
+    }
+
+    /// Whether a route takes the request's body. If not, the body is read and discarded.
+    func acceptsBody(of request: borrowing Request, hasTestRoutes: Bool, scratch: ByteWriter)
+        -> Bool
+    {
+        let method = request.method
+        guard method == .put || method == .post || method == .patch else { return false }
+        let raw = request.path
+        if hasTestRoutes, raw.equals("/_test/echo") { return true }
+        let path = TablePath.parse(raw, scratch: scratch)
+        if path.kind == .none, pathHandlers.contains(where: { $0.acceptsBody(at: raw) }) {
+            return true
+        }
+        let route = path.kind == .none ? Route.matchFixedPath(raw) : Router.tableRoute(of: path)
+        if let operation = route?.row.operation(method), operation.body != .none { return true }
+        let isBelowTable = path.kind == .log && !declared.reserves(raw, for: method)
+        let taking = declared.matching(raw, isBelowTable: isBelowTable).first { $0.takes(method) }
+        return taking.map { $0.body != .none } ?? false
+    }
+
+    /// Every request comes here, so a node without path handlers counts no reference.
+    @inline(__always)
+    func isFromBackend(_ request: borrowing Request, atMs nowMs: Int64) -> Bool {
+        !pathHandlers.isEmpty && Self.isSigned(request, forOneOf: pathHandlers, atMs: nowMs)
+    }
+
+    @inline(never)
+    private static func isSigned(
+        _ request: borrowing Request, forOneOf handlers: [any PathHandler], atMs nowMs: Int64
+    ) -> Bool {
+        handlers.contains { $0.isFromBackend(request, atMs: nowMs) }
+    }
+
 }
 
 extension StateKey where State == Routes {

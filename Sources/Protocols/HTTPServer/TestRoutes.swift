@@ -22,60 +22,50 @@ enum TestRoutes {
         _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
-        if request.path.equals("/_test/bytes") {
-            return replyFiller(
-                connection, format, count: queryNumber(in: request, named: "n"), on: &shard)
-        }
-        if request.path.equals("/_test/stream") {
-            return replyStream(
-                connection, format, count: queryNumber(in: request, named: "n"), on: &shard)
-        }
-        if request.path.equals("/_test/echo") {
-            return replyEcho(connection, request: request, format: format, on: &shard)
-        }
-        if request.path.equals("/_test/shard") {
+        let number = queryNumber(in: request, named: "n")
+        var fillerCount: UInt64 = 0
+        switch String(decoding: request.path).dropFirst("/_test/".count) {
+        case "bytes": fillerCount = number
+        case "stream": return replyStream(connection, format, count: number, on: &shard)
+        case "echo": return replyEcho(connection, request: request, format: format, on: &shard)
+        case "shard":
             let body = JSONText(["shard": shard.shardIndex]).bytes
-            return connection.reply(
-                format, status: .ok, contentType: "application/json", body: body.bytes, on: &shard)
-        }
-        if request.path.equals("/_test/damage") {
-            return corruptRecord(connection, request: request, format: format, on: &shard)
-        }
-        if request.path.equals("/_test/compute") {
+            return connection.replyJSON(format, body.bytes, on: &shard)
+        case "damage":
+            // Damages the key `n` of the table `audited` on this node alone.
+            guard let table = "audited".withBytes({ shard.store.table($0, adding: false) }) else {
+                return connection.replyError(
+                    format, .notFound, message: "There is no such table", on: &shard)
+            }
+            let key = Array("\(number)".utf8)
+            let drops = queryNumber(in: request, named: "drop") == 1
+            shard.run(onShard: shard.store.shard(of: key.bytes, in: table)) {
+                $0.corruptRecordForTest(RecordName(table: table, key: key), drops: drops)
+            }
+        case "compute":
             let endNs = Clock.threadCPUTimeNs() + queryNumber(in: request, named: "ms") * 1_000_000
             while Clock.threadCPUTimeNs() < endNs {}
-            return replyFiller(connection, format, count: 0, on: &shard)
-        }
-        if request.path.equals("/_test/leak") {
-            leak(
-                bytes: queryNumber(in: request, named: "n"),
-                more: queryNumber(in: request, named: "more"))
-            return replyFiller(connection, format, count: 0, on: &shard)
-        }
-        if request.path.equals("/_test/unbalance") {
-            shard.clientMemory.forceAcquire(
-                max(1, Int(queryNumber(in: request, named: "n"))), for: .backend)
-            return replyFiller(connection, format, count: 0, on: &shard)
-        }
-        if request.path.equals("/_test/clock") {
+        case "leak": leak(bytes: number, more: queryNumber(in: request, named: "more"))
+        case "unbalance": shard.clientMemory.forceAcquire(max(1, Int(number)), for: .backend)
+        case "clock":
             return advanceClock(
                 connection, format, ms: queryNumber(in: request, named: "ms"), on: &shard)
+        case "counts":
+            let sleepMs = shard.takeLongestSleepMs()
+            let body = debugCounters(of: shard.nodeState, shardSleepMs: sleepMs)
+            return connection.replyJSON(format, body.bytes, on: &shard)
+        case "stored":
+            let body = storedBytes(in: &shard.store)
+            return connection.replyJSON(format, body.bytes, on: &shard)
+        case "overrun": fillerCount = unsafe UInt64(request.bytes[request.bytes.count])
+        case "crash": Glibc.abort()
+        default:
+            let handlers = shard[.routes].pathHandlers
+            if handlers.serve(connection, request: request, format: format, on: &shard) { return }
+            return connection.replyError(
+                format, .notFound, message: "There is no such test route", on: &shard)
         }
-        if request.path.equals("/_test/counts") {
-            return replyDebugCounters(connection, format, on: &shard)
-        }
-        if request.path.equals("/_test/stored") {
-            return replyStoredBytes(connection, format, on: &shard)
-        }
-        if request.path.equals("/_test/overrun") {
-            let beyond = unsafe request.bytes[request.bytes.count]
-            return replyFiller(connection, format, count: UInt64(beyond), on: &shard)
-        }
-        if request.path.equals("/_test/crash") { Glibc.abort() }
-        if Router.serveByPathHandler(connection, request: request, format: format, on: &shard) {
-            return
-        }
-        connection.replyError(format, .notFound, message: "There is no such test route", on: &shard)
+        replyFiller(connection, format, count: fillerCount, on: &shard)
     }
 
     /// Leaks `more` than before. Without that, the whole leak has `bytes`.
@@ -101,67 +91,35 @@ enum TestRoutes {
         shard.nodeState.wakeAllShards()
         shard.nodeState.hooks.wakeSenderIfStarted()
         Signals.wakeMainThread()
-        replyNumbers(
-            connection, format: format,
-            numbers: ["ahead_ms": Clock.testOffsetNs / 1_000_000, "now_ms": Clock.wallMs()],
-            on: &shard)
+        let body = json(["ahead_ms": Clock.testOffsetNs / 1_000_000, "now_ms": Clock.wallMs()])
+        connection.replyJSON(format, body.bytes, on: &shard)
     }
 
-    private static func replyDebugCounters(
-        _ connection: Connection, _ format: ReplyFormat, on shard: inout Shard
-    ) {
+    private static func debugCounters(of node: borrowing NodeState, shardSleepMs: UInt64) -> [UInt8]
+    {
         let neverMs = UInt64(Int32.max)
-        let shardSleepMs = min(shard.takeLongestSleepMs(), neverMs)
-        let sessionBytes = shard.nodeState.metrics.reduce(0) { $0 + $1.counters.sessionBytes }
-        replyNumbers(
-            connection, format: format,
-            numbers: [
-                "heap_bytes": UInt64(Memory.heapBytesInUse()),
-                "charged_bytes": sessionBytes + UInt64(shard.clientMemory.heldBytes),
-                "rendered_bytes": UInt64(RecordText.renderedBytes),
-                "shard_sleep_ms": shardSleepMs,
-                "main_sleep_ms": min(problems.takeLongestSleepMs(), neverMs),
-            ], on: &shard)
+        let sessionBytes = node.metrics.reduce(0) { $0 + $1.counters.sessionBytes }
+        return json([
+            "heap_bytes": UInt64(Memory.heapBytesInUse()),
+            "charged_bytes": sessionBytes + UInt64(node.clientMemory.heldBytes),
+            "rendered_bytes": UInt64(RecordText.renderedBytes),
+            "shard_sleep_ms": min(shardSleepMs, neverMs),
+            "main_sleep_ms": min(problems.takeLongestSleepMs(), neverMs),
+        ])
     }
 
     /// The bytes that each owner's records take on the connection's shard.
-    private static func replyStoredBytes(
-        _ connection: Connection, _ format: ReplyFormat, on shard: inout Shard
-    ) {
+    private static func storedBytes(in store: inout Store) -> [UInt8] {
         var fields: [([UInt8], JSONText)] = []
-        for (owner, amount) in shard.store.keyspace.measureUsage() {
-            let name = Array(shard.store.owners.name(of: owner.rawValue))
+        for (owner, amount) in store.keyspace.measureUsage() {
+            let name = Array(store.owners.name(of: owner.rawValue))
             fields.append((name, JSONText(value: UInt64(amount.bytes))))
         }
-        let body = JSONText(fields: fields).bytes
-        connection.replyJSON(format, body.bytes, on: &shard)
+        return JSONText(fields: fields).bytes
     }
 
-    private static func replyNumbers(
-        _ connection: Connection, format: ReplyFormat, numbers: KeyValuePairs<String, UInt64>,
-        on shard: inout Shard
-    ) {
-        let body = JSONText(fields: numbers.map { (Array($0.utf8), JSONText(value: $1)) }).bytes
-        connection.replyJSON(format, body.bytes, on: &shard)
-    }
-
-    /// Damages the key `n` of the table `audited` on this node alone.
-    private static func corruptRecord(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        on shard: inout Shard
-    ) {
-        let key = Array("\(queryNumber(in: request, named: "n"))".utf8)
-        let drops = queryNumber(in: request, named: "drop") == 1
-        let table = "audited".withBytes { shard.store.table($0, adding: false) }
-        guard let table else {
-            return connection.replyError(
-                format, .notFound, message: "There is no such table", on: &shard)
-        }
-        let target = shard.store.shard(of: key.bytes, in: table)
-        shard.run(onShard: target) {
-            $0.corruptRecordForTest(RecordName(table: table, key: key), drops: drops)
-        }
-        replyFiller(connection, format, count: 0, on: &shard)
+    private static func json(_ numbers: KeyValuePairs<String, UInt64>) -> [UInt8] {
+        JSONText(fields: numbers.map { (Array($0.utf8), JSONText(value: $1)) }).bytes
     }
 
     private static func replyFiller(
@@ -190,18 +148,13 @@ enum TestRoutes {
     private static func replyStream(
         _ connection: Connection, _ format: ReplyFormat, count: UInt64, on shard: inout Shard
     ) {
-        let isFramed = !format.contains(.version10)
-        if !isFramed { connection.flags.formUnion([.unframed, .closeAfterReply]) }
-        var writer = unsafe connection.beginReply(
-            isFramed ? format : format.union(.closes), .ok, on: &shard)
-        HTTPReplyHead.writeField("Content-Type", "text/plain", into: &writer)
-        if isFramed { HTTPReplyHead.writeFramingField(.chunked, into: &writer) }
+        var writer = unsafe connection.beginProducedReply(format, as: "text/plain", on: &shard)
         HTTPReplyHead.writeEnd(into: &writer)
         shard.commitOutput(connection, from: writer)
         if format.contains(.headOnly) { return }
         connection.phase = .streaming
         connection.stream = .filler(count)
-        Requests.produceReply(connection, on: &shard)
+        HTTPConversation.produceOutput(for: connection, on: &shard)
     }
 
     private static func replyEcho(

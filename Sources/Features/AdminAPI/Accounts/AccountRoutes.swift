@@ -103,7 +103,7 @@ enum AccountRoutes {
         case .local where Authorization.isLocalRequest(connection, request, on: &shard): return true
         case .local, .closed: break
         }
-        return KeyRoute.authenticatedCaller(of: request, on: &shard)?.mayAdminister == true
+        return Authorization.signedInCaller(of: request, on: &shard)?.mayAdminister == true
     }
 
     /// Warns once that logins come through an untrusted proxy on this machine. The failed logins of
@@ -147,7 +147,8 @@ enum AccountRoutes {
     {
         guard case .user(let principal) = Authorization.authenticate(of: request, on: &shard) else {
             throw RequestRefusal(
-                status: .unauthorized, message: Authorization.tokenRefusal(request, on: &shard))
+                status: .unauthorized, message: shard.accounts.tokenRefusal(request, in: shard.turn)
+            )
         }
         return principal
     }

@@ -110,7 +110,7 @@ final class UploadExchange: UploadReceiver {
         guard let upload else { return 0 }
         var data = 0..<min(bytes.count, remaining)
         var used = bytes.count
-        switch chunks?.decode(bytes, limits: Uploads.uploadLimits(on: shard)) {
+        switch chunks?.decode(bytes, limits: shard.settings.limits.forUploads) {
         case nil: break
         case .needMore: break
         case .data(let start, let count):

@@ -47,7 +47,7 @@ struct PusherCall {
         _ call: APICall, for connection: Connection, format: ReplyFormat, on shard: inout Shard
     ) {
         if let reason = shard.notReadyReason, reason == .wrongData || !call.messages.isEmpty {
-            return ReadinessGate.replyNotReady(reason, to: connection, format: format, on: &shard)
+            return connection.replyNotReady(format, reason, on: &shard)
         }
         // The pause keeps a connection's events in order, and bounds what it holds to one request.
         guard

@@ -22,8 +22,9 @@ enum WebSocketUpgrade {
                 connection, request, accessToken: token.map { Array($0.utf8) }, on: &shard)
             // The socket opens for an anonymous client, and later errors no longer know the token.
             if !credential.hasSignedIn, let tokenRange = request.tokenRange {
-                let reason = Authorization.tokenRefusal(
-                    request, accessToken: Array(request.span.extracting(tokenRange)), on: &shard)
+                let reason = shard.accounts.tokenRefusal(
+                    request, accessToken: Array(request.span.extracting(tokenRange)), in: shard.turn
+                )
                 shard.recordRefusal(connection, status: .unauthorized, error: reason)
             }
             _ = upgrade(
@@ -71,7 +72,7 @@ enum WebSocketUpgrade {
             return nil
         }
         // Browsers apply no CORS rule to WebSockets, so `--cors-origin` is enforced here.
-        guard !RefusedRequests.hasForeignOrigin(request, on: &shard) else {
+        guard !RefusedRequests.hasForeignOrigin(request, under: shard.settings) else {
             connection.replyError(
                 format, .forbidden,
                 message: ErrorText(RefusedRequests.logOriginRefusal(of: request, on: &shard)),

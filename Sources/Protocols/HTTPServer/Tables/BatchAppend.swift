@@ -1,6 +1,5 @@
 import Accounts
 import Buffers
-import Cluster
 import HTTPAPI
 import Identity
 import Keyspace
@@ -65,20 +64,13 @@ final class BatchAppend {
         let ttlMs: Int64
 
         init(_ request: borrowing Request) throws(RequestRefusal) {
-            if let type = request.value(of: .contentType), !Request.isJSON(type) {
-                throw RequestRefusal(status: .unsupportedMediaType, message: .notSentAsJSON)
-            }
+            try request.requireJSON()
             guard request.value(of: .ifMatch) == nil else {
                 throw .badRequest(
                     "If-Match names the version of one log, so a batch does not take it")
             }
-            guard let consistency = request.consistency else { throw .badRequest(.badConsistency) }
-            self.consistency = consistency
-            switch TTL.find(in: request.queryItems, request.span) {
-            case .absent: ttlMs = 0
-            case .duration(let milliseconds): ttlMs = milliseconds
-            case .malformed: throw .badRequest(.badTTL)
-            }
+            consistency = try request.requireConsistency()
+            ttlMs = try request.ttlMs()
             options = try AppendOptions(request)
             replacement = try Replacement.parse(request.queryItems, in: request.span)
             if let key = try request.idempotencyKey() {
@@ -90,38 +82,15 @@ final class BatchAppend {
     }
 
     @inline(never)
-    static func serve(
-        _ request: borrowing Request, table: RawSpan, to connection: Connection,
-        format: ReplyFormat, on shard: inout Shard
-    ) {
-        if shard.seemsNotReady, shard.notReadyReason == .cutOff {
-            return ReadinessGate.replyNotReady(.cutOff, to: connection, format: format, on: &shard)
-        }
-        do {
-            let batch = try BatchAppend(
-                request, table: table, to: connection, format: format, on: &shard)
-            batch.step(on: &shard)
-        } catch {
-            connection.replyError(format, error.status, message: error.message, on: &shard)
-        }
-    }
-
-    private init(
+    init(
         _ request: borrowing Request, table name: RawSpan, to connection: Connection,
         format: ReplyFormat, on shard: inout Shard
     ) throws(RequestRefusal) {
-        guard var caller = KeyRoute.authenticatedCaller(of: request, on: &shard) else {
-            throw RequestRefusal(
-                status: .unauthorized, message: Authorization.tokenRefusal(request, on: &shard))
-        }
+        var caller = try Authorization.requireCaller(of: request, on: &shard)
         let parameters = try Parameters(request)
         let body = try BatchBody(request.bodySpan)
-        let valueBytesMax = shard.store.limits.valueBytesMax
-        guard body.value.count <= valueBytesMax else {
-            throw RequestRefusal(
-                status: .contentTooLarge,
-                message: .valueTooLong(body.value.count, max: valueBytesMax))
-        }
+        try RequestRefusal.checkValue(
+            count: body.value.count, max: shard.store.limits.valueBytesMax)
         guard let table = shard.store.resolveTable(name, for: caller, writes: true) else {
             let outcome = shard.store.tableCreationRefusal(name, caller: caller)
             let topic = TopicText.make(table: Array(name), key: [], isKey: false)
@@ -134,10 +103,8 @@ final class BatchAppend {
             throw .badRequest(ErrorText(Shard.strongStream))
         }
         let held = HeldBytes(countedIn: shard.clientMemory, for: shard.tenant(of: connection))
-        try Self.growReservation(held, to: request.bodySpan.count, on: &shard)
-        guard let slot = shard.replySlots.reserve(for: .request) else {
-            throw RequestRefusal(status: .serviceUnavailable, message: .tooBusy)
-        }
+        try held.grow(to: request.bodySpan.count, in: &shard.store)
+        guard let slot = shard.replySlots.reserve(for: .request) else { throw .tooBusy }
         var format = format
         if shard.store.isInCluster { format.insert(.withToken) }
         if shard.store.logsNeedMajority(in: table) { format.insert(.committed) }
@@ -156,7 +123,7 @@ final class BatchAppend {
 
     // MARK: Steps
 
-    private func step(on shard: inout Shard) {
+    func step(on shard: inout Shard) {
         guard let connection = shard.connection(ofTicket: ticket), refusal == nil else {
             isStepScheduled = false
             if inFlight == 0 { finish(on: &shard) }
@@ -186,20 +153,22 @@ final class BatchAppend {
             throw .badRequest(fault.errorText(in: text.bytes))
         }
         try body.checkSize(keyCount: items.count)
-        try Self.growReservation(held, to: items.body.count + items.checkBytes, on: &shard)
+        try held.grow(to: items.body.count + items.checkBytes, in: &shard.store)
         guard items.isChecked else { return }
         if items.hasRepeatedKey { throw .badRequest("A key is named more than once") }
         // The reply repeats each key, and can't be refused once the entries are stored.
         let keyBytes = items.body.count - body.value.count
         let replyBytes = keyBytes + items.count * LogOffset.quotedBytes
-        try Self.growReservation(held, to: items.body.count + replyBytes, on: &shard)
-        try countAgainstRate(on: &shard)
+        try held.grow(to: items.body.count + replyBytes, in: &shard.store)
+        try countAgainstRate(
+            shard.accounts.rates.buckets, in: &shard.store, atNs: shard.turn.startNs)
         phase = .checkingRights
     }
 
-    private func countAgainstRate(on shard: inout Shard) throws(RequestRefusal) {
+    private func countAgainstRate(_ rates: RequestRates, in store: inout Store, atNs nowNs: UInt64)
+        throws(RequestRefusal)
+    {
         guard let rateSubject, items.count > 1 else { return }
-        let rates = shard.accounts.rates.buckets
         let burst = Int(rates.limit.burst)
         guard items.count <= burst else {
             throw RequestRefusal(
@@ -209,17 +178,20 @@ final class BatchAppend {
         // The request itself has counted as the first append.
         guard
             let waitS = rates.acquireOrRetryAfterS(
-                exactly: items.count - 1, for: rateSubject, nowNs: shard.turn.startNs)
+                exactly: items.count - 1, for: rateSubject, nowNs: nowNs)
         else { return }
-        RateLimits.countRefusal(of: rateSubject, on: &shard)
+        RateLimits.countRefusal(of: rateSubject, in: &store)
         retryAfterS = UInt32(clamping: waitS)
         throw RequestRefusal(status: .tooManyRequests, message: .overRate)
     }
 
     /// Submits the next keys. What follows is another step, or the wait for a result.
     private func submitKeys(from connection: Connection, on shard: inout Shard) {
+        // Like deep pipelines, batches leave half of the reply slots to other requests.
+        let inFlightLimit =
+            shard.replySlots.isUnderHalfFull ? usefulInFlight(in: &shard.store) : Self.inFlightMin
         let valueBytes = phase == .appending ? body.value.count : 1
-        let windowSize = max(1, min(inFlightLimit(on: &shard), Self.inFlightBytesMax / valueBytes))
+        let windowSize = max(1, min(inFlightLimit, Self.inFlightBytesMax / valueBytes))
         var keysLeft = max(1, min(Self.keysPerStep, Self.valueBytesPerStep / valueBytes))
         while keysLeft > 0, inFlight < windowSize, refusal == nil, let item = items.next() {
             let isSubmitted =
@@ -245,12 +217,10 @@ final class BatchAppend {
         scheduleStep(on: &shard)
     }
 
-    private func inFlightLimit(on shard: inout Shard) -> Int {
-        // Like deep pipelines, batches leave half of the reply slots to other requests.
-        guard shard.replySlots.isUnderHalfFull else { return Self.inFlightMin }
+    private func usefulInFlight(in store: inout Store) -> Int {
         let repliesAreDelayed =
-            shard.store.isInCluster || shard.store.commitPoint.waitsForDisk
-            || parameters.consistency == .strong || shard.store.consistency(of: table) == .strong
+            store.isInCluster || store.commitPoint.waitsForDisk
+            || parameters.consistency == .strong || store.consistency(of: table) == .strong
         // Otherwise more would only queue on the other shards, ahead of the tenant's other
         // requests.
         return repliesAreDelayed ? Self.inFlightMax : Self.keysPerStep
@@ -297,7 +267,7 @@ final class BatchAppend {
         if shard.turn.nowMs - sinceMs >= Self.unavailableTimeoutMs {
             let error: ErrorText = "The batch has waited too long, and left this log out: try again"
             let result = WorkResult(status: .serviceUnavailable, error: error, body: [])
-            recordResult(result, for: key, on: &shard)
+            record(result, for: key, in: &shard.store, atMs: shard.turn.nowMs)
             return true
         }
         inFlight += 1
@@ -316,17 +286,19 @@ final class BatchAppend {
 
     private func receive(_ result: WorkResult, for key: [UInt8], on shard: inout Shard) {
         inFlight -= 1
-        recordResult(result, for: key, on: &shard)
+        record(result, for: key, in: &shard.store, atMs: shard.turn.nowMs)
         if !isStepScheduled { scheduleStep(on: &shard) }
     }
 
-    private func recordResult(_ result: WorkResult, for key: [UInt8], on shard: inout Shard) {
-        if phase == .appending { return addToReply(result, for: key, atMs: shard.turn.nowMs) }
+    private func record(
+        _ result: WorkResult, for key: [UInt8], in store: inout Store, atMs nowMs: UInt64
+    ) {
+        if phase == .appending { return addToReply(result, for: key, atMs: nowMs) }
         guard result.status != .ok, refusal == nil else { return }
         var message = result.error ?? ""
         // A 403 has named its key already.
         if result.status != .forbidden {
-            message = message.addingTopic(shard.store.displayText(in: table, key: key, isKey: true))
+            message = message.addingTopic(store.displayText(in: table, key: key, isKey: true))
         }
         refusal = RequestRefusal(status: result.status, message: message)
     }
@@ -365,14 +337,18 @@ final class BatchAppend {
         }
     }
 
-    private static func growReservation(_ held: HeldBytes, to bytes: Int, on shard: inout Shard)
-        throws(RequestRefusal)
-    {
-        guard bytes > held.count else { return }
-        shard.replyMemory.dropUnusedTexts(for: bytes - held.count)
-        if held.tryGrow(by: bytes - held.count) { return }
-        shard.replyMemory.signalMemoryPressure()
-        throw RequestRefusal(
-            status: .serviceUnavailable, message: ErrorText(Outcome.outOfClientMemory))
+}
+
+extension HeldBytes {
+    /// Counts more bytes of a request about many keys. Throws 503 if client memory is full.
+    func grow(by bytes: Int, in store: inout Store) throws(RequestRefusal) {
+        store.replyMemory.dropUnusedTexts(for: bytes)
+        if tryGrow(by: bytes) { return }
+        store.replyMemory.signalMemoryPressure()
+        throw .outOfClientMemory
+    }
+
+    fileprivate func grow(to bytes: Int, in store: inout Store) throws(RequestRefusal) {
+        if bytes > count { try grow(by: bytes - count, in: &store) }
     }
 }

@@ -11,37 +11,25 @@ enum EntryRoute {
     static func serve(
         _ request: borrowing Request, at path: TablePath, to connection: Connection,
         format: ReplyFormat, on shard: inout Shard
-    ) {
-        do {
-            try submit(request, at: path, to: connection, format: format, on: &shard)
-        } catch {
-            connection.replyError(format, error.status, message: error.message, on: &shard)
-        }
-    }
-
-    private static func submit(
-        _ request: borrowing Request, at path: TablePath, to connection: Connection,
-        format: ReplyFormat, on shard: inout Shard
     ) throws(RequestRefusal) {
         let kind: TableWork.Kind =
             path.kind == .mark ? .mark : request.method == .delete ? .deleteEntry : .get
-        let caller = KeyRoute.authenticatedCaller(of: request, on: &shard)
+        let caller = Authorization.signedInCaller(of: request, on: &shard)
         let table = shard.store.table(path.table, adding: false)
         if caller == nil {
             var needsToken = kind != .get
             if let table, KeyRoute.lacksValidToken(request, toRead: table, on: &shard) {
                 needsToken = true
             }
-            if needsToken {
-                throw RequestRefusal(
-                    status: .unauthorized, message: Authorization.tokenRefusal(request, on: &shard))
-            }
+            if needsToken { throw shard.accounts.unauthorized(request, in: shard.turn) }
         }
-        guard let consistency = request.consistency else { throw .badRequest(.badConsistency) }
+        let consistency = try request.requireConsistency()
         var query = EntryQuery()
         var value: [UInt8] = []
         switch kind {
-        case .mark: value = try EntryNotice.marked(parseMark(request)).packed
+        case .mark:
+            try request.requireJSON()
+            value = try EntryNotice.marked(EntryMark(body: request.bodySpan)).packed
         case .deleteEntry: query = try .parseDeletion(request.queryItems, in: request.span)
         default: query = try .parsePage(request.queryItems, in: request.span)
         }
@@ -64,15 +52,7 @@ enum EntryRoute {
                 $0.enqueuePendingReply(connection, format: format, in: $1)
             }
         }
-        unsafe KeyRoute.replyUnlessPending(
-            connection, format: format, submitted: submitted, on: &shard)
+        unsafe connection.replyUnlessPending(format, submitted, on: &shard)
     }
 
-    private static func parseMark(_ request: borrowing Request) throws(RequestRefusal) -> EntryMark
-    {
-        if let type = request.value(of: .contentType), !Request.isJSON(type) {
-            throw RequestRefusal(status: .unsupportedMediaType, message: .notSentAsJSON)
-        }
-        return try EntryMark(body: request.bodySpan)
-    }
 }

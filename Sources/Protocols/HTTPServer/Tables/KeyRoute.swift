@@ -1,9 +1,6 @@
 import Accounts
-import Buffers
-import Compression
 public import HTTPAPI
-public import Keyspace
-import Monitoring
+import Keyspace
 import Safety
 public import ShardRuntime
 import Storage
@@ -12,13 +9,12 @@ public import Wire
 /// The table API for one key: turns a request into work for the key's shard, and its outcome into a
 /// reply.
 public enum KeyRoute {
-    // MARK: Requests
 
     /// Answers a request for one key, or forwards it to the key's shard.
     static func serve(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        path: TablePath, on shard: inout Shard
-    ) {
+        _ request: borrowing Request, at path: TablePath, to connection: Connection,
+        format: ReplyFormat, on shard: inout Shard
+    ) throws(RequestRefusal) {
         var format = request.addingCompression(to: format)
         var work = unsafe TableWork(kind: .get, key: path.key.unsafeBuffer)
         switch request.method {
@@ -29,26 +25,24 @@ public enum KeyRoute {
         }
         unsafe work.ifMatch = request.field(.ifMatch)
         unsafe work.ifNoneMatch = request.field(.ifNoneMatch)
-        if let caller = authenticatedCaller(of: request, on: &shard) {
+        if let caller = Authorization.signedInCaller(of: request, on: &shard) {
             work.caller = caller
         } else {
             guard work.kind == .get else {
-                return connection.replyError(
-                    format, .unauthorized, message: Authorization.tokenRefusal(request, on: &shard),
-                    on: &shard)
+                throw shard.accounts.unauthorized(request, in: shard.turn)
             }
             if shard.shardCount > 1 {
-                Authorization.cacheAnonymousCaller(of: request, on: &shard)
+                let count = shard.accounts.authenticator.revocationCount
+                Authorization.cacheCaller(.nobody, of: request, revocationCount: count, on: &shard)
             }
         }
         if shard.store.isInCluster, work.kind != .get { format.insert(.withToken) }
-        guard let consistency = request.consistency else {
-            return connection.replyError(format, .badRequest, message: .badConsistency, on: &shard)
-        }
+        let consistency = try request.requireConsistency()
         work.consistency = consistency
-        if let refusal = unsafe prepareWork(&work, from: request, on: &shard) {
-            return connection.replyError(
-                format, refusal.status, message: refusal.message, on: &shard)
+        if work.kind == .put || work.kind == .patch {
+            try unsafe work.takeValue(from: request, bytesMax: shard.store.limits.valueBytesMax)
+        } else if !request.queryItems.isEmpty {
+            try unsafe work.takeOffsetQuery(from: request)
         }
         guard
             let table = shard.store.resolveTable(
@@ -62,9 +56,7 @@ public enum KeyRoute {
                     format: format, on: &shard)
         }
         if !work.caller.isSignedIn, lacksValidToken(request, toRead: table, on: &shard) {
-            return connection.replyError(
-                format, .unauthorized, message: Authorization.tokenRefusal(request, on: &shard),
-                on: &shard)
+            throw shard.accounts.unauthorized(request, in: shard.turn)
         }
         // The fast path does not count requests, so it is off when `--rate` applies to all of them.
         if !shard.accounts.rates.countsAll {
@@ -80,7 +72,7 @@ public enum KeyRoute {
             work, from: connection,
             ticket: { [format] in $0.enqueuePendingReply(connection, format: format, in: $1) }
         )
-        unsafe replyUnlessPending(connection, format: format, submitted: submitted, on: &shard)
+        unsafe connection.replyUnlessPending(format, submitted, on: &shard)
     }
 
     /// A read with a refused token is anonymous. If that is not enough, the client should learn what
@@ -99,11 +91,18 @@ public enum KeyRoute {
         _ work: TableWork, inUnknownTable table: RawSpan, for connection: Connection,
         request: borrowing Request, format: ReplyFormat, on shard: inout Shard
     ) {
-        if unsafe forwardIfSpread(
-            work, inUnknownTable: table, for: connection, request: request, format: format,
-            on: &shard)
+        // Other nodes may have records in a spread table that this node does not know.
+        if shard.store.mapView != nil, case let name = Array(table),
+            shard.isTableSpread(named: name)
         {
-            return
+            var work = unsafe work
+            Authorization.addLocalRights(
+                to: &work.caller, for: connection, request: request, on: &shard)
+            work.isHead = format.contains(.headOnly)
+            let submitted = unsafe shard.forwardWork(
+                work, inUnknownTable: name, from: connection,
+                ticket: { $0.enqueuePendingReply(connection, format: format, in: $1) })
+            return unsafe connection.replyUnlessPending(format, submitted, on: &shard)
         }
         if work.kind.failsWithoutRecord, let refusal = shard.refusalOfBlindDeletion {
             return unsafe connection.replyOutcome(format, refusal, on: &shard)
@@ -121,40 +120,6 @@ public enum KeyRoute {
         connection.replyError(format, .serviceUnavailable, message: .tooBusy, on: &shard)
     }
 
-    /// Other nodes may have records in a spread table that this node does not know. False: the table
-    /// is not spread.
-    @inline(never)
-    private static func forwardIfSpread(
-        _ work: TableWork, inUnknownTable table: RawSpan, for connection: Connection,
-        request: borrowing Request, format: ReplyFormat, on shard: inout Shard
-    ) -> Bool {
-        guard shard.store.mapView != nil else { return false }
-        let name = Array(table)
-        guard shard.isTableSpread(named: name) else { return false }
-        var work = unsafe work
-        unsafe Authorization.addLocalRights(
-            to: &work, for: connection, request: request, on: &shard)
-        work.isHead = format.contains(.headOnly)
-        let submitted = unsafe shard.forwardWork(
-            work, inUnknownTable: name, from: connection,
-            ticket: { $0.enqueuePendingReply(connection, format: format, in: $1) })
-        unsafe replyUnlessPending(connection, format: format, submitted: submitted, on: &shard)
-        return true
-    }
-
-    /// Who sent the request. Nil: it has no valid credentials, so it may not write.
-    @inline(__always)
-    public static func authenticatedCaller(of request: borrowing Request, on shard: inout Shard)
-        -> Caller?
-    {
-        if let section = request.section,
-            let known = Authorization.cachedCaller(of: section, on: &shard), known.isSignedIn
-        {
-            return known
-        }
-        return Authorization.authenticateAndCache(request, on: &shard)
-    }
-
     /// Completes a request's work once its table is known: the hash, and a local sender's rights.
     @inline(always)
     static func bind(
@@ -162,76 +127,8 @@ public enum KeyRoute {
         request: borrowing Request, on shard: inout Shard
     ) {
         unsafe work.setTable(table, hashing: shard.store.keyspace.hasher)
-        unsafe Authorization.addLocalRights(
-            to: &work, for: connection, request: request, on: &shard)
-    }
-
-    /// Checks the query and the body, which needs no record. Nil: both are valid.
-    @inline(always)
-    private static func prepareWork(
-        _ work: inout TableWork, from request: borrowing Request, on shard: inout Shard
-    ) -> (status: HTTPStatus, message: ErrorText)? {
-        guard work.kind == .put || work.kind == .patch else {
-            return unsafe request.queryItems.isEmpty
-                ? nil : AppendRoute.prepareOffsetQuery(&work, request)
-        }
-        return unsafe prepareWrite(&work, from: request, on: &shard)
-    }
-
-    @inline(always)
-    static func prepareWrite(
-        _ work: inout TableWork, from request: borrowing Request, on shard: inout Shard
-    ) -> (status: HTTPStatus, message: ErrorText)? {
-        if let type = request.value(of: .contentType),
-            !Request.isJSON(type, orPatch: work.kind == .patch)
-        {
-            return (.unsupportedMediaType, .notSentAsJSON)
-        }
-        switch TTL.find(in: request.queryItems, request.span) {
-        case .absent: break
-        case .duration(let milliseconds): work.ttlMs = milliseconds
-        case .malformed: return (.badRequest, .badTTL)
-        }
-        if work.kind == .patch {
-            unsafe work.value = request.body
-        } else {
-            switch BodyField.value.find(in: request.bodySpan) {
-            case .found(let range):
-                unsafe work.value = UnsafeRawBufferPointer(rebasing: request.body[range])
-            case .refused(let fault):
-                return (.badRequest, BodyField.value.errorText(for: fault, in: request.bodySpan))
-            }
-        }
-        let count = work.valueCount
-        if count > shard.store.limits.valueBytesMax {
-            return (.contentTooLarge, .valueTooLong(count, max: shard.store.limits.valueBytesMax))
-        }
-        return nil
-    }
-
-    // MARK: Replies
-
-    @unsafe @inline(always)
-    static func replyUnlessPending(
-        _ connection: Connection, format: ReplyFormat, submitted: Submitted, on shard: inout Shard
-    ) {
-        switch submitted {
-        case .done(let outcome): unsafe connection.replyOutcome(format, outcome, on: &shard)
-        case .pending: break
-        case .busy:
-            connection.replyError(format, .serviceUnavailable, message: .tooBusy, on: &shard)
-        }
-    }
-
-    /// Executes work of the node's own, and sends its outcome as the reply to an HTTP request.
-    /// It waits for no lease and no majority, so a client's key needs a `KeyOperation`.
-    static func submit(
-        _ work: TableWork, replyingTo connection: Connection, _ format: ReplyFormat,
-        on shard: inout Shard
-    ) {
-        let submitted = unsafe shard.submitWork(
-            work, ticket: { $0.enqueuePendingReply(connection, format: format, in: $1) })
-        unsafe replyUnlessPending(connection, format: format, submitted: submitted, on: &shard)
+        Authorization.addLocalRights(
+            to: &work.caller, for: connection, request: request, on: &shard)
     }
 
     /// Writes the header `X-Needletail-Token`. The token is the newest stamp of any shard on this
@@ -247,79 +144,36 @@ public enum KeyRoute {
         HTTPReplyHead.writeField("X-Needletail-Token", decimal: stamp.rawValue, into: &writer)
     }
 
-    /// Adds a long body, compressed if `writeReplyHead` has said so.
-    static func appendLongBody(
-        _ connection: Connection, body long: SharedBytes, format: ReplyFormat, extras: ReplyExtras,
-        on shard: inout Shard
-    ) -> Bool {
-        guard extras.isCompressible, format.coding != .identity else {
-            return shard.appendOutput(connection, part: LongPart(long))
+}
+
+extension TableWork {
+    /// Checks the query and the body of a write, which needs no record.
+    @inline(always)
+    mutating func takeValue(from request: borrowing Request, bytesMax: Int) throws(RequestRefusal) {
+        try request.requireJSON(orPatch: kind == .patch)
+        ttlMs = try request.ttlMs()
+        if kind == .patch {
+            unsafe value = request.body
+        } else {
+            switch BodyField.value.find(in: request.bodySpan) {
+            case .found(let range):
+                unsafe value = UnsafeRawBufferPointer(rebasing: request.body[range])
+            case .refused(let fault):
+                throw .badRequest(BodyField.value.errorText(for: fault, in: request.bodySpan))
+            }
         }
-        return shard.appendOutput(
-            connection, part: LongPart(long, of: CompressedReply(format.coding), endsReply: true))
+        try RequestRefusal.checkValue(count: valueCount, max: bytesMax)
     }
 
-    @unsafe @inline(always) @_lifetime(immortal)
-    static func writeReplyHead(
-        _ connection: Connection, format: ReplyFormat, status: HTTPStatus,
-        tag: (version: UInt64, stamp: Stamp)?, extras: ReplyExtras, count: Int,
-        on shard: inout Shard
-    ) -> ByteWriter {
-        var writer: ByteWriter
-        let count = count &+ Int(extras.headLength)
-        // Only a long body goes through the compressor, and a large log has a short description.
-        let isCompressed =
-            extras.isCompressible && format.coding != .identity && status == .ok
-            && count > ReplyMemory.inlineBytesMax
-        if let type = extras.valueType {
-            writer = unsafe PrivateSpaceRoutes.writeValueHead(
-                connection, format: format, status: status, type: type, count: count, on: &shard)
-        } else if status == .ok || status == .created, !isCompressed,
-            format.isDisjoint(with: [.closes, .version10, .crossOrigin])
-        {
-            writer = unsafe shard.outputWriter(for: connection)
-            shard.metrics.counters.replies2xx &+= 1
-            if status == .ok {
-                shard[.http].okHead.write(contentLength: count, into: &writer)
-            } else {
-                shard[.http].createdHead.write(contentLength: count, into: &writer)
-            }
-        } else {
-            writer = unsafe connection.beginReply(format, status, on: &shard)
-            if status.allowsBody {
-                HTTPReplyHead.writeField("Content-Type", "application/json", into: &writer)
-                HTTPReplyHead.writeFramingField(
-                    isCompressed ? .chunked : .length(UInt64(count)), into: &writer)
-            }
-            if isCompressed {
-                HTTPReplyHead.writeField("Content-Encoding", format.coding.name, into: &writer)
-            }
+    /// A GET with a query asks for a log's offset of `from`, or for its count of `after`.
+    @inline(never)
+    fileprivate mutating func takeOffsetQuery(from request: borrowing Request)
+        throws(RequestRefusal)
+    {
+        guard let text = try LogStart.rawParameter(in: request.queryItems, request.span) else {
+            return
         }
-        if extras.isCompressible {
-            HTTPReplyHead.writeField("Vary", "Accept-Encoding", into: &writer)
-        }
-        if let tag {
-            HTTPReplyHead.writeFieldName("ETag", into: &writer)
-            EntityTag.write(
-                version: tag.version, stamp: tag.stamp,
-                isCompressed ? format.coding : extras.heldCoding, into: &writer)
-        }
-        if extras.retryAfterS > 0 {
-            HTTPReplyHead.writeField(
-                "Retry-After", decimal: UInt64(extras.retryAfterS), into: &writer)
-        }
-        if format.contains(.withToken) {
-            writeConsistencyToken(
-                extras.isStrong ? format.union(.committed) : format, into: &writer, on: &shard)
-        }
-        if extras.quotaOwner != 0 {
-            QuotaFields.writeQuota(of: extras.quotaOwner, into: &writer, on: &shard)
-        }
-        if extras.isReplayed {
-            HTTPReplyHead.writeField("Idempotent-Replayed", "true", into: &writer)
-        }
-        if extras.noStore { HTTPReplyHead.writeField("Cache-Control", "no-store", into: &writer) }
-        HTTPReplyHead.writeEnd(into: &writer)
-        return writer
+        form = .position
+        unsafe from = text.unsafeBuffer
     }
 }

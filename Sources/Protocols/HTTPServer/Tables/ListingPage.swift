@@ -21,9 +21,9 @@ struct ListingPage {
     private(set) var longCount = 0
     private var clientMemory: ClientMemory? = nil
     /// The shard has no records after these.
-    var isLast = false
+    private(set) var isLast = false
     /// Live records of the table on that shard, with any prefix.
-    var tableCount = 0
+    private(set) var tableCount = 0
     /// The last key that was examined, listed or not. The next page begins after it.
     private(set) var lastKey: [UInt8] = []
 
@@ -51,11 +51,13 @@ struct ListingPage {
         }
     }
 
-    /// Stores the key after which the next page begins.
-    mutating func setLastKey(_ key: RawSpan) { lastKey = Array(key) }
-
-    /// Counts the page in the memory that the node holds for clients, until it is released.
-    mutating func countMemory(in clientMemory: ClientMemory) {
+    /// Ends the page, and counts it in the memory that the node holds for clients until it is released.
+    mutating func seal(
+        lastKey: [UInt8], isLast: Bool, tableCount: Int, countedIn clientMemory: ClientMemory
+    ) {
+        self.lastKey = lastKey
+        self.isLast = isLast
+        self.tableCount = tableCount
         capacity = max(capacity, entries.count + lastKey.count)
         clientMemory.holdBuffer(capacity)
         self.clientMemory = clientMemory

@@ -1,5 +1,6 @@
 import Buffers
 import Cluster
+import HTTPAPI
 import Keyspace
 import Safety
 import ShardRuntime
@@ -69,15 +70,12 @@ struct GatheredPage: GatherResult {
         for (key, text) in entries {
             page.add(key.bytes, textCount: text.count) { $0.write(text.bytes) }
         }
-        if let end { page.setLastKey(end.bytes) }
-        page.isLast = end == nil
-        page.tableCount = tableCount
-        page.countMemory(in: memory)
+        page.seal(lastKey: end ?? [], isLast: end == nil, tableCount: tableCount, countedIn: memory)
         return page
     }
 }
 
-/// Makes one shard's part of a `GatheredPage`.
+/// Makes one shard's page of a listing, or its part of a `GatheredPage`.
 struct PageJob: GatherJob {
     static let kind = FlowKind.page
 
@@ -89,9 +87,8 @@ struct PageJob: GatherJob {
     var groups: GroupSet?
 
     func step(on shard: inout Shard) -> JobStep<GatheredPage> {
-        let made = Listings.makePage(
-            table, prefix: prefix, after: after, withRecords: withRecords, caller: caller,
-            of: groups, on: &shard)
+        let made = makePage(
+            in: &shard.store, countedIn: shard.clientMemory, atMs: shard.turn.wallMs)
         guard var page = made else { return .waits }
         return .done(GatheredPage(taking: &page))
     }
@@ -111,5 +108,70 @@ struct PageJob: GatherJob {
         return Self(
             table: table, caller: caller, prefix: unpacker.readBytes(), after: unpacker.readBytes(),
             withRecords: unpacker.readFlag())
+    }
+
+    /// A page of this shard's own records. Nil: there is no memory for it now.
+    func makePage(
+        in store: inout Store, countedIn memory: ClientMemory, atMs nowMs: Int64
+    ) -> ListingPage? {
+        guard store.replyMemory.admits(ListingPage.bytesMax) else { return nil }
+        let isRequested = unsafe groups.map { unsafe store.recordFilter(for: $0, in: table) }
+        let access = store.readAccess(to: table, for: caller)
+        var page = ListingPage()
+        let tableCount = store.keyspace.recordCount(of: table)
+        var scan = store.keyspace.beginListing(
+            table, prefix: prefix.bytes, after: after.bytes, steps: ShardSettings.walkStepsMax)
+        var last: Record?
+        while !page.isFull,
+            let record = unsafe store.keyspace.nextRecord(&scan, at: nowMs)
+        {
+            if unsafe isRequested?(record) != false, unsafe access.permits(record),
+                unsafe !add(record, to: &page, in: &store)
+            {
+                // These records are sent now. The next page brings the rest.
+                guard !page.isEmpty, let last = unsafe last else { return nil }
+                unsafe page.seal(
+                    lastKey: Array(last.key), isLast: false, tableCount: tableCount,
+                    countedIn: memory)
+                return page
+            }
+            unsafe last = record
+        }
+        let lastKey = unsafe scan.last.map { unsafe Array($0.key) } ?? []
+        page.seal(lastKey: lastKey, isLast: scan.isAtEnd, tableCount: tableCount, countedIn: memory)
+        return page
+    }
+
+    /// False: there is no memory for its text.
+    private func add(_ record: Record, to page: inout ListingPage, in store: inout Store) -> Bool {
+        let keyCount = unsafe LossyJSONString.encodedCount(record.key.bytes)
+        let owner = unsafe store.owners.name(of: record.owner.rawValue)
+        var detail = RecordText.Detail.whole
+        var textCount = keyCount + (withRecords ? 1 : 0)
+        var long: SharedBytes? = nil
+        if withRecords {
+            switch unsafe store.render(
+                .record, record: record, of: table, as: .text, mayWait: true,
+                measure: { unsafe RecordText.byteCount(record, owner: owner) },
+                write: { unsafe RecordText.write(record, owner: owner, into: &$0) })
+            {
+            case .later: return false
+            case .text(let text): long = text
+            case .length(let count): textCount += count
+            case .tooLong:
+                detail = .tooLong
+                unsafe textCount += RecordText.byteCount(record, owner: owner, detail)
+            }
+        }
+        unsafe page.add(record.key.bytes, textCount: textCount, longText: long) {
+            [long, detail] writer in
+            unsafe LossyJSONString.write(record.key.bytes, into: &writer)
+            guard withRecords else { return }
+            writer.write(byte: UInt8(ascii: ":"))
+            if long == nil {
+                unsafe RecordText.write(record, owner: owner, detail, into: &writer)
+            }
+        }
+        return true
     }
 }

@@ -9,19 +9,12 @@ enum PublishRoute {
     /// `POST /{t}/publish/{k}`. Nothing is stored, so it needs no consensus.
     @inline(never)
     static func serve(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        path: TablePath, on shard: inout Shard
-    ) {
-        guard let caller = KeyRoute.authenticatedCaller(of: request, on: &shard) else {
-            return connection.replyError(
-                format, .unauthorized, message: Authorization.tokenRefusal(request, on: &shard),
-                on: &shard)
-        }
+        _ request: borrowing Request, at path: TablePath, to connection: Connection,
+        format: ReplyFormat, on shard: inout Shard
+    ) throws(RequestRefusal) {
+        let caller = try Authorization.requireCaller(of: request, on: &shard)
         var work = unsafe TableWork(kind: .publish, caller: caller, key: path.key.unsafeBuffer)
-        if let refusal = unsafe KeyRoute.prepareWrite(&work, from: request, on: &shard) {
-            return connection.replyError(
-                format, refusal.status, message: refusal.message, on: &shard)
-        }
+        try unsafe work.takeValue(from: request, bytesMax: shard.store.limits.valueBytesMax)
         guard let table = shard.store.resolveTable(path.table, for: work.caller, writes: true)
         else {
             return unsafe connection.replyOutcome(
@@ -30,7 +23,6 @@ enum PublishRoute {
         unsafe KeyRoute.bind(&work, to: table, for: connection, request: request, on: &shard)
         let submitted = unsafe shard.submitWork(
             work, ticket: { $0.enqueuePendingReply(connection, format: format, in: $1) })
-        unsafe KeyRoute.replyUnlessPending(
-            connection, format: format, submitted: submitted, on: &shard)
+        unsafe connection.replyUnlessPending(format, submitted, on: &shard)
     }
 }

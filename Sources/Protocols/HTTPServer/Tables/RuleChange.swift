@@ -132,8 +132,8 @@ final class RuleChange {
     private func finish(with refusal: RequestRefusal?, on shard: inout Shard) {
         shard.deliverReplyInOrder(ticket) { [table] shard, connection, format in
             guard let refusal else {
-                return TableRoutes.replySettings(
-                    connection, format: format, table: table, on: &shard)
+                let body = shard.store.settingsJSON(of: table)
+                return connection.replyJSON(format, body.bytes, on: &shard)
             }
             connection.replyError(format, refusal.status, message: refusal.message, on: &shard)
         }

@@ -1,4 +1,5 @@
 import Accounts
+import Cluster
 import HTTPAPI
 import Keyspace
 import Replication
@@ -7,105 +8,101 @@ import ShardRuntime
 import Storage
 import Wire
 
-/// The table API for more than one key: lists, many keys at once, a table's settings.
+/// The table API for more than one key: lists, and a table's settings.
 enum TableRoutes {
-    /// Lists a table's keys, or its records.
+    /// Lists a table's keys or its records, or the keys of the user's private space.
     static func serveListing(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        path: TablePath, withRecords: Bool, on shard: inout Shard
-    ) {
-        let table = shard.store.table(path.table, adding: false)
-        let name =
-            table == nil && shard.mayTableExistElsewhere(path.table) ? Array(path.table) : nil
-        listTable(
-            connection, request: request, format: format, table: table, withRecords: withRecords,
-            name: name, on: &shard)
-    }
-
-    /// `isPrivate`: the table is the user's private space, which exists even if it is empty.
-    static func listTable(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        table: TableNumber?, withRecords: Bool, isPrivate: Bool = false, name: [UInt8]? = nil,
-        on shard: inout Shard
-    ) {
-        let format = request.addingCompression(to: format)
-        guard let consistency = request.consistency else {
-            return connection.replyError(format, .badRequest, message: .badConsistency, on: &shard)
+        _ request: borrowing Request, at path: TablePath, to connection: Connection,
+        format: ReplyFormat, on shard: inout Shard
+    ) throws(RequestRefusal) {
+        let isPrivate = path.kind == .privateKeys
+        var table: TableNumber?
+        var unknownName: [UInt8]?
+        if isPrivate {
+            // The rate limiter recognises only a literal `/v1/`, so a percent-encoded one is refused.
+            guard request.path.begins(with: "/v1/") else {
+                throw RequestRefusal(
+                    status: .notFound, message: "There is nothing at this path: try /v1/kv")
+            }
+            let user = try Authorization.requireCaller(of: request, on: &shard).principal
+            table = shard.privateTable(of: shard.store.owners.identifier(of: user.rawValue))
+            if table == nil { throw .tooManyTables }
+        } else {
+            table = shard.store.table(path.table, adding: false)
+            if table == nil, shard.mayTableExistElsewhere(path.table) {
+                unknownName = Array(path.table)
+            }
         }
-        let credential = Authorization.credential(connection, request, token: nil, on: &shard)
+        let consistency = try request.requireConsistency()
+        let credential = Authorization.credential(connection, request, accessToken: nil, on: &shard)
         let caller = credential.caller(atMs: shard.turn.wallMs)
         // The decoded parts of the path are no longer needed, so the scratch memory is free again.
         switch ListQuery.parse(request.queryItems, in: request.span, scratch: shard.requestScratch)
         {
         case .malformed(let message):
             if isPrivate { shard.countUsage(by: caller, isServed: false) }
-            connection.replyError(format, .badRequest, message: ErrorText(message), on: &shard)
+            throw .badRequest(ErrorText(message))
         case .query(let query):
             if let table,
                 unsafe !shard.store.readAccess(to: table, for: caller).mayList(prefix: query.prefix)
             {
                 if isPrivate { shard.countUsage(by: caller, isServed: false) }
-                return caller.isSignedIn
-                    ? connection.replyError(
-                        format, .forbidden,
-                        message: shard.readDeniedError(
-                            in: table, key: Array(query.prefix), isKey: false, caller: caller),
-                        on: &shard)
-                    : connection.replyError(
-                        format, .unauthorized,
-                        message: Authorization.tokenRefusal(request, on: &shard), on: &shard)
+                guard caller.isSignedIn else {
+                    throw shard.accounts.unauthorized(request, in: shard.turn)
+                }
+                let message = shard.readDeniedError(
+                    in: table, key: Array(query.prefix), isKey: false, caller: caller)
+                throw RequestRefusal(status: .forbidden, message: message)
             }
             if isPrivate { shard.countUsage(by: caller, isServed: true) }
-            let parameters = Listings.Parameters(
-                table: table, unknownName: name, credential: credential, withRecords: withRecords,
-                path: Array(request.path), exists: isPrivate, consistency: consistency,
-                hasToken: request.value(of: .xNeedletailToken) != nil)
-            Listings.beginListing(
-                parameters, query: query, for: connection, format: format, on: &shard)
+            let parameters = Listing.Parameters(
+                credential: credential, format: request.addingCompression(to: format),
+                withRecords: path.kind == .store, path: Array(request.path), exists: isPrivate)
+            let freshness = Freshness(
+                toRead: table, consistency: consistency,
+                hasToken: request.value(of: .xNeedletailToken) != nil, on: &shard)
+            Listing(parameters, query: query, having: freshness).begin(
+                table, named: unknownName, for: connection, on: &shard)
         }
     }
 
     /// `/{t}`: shows a table's settings, and lets the admin change them.
     static func serveSettings(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        path: TablePath, on shard: inout Shard
-    ) {
+        _ request: borrowing Request, at path: TablePath, to connection: Connection,
+        format: ReplyFormat, on shard: inout Shard
+    ) throws(RequestRefusal) {
         guard request.method == .put else {
-            guard let table = shard.store.table(path.table, adding: false) else {
-                return shard.mayTableExistElsewhere(path.table)
-                    ? replySettings(
-                        connection, format: format, ofUnknownTable: Array(path.table), on: &shard)
-                    : connection.replyError(format, .notFound, message: .noSuchTable, on: &shard)
+            if let table = shard.store.table(path.table, adding: false) {
+                let body = shard.store.settingsJSON(of: table)
+                return connection.replyJSON(format, body.bytes, on: &shard)
             }
-            return replySettings(connection, format: format, table: table, on: &shard)
+            guard shard.mayTableExistElsewhere(path.table) else { throw .noSuchTable }
+            return replySettings(
+                connection, format: format, ofUnknownTable: Array(path.table), on: &shard)
         }
+        let settings: TableSettings
         switch TableSettingsBody.parse(request.bodySpan) {
-        case .refused(let refusal):
-            connection.replyError(
-                format, .badRequest, message: refusal.errorText(in: request.bodySpan), on: &shard)
-        case .settings(let settings):
-            guard let table = shard.store.table(path.table, adding: true) else {
-                return connection.replyError(
-                    format, .insufficientStorage, message: .tooManyTables, on: &shard)
-            }
-            if shard.store.rules(of: table).write == .folder, settings.write ?? .owner != .owner {
-                return connection.replyError(
-                    format, .conflict,
-                    message:
-                        "The write rule of files is owner: a token's write list opens other folders",
-                    on: &shard)
-            }
-            if shard.store.rules(of: table).write == .folder, settings.spread == true {
-                return connection.replyError(
-                    format, .conflict,
-                    message:
-                        "File records are on every node, and file contents are spread without this rule",
-                    on: &shard)
-            }
-            let caller = KeyRoute.authenticatedCaller(of: request, on: &shard) ?? .nobody
-            RuleChange(settings, of: table, by: shard.author(of: caller))
-                .begin(for: connection, format: format, on: &shard)
+        case .refused(let refusal): throw .badRequest(refusal.errorText(in: request.bodySpan))
+        case .settings(let parsed): settings = parsed
         }
+        guard let table = shard.store.table(path.table, adding: true) else { throw .tooManyTables }
+        if shard.store.rules(of: table).write == .folder { try checkSettingsOfFiles(settings) }
+        let caller = Authorization.signedInCaller(of: request, on: &shard) ?? .nobody
+        RuleChange(settings, of: table, by: shard.author(of: caller)).begin(
+            for: connection, format: format, on: &shard)
+    }
+
+    private static func checkSettingsOfFiles(_ settings: TableSettings) throws(RequestRefusal) {
+        let message: ErrorText
+        if settings.write ?? .owner != .owner {
+            message = "The write rule of files is owner: a token's write list opens other folders"
+        } else if settings.spread == true {
+            message =
+                "File records are on every node, and file contents are spread without this rule"
+        } else {
+            return
+        }
+        throw RequestRefusal(status: .conflict, message: message)
     }
 
     private static func replySettings(
@@ -119,7 +116,8 @@ enum TableRoutes {
             shard.deliverReplyInOrder(ticket) { shard, connection, format in
                 switch result {
                 case .success(let table?):
-                    replySettings(connection, format: format, table: table, on: &shard)
+                    let body = shard.store.settingsJSON(of: table)
+                    connection.replyJSON(format, body.bytes, on: &shard)
                 case .success:
                     connection.replyError(format, .notFound, message: .noSuchTable, on: &shard)
                 case .failure(let failure):
@@ -131,58 +129,45 @@ enum TableRoutes {
         }
     }
 
+}
+
+extension Store {
     /// Why a caller may not read, or delete, the keys with a prefix.
-    static func accessRefusal(
-        forPrefix prefix: RawSpan, in table: TableNumber, caller: Caller, deletes: Bool = false,
-        on shard: inout Shard
+    mutating func accessRefusal(
+        forPrefix prefix: RawSpan, in table: TableNumber, caller: Caller, deletes: Bool = false
     ) -> (status: HTTPStatus, message: StaticString)? {
         let access =
-            deletes
-            ? shard.store.writeAccess(to: table, for: caller)
-            : shard.store.readAccess(to: table, for: caller)
+            deletes ? writeAccess(to: table, for: caller) : readAccess(to: table, for: caller)
         if unsafe access.mayList(prefix: prefix) { return nil }
         guard caller.isSignedIn else { return (.unauthorized, "This table needs a valid token") }
-        let rules = shard.store.rules(of: table)
-        return (
-            .forbidden,
-            deletes
-                ? Store.writeRefusalReason(under: rules, for: caller)
-                : Store.readRefusalReason(under: rules, for: caller)
-        )
+        let rules = rules(of: table)
+        if deletes { return (.forbidden, Store.writeRefusalReason(under: rules, for: caller)) }
+        return (.forbidden, Store.readRefusalReason(under: rules, for: caller))
     }
 
-    /// Whether the admin sent the request. If not, the error reply has been sent.
-    static func requireAdmin(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+    mutating func settingsJSON(of table: TableNumber) -> [UInt8] {
+        let name = unsafe tables.name(of: table) ?? UnsafeRawBufferPointer(start: nil, count: 0)
+        return ByteWriter.withScratch(capacity: ShardSettings.replyReserveBytes) { scratch in
+            var writer = scratch
+            unsafe TableSettingsBody.write(
+                name.bytes, rules: tables[table].rules, consistency: consistency(of: table),
+                spread: isSpreadByRule(of: table), retention: retention(of: table), into: &writer)
+            return Array(writer.bytes())
+        }
+    }
+}
+
+extension Freshness {
+    /// The writes that a read of many keys must see.
+    init(
+        toRead table: TableNumber?, consistency: TableConsistency, hasToken: Bool,
         on shard: inout Shard
-    ) -> Bool {
-        guard let caller = KeyRoute.authenticatedCaller(of: request, on: &shard) else {
-            connection.replyError(
-                format, .unauthorized, message: Authorization.tokenRefusal(request, on: &shard),
-                on: &shard)
-            return false
-        }
-        if !caller.mayAdminister {
-            connection.replyError(
-                format, .forbidden, message: Authorization.adminRequiredError(on: shard), on: &shard
-            )
-            return false
-        }
-        return true
-    }
-
-    static func replySettings(
-        _ connection: Connection, format: ReplyFormat, table: TableNumber, on shard: inout Shard
     ) {
-        var writer = shard.requestScratch
-        let name =
-            unsafe shard.store.tables.name(of: table)
-            ?? UnsafeRawBufferPointer(start: nil, count: 0)
-        unsafe TableSettingsBody.write(
-            name.bytes, rules: shard.store.tables[table].rules,
-            consistency: shard.store.consistency(of: table),
-            spread: shard.store.isSpreadByRule(of: table),
-            retention: shard.store.retention(of: table), into: &writer)
-        connection.replyJSON(format, writer.bytes(), on: &shard)
+        // A token may name a strong write, also for an eventual read.
+        let needsReadBarrier =
+            shard.needsConsensus(table: table, requested: consistency, isRead: true)
+            || hasToken
+                && table.map { shard.store.isSpread($0) && shard.store.isStrong($0) } == true
+        self = Freshness(needsReadBarrier ? [.committed] : []).union(hasToken ? .acknowledged : [])
     }
 }
