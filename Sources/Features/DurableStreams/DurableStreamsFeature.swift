@@ -22,7 +22,7 @@ public enum DurableStreamsFeature: Feature {
         }
         server.onEachShard { shard in
             shard.extensions.acceptFlows(of: .http, with: LogRoute.acceptForwardedRequest)
-            EntryPages.installRenderer(EntryReader(), on: &shard)
+            EntryReader().install(on: &shard)
         }
     }
 }

@@ -109,8 +109,7 @@ named: topic.table.bytes, for: shard.tenant(of: connection))
             }
             // No change after the reply's head may be missed, so the key's replica must know first.
             if query.skipsInitial, topic.isKey,
-                ForeignPresence.location(of: RecordName(table: table, key: topic.bytes), on: &shard)
-                    != .here
+                shard.store.location(of: topic.bytes.bytes, in: table) != .here
             {
                 subscriber.needsOwnerCheck = true
             }

@@ -166,26 +166,9 @@ public enum CatchUps {
         _ head: Message.CatchUpRequest, about topic: Topic, after: [UInt8], to target: Int,
         on shard: inout Shard
     ) {
-        guard target != shard.shardIndex else {
-            return Publishing.handleCatchUpRequest(
-                head, key: topic.key, after: after, from: target, on: &shard)
-        }
-        withRequestMessage(head, key: topic.key, after: after, on: &shard) {
-            $0.postMessageCopy($1, to: target)
-        }
-    }
-
-    /// A request in the form in which it travels between shards.
-    static func withRequestMessage(
-        _ request: Message.CatchUpRequest, key: [UInt8], after: [UInt8], on shard: inout Shard,
-        _ body: (inout Shard, MessageView) -> Void
-    ) {
-        request.withMessage(bodyCount: key.count + after.count) {
-            $0.write(key.bytes)
-            $0.write(after.bytes)
-        } use: {
-            body(&shard, $0)
-        }
+        let request = PageRequest(head, key: topic.key, after: after, from: shard.shardIndex)
+        guard target != shard.shardIndex else { return request.answer(on: &shard) }
+        request.withMessage { shard.postMessageCopy($0, to: target) }
     }
 
     // MARK: Receiving

@@ -1,77 +1,111 @@
 import Buffers
 import Keyspace
+import Pools
 import Safety
-import ShardRuntime
 import Storage
 import Wire
 
-/// Lets the pages of a log's readers share their bytes.
+/// Lets the pages of a log's readers share their bytes. It finds the runs of a shard's logs that
+/// some reader still has to send, and keeps none alive.
 ///
 /// Each reader still walks over its entries in the log, and takes a run only if that has exactly
 /// these entries. So no trim or deletion has to tell the runs. A reader may begin in the middle of
 /// a run, and so joins the readers that are a little behind it.
-enum EntryRuns {
+struct EntryRuns {
+    private struct CachedRun {
+        let name: EntryRun.Name
+        let offsets: ClosedRange<LogOffset>
+        /// Of a short run: the log's end when it was made.
+        let logEnd: LogOffset?
+        weak let bytes: SharedBytes?
+    }
+
+    /// Each request for a page searches them all.
+    private static let countMax = 128
+    /// Once its log has grown, a shorter run is not worth a send of its own.
+    private static let shortBytesMax = 8 * 1024
     /// A reader that needs less than this part of a run gets a copy, and does not keep all of it.
     private static let copiedRunDivisor = 8
 
+    private var runs: [CachedRun] = []
+
     /// Begins a page with a run, if the next entry fits one. True: the page must end after it.
-    static func addRun(
-        _ framing: EntryRun.Framing, of log: Log, topic: Topic, cursor: inout LogCursor,
-        to page: inout EventPage, on shard: inout Shard
+    mutating func addRun(
+        _ framing: EntryRun.Framing, of log: Log, for request: PageRequest,
+        at cursor: inout LogCursor, to page: inout EventPage, in store: inout Store
     ) -> Bool {
+        let topic = request.topic
         let name = unsafe EntryRun.Name(
             hash: topic.hash, table: topic.table, isJSON: log.holdsJSON, framing: framing)
         var ahead = cursor
-        guard let first = unsafe nextRunEntry(at: &ahead, of: log, framing: framing, on: &shard)
-        else {
+        guard let first = unsafe nextEntry(at: &ahead, of: log, framing: framing, in: &store) else {
             return false
         }
-        if let cached = unsafe shard[.live].runs.findRun(
-            named: name, containing: first.offset, logEnd: log.end),
-            let start = unsafe skipRun(cached, from: first.offset, cursor: &cursor, on: &shard)
+        if let cached = unsafe findRun(named: name, containing: first.offset, logEnd: log.end),
+            let start = unsafe skipRun(cached, from: first.offset, cursor: &cursor, in: &store)
         {
-            if cached.count - start < cached.count / copiedRunDivisor,
-                let rest = sharedCopy(of: cached.span.extracting(start...), on: &shard)
+            if cached.count - start < cached.count / Self.copiedRunDivisor,
+                let rest = sharedCopy(of: cached.span.extracting(start...), for: request, in: store)
             {
                 page.add(run: rest, from: 0, of: topic)
             } else {
                 page.add(run: cached, from: start, of: topic)
             }
         } else {
-            guard
-                let made = unsafe makeRun(name, of: log, topic: topic, cursor: &cursor, on: &shard)
-            else {
-                return false
-            }
-            unsafe shard[.live].runs.add(
-                made, named: name, offsets: first.offset...cursor.offset, logEnd: log.end)
+            guard let made = unsafe makeRun(name, of: log, for: request, at: &cursor, in: &store)
+            else { return false }
+            unsafe add(made, named: name, offsets: first.offset...cursor.offset, logEnd: log.end)
             page.add(run: made, from: 0, of: topic)
         }
         ahead = cursor
-        return unsafe nextRunEntry(at: &ahead, of: log, framing: framing, on: &shard) != nil
+        return unsafe nextEntry(at: &ahead, of: log, framing: framing, in: &store) != nil
+    }
+
+    /// The newest run that may have the entry at `offset`.
+    private func findRun(named name: EntryRun.Name, containing offset: LogOffset, logEnd: LogOffset)
+        -> SharedBytes?
+    {
+        for index in runs.indices.reversed()
+        where runs[index].name == name && runs[index].offsets.contains(offset) {
+            if runs[index].logEnd ?? logEnd == logEnd, let bytes = runs[index].bytes {
+                return bytes
+            }
+        }
+        return nil
+    }
+
+    private mutating func add(
+        _ bytes: SharedBytes, named name: EntryRun.Name, offsets: ClosedRange<LogOffset>,
+        logEnd: LogOffset
+    ) {
+        if runs.count == Self.countMax {
+            runs.removeAll { $0.bytes == nil }
+            runs.removeFirst(max(0, runs.count - Self.countMax / 4 * 3))
+        }
+        let isShort = bytes.count <= Self.shortBytesMax
+        runs.append(
+            CachedRun(name: name, offsets: offsets, logEnd: isShort ? logEnd : nil, bytes: bytes))
     }
 
     /// If entries have no ids, the log's last one is in no run: it carries the stream's position.
-    private static func nextRunEntry(
-        at cursor: inout LogCursor, of log: Log, framing: EntryRun.Framing, on shard: inout Shard
+    private func nextEntry(
+        at cursor: inout LogCursor, of log: Log, framing: EntryRun.Framing, in store: inout Store
     ) -> LogEntry? {
-        guard let entry = unsafe shard.store.keyspace.nextEntry(&cursor) else { return nil }
+        guard let entry = unsafe store.keyspace.nextEntry(&cursor) else { return nil }
         return unsafe framing.logName == nil && entry.offset == log.end ? nil : entry
     }
 
     /// Moves the cursor to the run's end, and returns where the entry at `offset` begins in its
     /// bytes. nil: the log has other entries now.
-    @unsafe private static func skipRun(
-        _ bytes: SharedBytes, from offset: LogOffset, cursor: inout LogCursor,
-        on shard: inout Shard
+    @unsafe private func skipRun(
+        _ bytes: SharedBytes, from offset: LogOffset, cursor: inout LogCursor, in store: inout Store
     ) -> Int? {
         guard let run = bytes.source as? EntryRun,
             let first = run.marks.firstIndex(where: { $0.offset == offset })
         else { return nil }
         var ahead = cursor
         for mark in run.marks[first...] {
-            guard let entry = unsafe shard.store.keyspace.nextEntry(&ahead),
-                entry.offset == mark.offset,
+            guard let entry = unsafe store.keyspace.nextEntry(&ahead), entry.offset == mark.offset,
                 unsafe entry.bytes.count == mark.entryBytes
             else { return nil }
         }
@@ -81,35 +115,33 @@ enum EntryRuns {
 
     /// Frames as many entries as fit one send. nil: memory is short, or the first entry is long, and
     /// so is shared by itself.
-    private static func makeRun(
-        _ name: EntryRun.Name, of log: Log, topic: Topic, cursor: inout LogCursor,
-        on shard: inout Shard
+    private func makeRun(
+        _ name: EntryRun.Name, of log: Log, for request: PageRequest, at cursor: inout LogCursor,
+        in store: inout Store
     ) -> SharedBytes? {
         ByteWriter.withScratch(capacity: StreamOutput.batchBytesMax) { writer -> SharedBytes? in
             var marks: [EntryRun.Mark] = []
             var ahead = cursor
             var end = cursor
-            while let entry = unsafe nextRunEntry(
-                at: &ahead, of: log, framing: name.framing, on: &shard)
+            while let entry = unsafe nextEntry(
+                at: &ahead, of: log, framing: name.framing, in: &store)
             {
                 let entryBytes = unsafe entry.bytes.count
                 guard entryBytes <= ReplyMemory.inlineBytesMax else { break }
                 let text = unsafe LogEventText(
-                    LogEventHead(.appended, at: entry.offset),
-                    table: shard.store.tableName(topic.table),
-                    key: topic.key.bytes.unsafeBuffer, entry: entry, isJSON: name.isJSON)
+                    LogEventHead(.appended, at: entry.offset), table: store.tableName(name.table),
+                    key: request.topic.key.bytes.unsafeBuffer, entry: entry, isJSON: name.isJSON)
                 let count = unsafe text.byteCount
                 guard writer.hasCapacity(count + EntryRun.Framing.bytesMax) else { break }
                 marks.append(
-                    EntryRun.Mark(offset: entry.offset, entryBytes: entryBytes, start: writer.count)
-                )
+                    .init(offset: entry.offset, entryBytes: entryBytes, start: writer.count))
                 unsafe name.framing.write(text, count: count, into: &writer)
                 end = ahead
             }
             guard !marks.isEmpty else { return nil }
-            let held = HeldBytes(countedIn: shard.clientMemory, for: shard.replyMemory.tenant)
+            let held = HeldBytes(countedIn: store.replyMemory.client, for: request.head.tenant)
             guard let run = EntryRun(marks, heldBy: held),
-                let bytes = sharedCopy(of: writer.bytes(), on: &shard)
+                let bytes = sharedCopy(of: writer.bytes(), for: request, in: store)
             else { return nil }
             bytes.source = run
             cursor = end
@@ -117,10 +149,10 @@ enum EntryRuns {
         }
     }
 
-    private static func sharedCopy(of bytes: RawSpan, on shard: inout Shard) -> SharedBytes? {
-        SharedBytes.make(bytes.count, countedIn: shard.clientMemory, for: shard.replyMemory.tenant)
-        {
-            $0.write(bytes)
-        }
+    private func sharedCopy(of bytes: RawSpan, for request: PageRequest, in store: borrowing Store)
+        -> SharedBytes?
+    {
+        let memory = store.replyMemory.client
+        return .make(bytes.count, countedIn: memory, for: request.head.tenant) { $0.write(bytes) }
     }
 }

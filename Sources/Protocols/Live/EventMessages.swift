@@ -1,57 +1,42 @@
-import Cluster
 import Keyspace
-import Pools
+import Safety
 import ShardRuntime
+import Storage
 
 extension Message {
     /// A topic gets or loses a subscription on the sending shard. The topic's bytes follow.
     struct SubscriptionChange: MessageHead {
         static var kind: Kind { .subscribe }
         let kind = Self.kind
-        var subscription: SubscriptionID
-        var begins: Bool
+        let subscription: SubscriptionID
+        let begins: Bool
         /// The shard has no other subscription of the topic.
-        var isLast: Bool
-        var isKey: Bool
-        var table: TableNumber
-        var byteCount: UInt32
-        var hash: UInt64
-    }
+        let isLast: Bool
+        let isKey: Bool
+        let table: TableNumber
+        let byteCount: UInt32
+        let hash: UInt64
 
-    /// Requests the data that a subscription needs to catch up. The topic's bytes follow, then the
-    /// key after which a list continues.
-    struct CatchUpRequest: MessageHead {
-        static var kind: Kind { .subscriptionRequest }
-        let kind = Self.kind
-        var connection: UInt32
-        var stream: UInt32
-        var subscription: SubscriptionID
-        var serial: UInt32
-        var missing: SubscriptionState.Missing
-        var caller: Caller
-        var isKey: Bool
-        /// The request is for a single key of a multi-key subscription.
-        var isKeyUnderPrefix: Bool
-        var table: TableNumber
-        var byteCount: UInt32
-        var afterCount: UInt32
-        var hash: UInt64
-        /// For a replay: the last change that the client has received.
-        var seq: UInt64
-        var tenant: Tenant
-        var log: LogRequest?
-        /// For a prefix of a spread table. The page lists the current groups.
-        var listPosition: ListPosition? = nil
-        /// In the request of another node: what its rules let the caller read.
-        var reach = OwnerSet.nothing
-        /// When the request first needed another node; 0 if it has not.
-        var routedMs: UInt64 = 0
-        /// When the caller's token expires.
-        var endsAtMs = Int64.max
+        func topic(in message: MessageView) -> Topic {
+            var body = message.body(after: self)
+            return Topic(table, isKey: isKey, hash: hash, Array(body.read(count: byteCount)))
+        }
 
-        /// A request may wait for memory or another node for longer than its token lasts.
-        mutating func dropCallerIfExpired(atMs nowMs: Int64) {
-            if nowMs >= endsAtMs { caller = .nobody }
+        /// Tells the topic's shard which changes `sender` wants.
+        func apply(to topic: Topic, from sender: Int, on shard: inout Shard) {
+            let bit = sender % ShardSet.shardsMax
+            guard begins else {
+                shard.cancelMemoryWaits(of: subscription, from: sender)
+                // If a shard shares its bit with another or with feeds, it stays set for them.
+                let mayClear = isLast && shard.shardCount < ShardSet.shardsMax
+                return shard.store.events.interest.removeSubscription(
+                    topic, of: bit, isLast: mayClear, at: shard.turn.nowMs)
+            }
+            shard.store.events.hasSubscribers = true
+            shard.store.events.interest.addSubscription(
+                topic, of: bit, after: shard.store.events.recent.lastSeq)
+            guard sender != shard.shardIndex else { return }
+            shard[.live].shared.subscriptionsInFlight.countReceived(by: shard.shardIndex)
         }
     }
 

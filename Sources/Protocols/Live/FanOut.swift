@@ -130,7 +130,7 @@ enum FanOut {
         while let item = shard[.subscribers].queue.popFirst() {
             switch item {
             case .event(let frame): appendToTopicQueues(frame, on: &shard)
-            case .page(var page):
+            case .page(let page):
                 // Events wait behind pages, but not without a limit.
                 if shard[.subscribers].queue.count > shard.settings.capacities.topicEvents {
                     sends = max(sends, 1)
@@ -152,9 +152,10 @@ enum FanOut {
                             / 64
                     }
                     CatchUps.applyCatchUpPage(page, on: &shard)
-                } else if !FeedSources.restartStreams(after: &page.head, budget: &sends, on: &shard)
+                } else if page.head.sourceChange?.restartStreams(budget: &sends, on: &shard)
+                    == false
                 {
-                    return shard[.subscribers].queue.putBack(.page(page))
+                    return shard[.subscribers].queue.putBack(item)
                 }
                 sends -= cost
             case .lost(let target): restartStreams(afterLossFrom: target, on: &shard)
@@ -506,7 +507,7 @@ enum FanOut {
     static func deliverWaitingEvents(to connection: Connection, on shard: inout Shard) {
         guard case .events(let stream) = connection.stream else { return }
         if shard[.subscribers][stream].skipped > 0, !shard[.subscribers][stream].isTranslated,
-            Interruptions.receivesMessages(stream, on: &shard)
+            shard[.subscribers][stream].receivesMessages
         {
             SlowSubscribers.reportLag(to: stream, on: &shard)
         }
@@ -754,7 +755,7 @@ enum FanOut {
         while subscription != .null {
             let stream = shard[.subscribers].topics[subscription].stream
             subscription = shard[.subscribers].topics[subscription].next
-            guard Interruptions.receivesMessages(stream, on: &shard) else { continue }
+            guard shard[.subscribers][stream].receivesMessages else { continue }
             let missed = counts[queue.index(after: shard[.subscribers][stream].lastDelivered)]
             shard[.subscribers][stream].skipped &+= missed
         }

@@ -3,9 +3,24 @@ import HTTPAPI
 import Keyspace
 import ShardRuntime
 
+/// The tags of a feed's messages; formats.md has their fields.
+enum FeedTag: UInt8 {
+    case want, subscribe, unsubscribe, request
+    case dropped, event, page, postponed
+}
+
+extension Flow {
+    func send(_ tag: FeedTag, _ payload: Packer, on shard: inout Shard) {
+        shard.sendFlowMessage(payload.bytes, tag: tag.rawValue, on: self)
+    }
+}
+
 /// The parts of a feed's messages.
 extension Packer {
-    mutating func put(raw bytes: UnsafeRawBufferPointer) { put(unsafe Array(bytes)) }
+    init(_ first: some FixedWidthInteger) {
+        self.init()
+        put(first)
+    }
 
     mutating func put(offset: LogOffset) {
         put(offset.stamp)

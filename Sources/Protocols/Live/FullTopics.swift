@@ -7,7 +7,6 @@ import Synchronization
 
 /// Who has to wait for which topic, because its `MessageShares` are full on some shard.
 final class FullTopics: Sendable {
-
     /// With the number of shards on which the topic is full.
     private struct Scopes {
         var prefixes: [TopicScope: Int] = [:]
@@ -54,7 +53,7 @@ final class FullTopics: Sendable {
         guard count.load(ordering: .relaxed) > 0, let own = names.withLock({ $0[publisher] })
         else { return false }
         if own.others[.key(hash: work.hash)] != nil { return true }
-        if own.others[.all] != nil, WaitingMessages.tenant(of: work.caller) != .backend {
+        if own.others[.all] != nil, work.caller.publishingTenant != .backend {
             return true
         }
         for case .prefix(work.table, let bytes) in own.prefixes.keys

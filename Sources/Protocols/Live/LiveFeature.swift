@@ -1,3 +1,4 @@
+import Keyspace
 import Machine
 package import ShardRuntime
 
@@ -18,9 +19,9 @@ package struct LiveFeature: ShardModule {
         shard.installState(Subscribers(origin: origin, for: shard), as: .subscribers)
         shard.streamServer = LiveStreams.self
         shard.extensions.acceptFlows(of: .feed) { flow, _, target in
-            FeedOutlets.acceptFeed(flow, on: &target)
+            target.states[.live].ensureFeeds(for: target.storage.store).outlets.accept(flow)
         }
-        shard.extensions.acceptFlows(of: .presence, with: ForeignPresence.acceptPresenceCall)
+        shard.extensions.acceptFlows(of: .presence, with: PresenceCall.accept)
     }
 }
 
@@ -28,8 +29,16 @@ package struct LiveFeature: ShardModule {
 struct SharedLiveState: Sendable {
     let fullTopics = FullTopics()
     let subscriptionsInFlight: SubscriptionsInFlight
-    /// With `--bandwidth`: the numbers of owners who have published a message as a backend.
-    let publishingBackends = Guarded(Set<UInt32>())
+    /// With `--bandwidth`: the owners who have published a message as a backend.
+    private let publishingBackends = Guarded(Set<Principal>())
 
     init(shardCount: Int) { subscriptionsInFlight = SubscriptionsInFlight(shardCount: shardCount) }
+
+    func recordPublishingBackend(_ owner: Principal) {
+        _ = publishingBackends.withLock { $0.insert(owner) }
+    }
+
+    func isPublishingBackend(_ owner: Principal) -> Bool {
+        publishingBackends.withLock { $0.contains(owner) }
+    }
 }

@@ -1,35 +1,33 @@
 import Buffers
-import Cluster
-import ShardRuntime
+import Safety
+public import ShardRuntime
 import Storage
 
 /// Live updates: the changes that this shard publishes, and what only some subscribers need.
 struct LiveState: ~Copyable {
     let shared: SharedLiveState
-    var publisher: Publisher
-    var entryRenderer: (any EntryRenderer)?
+    var publisher: Publisher<EventPage>
+    fileprivate(set) var entryRenderer: (any EntryRenderer)?
 
-    /// The keys that each stream holds.
-    var presences = SplitMap<[StreamPresence]>()
+    var presences = StreamPresences()
     /// The client memory of each stream's subscriptions, unless it has only one short topic.
     var topicMemory = SplitMap<HeldBytes>()
     /// How much memory of lingering topics and of changes for hooks is counted in `ClientMemory`.
     var countedStoreBytes = 0
     /// The messages in all topics' queues.
     var messageShares: MessageShares
-    var waitingMessages: WaitingMessages
+    var waitingMessages: Messages.Waiting
     /// While a stream gets the events of all its topics: how much of their messages waits for the link.
     var advancedBytes = 0
-    var slowedUntilNs: [SlowedPublisher: UInt64] = [:]
+    var slowed = SlowedPublishers()
     var withheldStreams = WithheldStreams()
     var endedPolls = EndedPolls()
-    var runs = RecentRuns()
+    var runs = EntryRuns()
     var forms = StreamForms()
-    var feeds: Feeds? = nil
-    var shedding: Shedding? = nil
-    var lastEvents: LastEvents? = nil
-    /// Counts further lost messages while the shard reports a gap. nil: it reports none.
-    var laterMissed: MessageCounts? = nil
+    private(set) var feeds: Feeds? = nil
+    var shedding = Shedding()
+    var lastEvents = LastEvents()
+    var lossReports = LossReports()
 
     init(_ shared: SharedLiveState, for shard: borrowing Shard) {
         self.shared = shared
@@ -37,8 +35,22 @@ struct LiveState: ~Copyable {
         // All users' shares make an eighth of client memory.
         messageShares = MessageShares(shareBytes: max(memoryBytes / 64, 4 * TopicQueue.shareBytes))
         waitingMessages = WaitingMessages(bytesMax: memoryBytes / 4)
+        publisher = Publisher(after: shard.store.events.recent, shards: shard.shardCount)
+    }
 
-        publisher = Publisher(shard.store.events, shards: shard.shardCount)
+    mutating func ensureFeeds(for store: borrowing Store) -> Feeds {
+        if let feeds { return feeds }
+        let made = Feeds(for: store)
+        feeds = made
+        return made
+    }
+}
+
+extension EntryRenderer {
+    /// Lets this write the events of the shard's streams in the dialect `durable`.
+    public func install(on shard: inout Shard) {
+        invariant(shard[.live].entryRenderer == nil, "two features render entries")
+        shard[.live].entryRenderer = self
     }
 }
 

@@ -99,11 +99,13 @@ enum LiveStreams: StreamServer {
     }
 
     static func nextWorkDueMs(on shard: inout Shard) -> UInt64 {
-        if Publishing.hasUndeliveredPage(on: &shard) || FanOut.hasPendingEvents(on: &shard) {
+        if shard.states[.live].publisher.hasPageToDeliver(in: &shard.storage.store)
+            || FanOut.hasPendingEvents(on: &shard)
+        {
             return 0
         }
         // Changes wait for space in a mailbox.
-        if shard[.live].publisher.behindCount > 0 { shard.requestRetryTurn() }
+        if shard[.live].publisher.isAnyShardBehind { shard.requestRetryTurn() }
         return shard[.subscribers].resting.isEmpty ? .max : shard.turn.nowMs + 1
     }
 
@@ -128,9 +130,10 @@ enum LiveStreams: StreamServer {
 
     static func handleMessage(_ message: MessageView, from sender: Int, on shard: inout Shard) {
         switch message.kind {
-        case .subscribe: Publishing.receiveSubscriptionChange(message, from: sender, on: &shard)
-        case .subscriptionRequest:
-            Publishing.receiveCatchUpRequest(message, from: sender, on: &shard)
+        case .subscribe:
+            let change = message.head(as: Message.SubscriptionChange.self)
+            change.apply(to: change.topic(in: message), from: sender, on: &shard)
+        case .subscriptionRequest: PageRequest(message, from: sender).answer(on: &shard)
         case .event: FanOut.receiveEvent(message, from: sender, on: &shard)
         case .lost: shard[.subscribers].queue.append(.lost(from: sender))
         default: invariantBroken("a message has reached the wrong server")
@@ -167,7 +170,7 @@ enum LiveStreams: StreamServer {
     }
 
     static func countRefusal(of caller: Caller, after delay: MessageDelay, on shard: inout Shard) {
-        Messages.countRefusedMessage(of: caller, after: delay, on: shard)
+        shard[.live].waitingMessages.countRefusal(for: caller.publishingTenant, after: delay)
     }
 
     static func wakeWhenTopicsHaveCapacity(on shard: inout Shard) {
@@ -177,7 +180,7 @@ enum LiveStreams: StreamServer {
     static func throttle(
         _ publisher: Principal, in scope: TopicScope, forBytes bytes: Int, on shard: inout Shard
     ) {
-        SlowedPublishers.throttle(publisher, of: scope, forBytes: bytes, on: &shard)
+        SlowedPublisher(publisher, in: scope).pause(forBytes: bytes, on: &shard)
     }
 
     static func isThrottled(
@@ -200,11 +203,16 @@ enum LiveStreams: StreamServer {
             for queue in shard[.subscribers].paused.endPauseAndTakeQueues() {
                 shard[.subscribers].schedule(queue)
             }
-        case .joinedCluster: KeyPresence.recheckAllPresences(on: &shard)
-        case .mapChanged(let former): FeedSources.updateSources(after: former, on: &shard)
-        case .notReady: Interruptions.disconnectSubscribers(on: &shard)
+        case .joinedCluster: PresentKey.refreshClusterView(restartingLingers: true, on: &shard)
+        case .mapChanged(let former):
+            guard shard.store.mapView != nil || shard[.live].feeds != nil else { return }
+            let feeds = shard.states[.live].ensureFeeds(for: shard.storage.store)
+            feeds.adoptMap(after: former, on: &shard)
+        case .notReady: Interruption.notReady.announce(on: &shard)
         case .remoteMessage(let message): Messages.deliverBroadcastMessage(message, on: &shard)
-        case .remoteMessagesLost(let counts): Interruptions.reportLostMessages(counts, on: &shard)
+        case .remoteMessagesLost(let counts):
+            guard shard[.live].lossReports.add(counts) else { return }
+            Interruption.lostMessages(counts).announce(on: &shard)
         case .shedding: Shedding.shedStreams(on: &shard)
         }
     }

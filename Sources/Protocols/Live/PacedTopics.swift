@@ -39,10 +39,7 @@ enum PacedTopics {
         {
             return .backend
         }
-        let isBackend = shard[.live].shared.publishingBackends.withLock {
-            $0.contains(owner.rawValue)
-        }
-        return isBackend ? .backend : .user(owner.rawValue)
+        return shard[.live].shared.isPublishingBackend(owner) ? .backend : .user(owner.rawValue)
     }
 
     /// Who has written how much of a topic's oldest events.

@@ -1,48 +1,63 @@
-import Keyspace
-import ShardRuntime
-
-struct SlowedPublisher: Hashable {
-    let publisher: Principal
-    let topic: TopicScope
-}
+package import Keyspace
+package import ShardRuntime
 
 /// Redis' subscribers have no rounds, so their messages wait for the link in their own output. The
 /// publisher then pauses for a time. If it waited instead, a busy subscriber could block it for ever.
-enum SlowedPublishers {
-    /// A subscriber keeps up as long as it gets one eighth of the link.
-    private static var linkShareDivisor: Int { 8 }
+package struct SlowedPublishers {
+    private var untilNs: [SlowedPublisher: UInt64] = [:]
 
-    /// Makes a topic full for a publisher, whose `bytes` wait for the link.
+    package init() {}
+
+    /// True: the pause begins. Otherwise it grows, up to a limit.
+    package mutating func pause(_ slowed: SlowedPublisher, forNs pauseNs: UInt64, at nowNs: UInt64)
+        -> Bool
+    {
+        let endNs = (untilNs[slowed] ?? nowNs) + pauseNs
+        let limitNs = nowNs + ShardSettings.publisherPauseNsMax
+        return untilNs.updateValue(min(endNs, limitNs), forKey: slowed) == nil
+    }
+
+    /// When to ask again. nil: the pause has ended.
+    package mutating func remainingMs(of slowed: SlowedPublisher, at nowNs: UInt64) -> UInt64? {
+        if let endNs = untilNs[slowed], endNs > nowNs { return 1 + (endNs - nowNs) / 1_000_000 }
+        untilNs[slowed] = nil
+        return nil
+    }
+}
+
+package struct SlowedPublisher: Hashable {
+    /// A subscriber keeps up as long as it gets one eighth of the link.
+    private static let linkShareDivisor = 8
+
+    private let publisher: Principal
+    private let topic: TopicScope
+
+    package init(_ publisher: Principal, in topic: TopicScope) {
+        self.publisher = publisher
+        self.topic = topic
+    }
+
+    /// Makes the topic full for the publisher, whose `bytes` wait for the link.
     @inline(never)
-    static func throttle(
-        _ publisher: Principal, of topic: TopicScope, forBytes bytes: Int,
-        on shard: inout Shard
-    ) {
-        let slowed = SlowedPublisher(publisher: publisher, topic: topic)
-        let known = shard[.live].slowedUntilNs[slowed]
-        let weightedBytes = linkShareDivisor * bytes
+    func pause(forBytes bytes: Int, on shard: inout Shard) {
+        let weightedBytes = Self.linkShareDivisor * bytes
         // Without `--bandwidth`, the shard itself is the link: it sends about a byte a nanosecond.
         let pauseNs =
             shard.transport.isPaced
             ? shard.transport.pacer.bandwidth.transmitNs(bytes: weightedBytes)
             : UInt64(weightedBytes)
-        shard[.live].slowedUntilNs[slowed] = min(
-            (known ?? shard.turn.startNs) + pauseNs,
-            shard.turn.startNs + ShardSettings.publisherPauseNsMax)
-        guard known == nil else { return }
-        FanOut.announceShareChange(.init(publisher: publisher, isFull: true), in: topic, on: &shard)
-        unthrottleWhenDue(slowed, on: &shard)
-    }
-
-    private static func unthrottleWhenDue(_ slowed: SlowedPublisher, on shard: inout Shard) {
-        if let untilNs = shard[.live].slowedUntilNs[slowed], untilNs > shard.turn.startNs {
-            return shard.after(ms: 1 + (untilNs - shard.turn.startNs) / 1_000_000) {
-                unthrottleWhenDue(slowed, on: &$0)
-            }
+        guard shard[.live].slowed.pause(self, forNs: pauseNs, at: shard.turn.startNs) else {
+            return
         }
-        shard[.live].slowedUntilNs[slowed] = nil
-        FanOut.announceShareChange(
-            .init(publisher: slowed.publisher, isFull: false), in: slowed.topic, on: &shard)
+        FanOut.announceShareChange(.init(publisher: publisher, isFull: true), in: topic, on: &shard)
+        resumeWhenDue(on: &shard)
     }
 
+    private func resumeWhenDue(on shard: inout Shard) {
+        if let ms = shard[.live].slowed.remainingMs(of: self, at: shard.turn.startNs) {
+            return shard.after(ms: ms) { resumeWhenDue(on: &$0) }
+        }
+        FanOut.announceShareChange(
+            .init(publisher: publisher, isFull: false), in: topic, on: &shard)
+    }
 }

@@ -279,17 +279,15 @@ public enum Streams {
         _ owner: Int, of subscription: SubscriptionID, topic: Topic, begins: Bool, isLast: Bool,
         on shard: inout Shard
     ) {
-        guard owner != shard.shardIndex else {
-            return Publishing.updateInterest(
-                in: topic, subscription: subscription, from: shard.shardIndex, begins: begins,
-                isLast: isLast, on: &shard)
-        }
-        if begins { shard[.live].shared.subscriptionsInFlight.countSent(to: owner) }
         let count = topic.key.count
         let head = Message.SubscriptionChange(
             subscription: subscription, begins: begins, isLast: isLast, isKey: topic.isKey,
             table: topic.table,
             byteCount: UInt32(count), hash: topic.hash)
+        guard owner != shard.shardIndex else {
+            return head.apply(to: topic, from: owner, on: &shard)
+        }
+        if begins { shard[.live].shared.subscriptionsInFlight.countSent(to: owner) }
         shard.postMessage(head, to: owner, bodyCount: count) { $0.write(topic.key.bytes) }
     }
 
@@ -331,7 +329,7 @@ public enum Streams {
         guard shard[.subscribers][stream].flags.contains(.headWaits),
             shard[.subscribers][stream].logs?.dialect != .poll
         else { return }
-        guard PresentClients.presences(of: stream, on: &shard).allSatisfy({ $0.request == nil })
+        guard shard[.live].presences[stream].allSatisfy(\.isConfirmed)
         else { return }
         let subscriptions = shard[.subscribers].subscriptions(of: stream)
         for subscription in subscriptions {

@@ -171,7 +171,7 @@ final class PusherConnection: StreamTranslator {
             let presence = StreamPresence(
                 at: RecordName(table: table, key: key.bytes),
                 terms: .init(principal: .pusher, reach: .all, lingerMs: lingerMs, value: value))
-            PresentClients.beginPresence(of: stream, presence, on: &shard) {
+            presence.begin(for: stream, on: &shard) {
                 shard, refusal, isWanted in
                 guard isWanted else { return }
                 self.applyInput(on: &shard) { $0.didHoldPresence(key, isRefused: refusal != nil) }

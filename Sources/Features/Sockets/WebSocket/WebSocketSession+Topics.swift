@@ -105,7 +105,7 @@ extension WebSocketSession {
             return sendError(id: request.id, .serviceUnavailable, .tooBusy, on: &shard)
         }
         let ticket = makeTicket(for: request.id, in: slot, on: &shard)
-        PresentClients.beginPresence(of: stream, presence, on: &shard) { shard, refusal, _ in
+        presence.begin(for: stream, on: &shard) { shard, refusal, _ in
             unsafe shard.sendOutcomeNow(refusal ?? .ok, to: shard.shardIndex, ticket: ticket)
         }
     }
