@@ -140,7 +140,7 @@ extension DurableCall {
         _ point: ForkPoint, _ copy: ForkProgress, on shard: inout Shard
     ) {
         let held = SharedBytes.make(
-            copy.slice.count, countedIn: shard.clientMemory, for: shard.replyMemory.tenant
+            copy.slice.count, countedIn: shard.clientMemory, for: tenant
         ) {
             $0.write(copy.slice.bytes)
         }

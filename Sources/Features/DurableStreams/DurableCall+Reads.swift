@@ -100,7 +100,7 @@ extension DurableCall {
         {
             let total = count + (isChunked ? String(count, radix: 16).utf8.count + 4 : 0)
             body = SharedBytes.make(
-                total, countedIn: shard.clientMemory, for: shard.replyMemory.tenant
+                total, countedIn: shard.clientMemory, for: key.tenant
             ) {
                 [batch] in
                 guard isEvents else { return $0.write(batch.bytes.bytes) }

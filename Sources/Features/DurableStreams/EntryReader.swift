@@ -47,7 +47,7 @@ struct EntryReader: EntryRenderer {
         let limit = shard.store.textBytesMax(isCopied: false)
         var count = batch.isLong ? shard.replyMemory.texts.length(of: name) ?? 0 : 0
         if batch.isLong, count <= limit {
-            guard shard.store.hasMemory(forText: count),
+            guard shard.store.hasMemory(forText: count, of: key.tenant),
                 key.isDraft || !shard.replyMemory.isRenderBudgetSpent()
             else { return nil }
             shard.replyMemory.chargeRenderBudget(batch.storedBytes)

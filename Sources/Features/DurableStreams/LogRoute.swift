@@ -79,7 +79,7 @@ enum LogRoute {
         if request.method == .put {
             call.location = request.url(isSecure: shard.transport.isSecure(connection))
             call.body = SharedBytes.make(
-                request.bodySpan.count, countedIn: shard.clientMemory, for: shard.replyMemory.tenant
+                request.bodySpan.count, countedIn: shard.clientMemory, for: call.tenant
             ) {
                 $0.write(request.bodySpan)
             }

@@ -52,7 +52,7 @@ public final class Call: Client {
         self.format = format
         parameters = path.parameters(in: request.path)
         headers = request.copiedFields
-        memory = HeldBytes(countedIn: shard.clientMemory, for: shard.replyMemory.tenant)
+        memory = HeldBytes(countedIn: shard.clientMemory, for: shard.tenant(of: connection))
         super.init(connection, at: shard.clientAddress(of: request, on: connection), on: shard)
         var items = request.queryItems
         while let item = items.next(in: request.span) {
@@ -110,7 +110,8 @@ public final class Call: Client {
             let isSent = status.allowsBody && !format.contains(.headOnly)
             // A short reply may confirm a write, so it is never refused.
             let isShort = body.count <= ShardSettings.replyReserveBytes
-            guard !isSent || isShort || shard.hasCapacity(forCopyOf: body.count) else {
+            guard !isSent || isShort || shard.hasCapacity(forCopyOf: body.count, to: connection)
+            else {
                 throw Refusal.outOfMemory
             }
             var fields = ""

@@ -90,7 +90,6 @@ public class Client {
         guard let connection, connection.isOpen else { return }
         let isOutermost = !isRunning
         isRunning = true
-        shard.replyMemory.tenant = shard.tenant(of: connection)
         do { try body(&shard) } catch { fail(with: error, on: &shard) }
         guard isOutermost else { return }
         while !isWaiting, let connection = self.connection, connection.isOpen {

@@ -66,7 +66,8 @@ public final class Session: Client {
     /// Sends any number of bytes. If client memory is full, the connection is closed.
     public func send(bytes: [UInt8]) {
         enqueue { connection, shard in
-            let fits = !connection.hasOutput || shard.hasCapacity(forCopyOf: bytes.count)
+            let fits =
+                !connection.hasOutput || shard.hasCapacity(forCopyOf: bytes.count, to: connection)
             guard fits, shard.appendOutput(connection, bytes.bytes) else {
                 return shard.close(connection)
             }

@@ -32,8 +32,7 @@ public enum Admission {
         let sender = Authorization.caller(of: request, on: &shard)
         // Another shard keeps the order of a connection's requests only if they have one tenant.
         guard connection.pendingCount == 0 else {
-            if sender.isSignedIn { shard.replyMemory.tenant = Tenant(sender) }
-            return shard.replyMemory.tenant
+            return sender.isSignedIn ? Tenant(sender) : shard.tenant(of: connection)
         }
         if sender.isSignedIn || shard[.routes].isFromBackend(request, atMs: shard.turn.wallMs) {
             shard.setTenant(sender.isSignedIn ? Tenant(sender) : .backend, of: connection)
@@ -43,8 +42,7 @@ public enum Admission {
                 .address(shard.clientAddress(of: request, on: connection).network), of: connection)
             connection.flags.insert(.needsTenant)
         }
-        shard.replyMemory.tenant = shard.tenant(of: connection)
-        return shard.replyMemory.tenant
+        return shard.tenant(of: connection)
     }
 
     /// The error for work that is refused for lack of memory (`isRefusedForMemory`).

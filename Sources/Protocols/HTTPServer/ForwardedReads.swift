@@ -120,13 +120,14 @@ import Wire
         }
         var work = unsafe TableWork(kind: .get, table: head.table, hash: read.hash, key: read.name)
         work.caller = head.caller
-        shard.replyMemory.tenant = head.tenant
         if shard.hasLocks, unsafe shard.mustWaitForLock(read.hash) {
-            return unsafe shard.queueUntilUnlocked(work, ticket: read.ticket, from: target)
+            return unsafe shard.queueUntilUnlocked(
+                work, for: head.tenant, ticket: read.ticket, from: target)
         }
-        let outcome = unsafe shard.runWork(work)
+        let outcome = unsafe shard.runWork(work, for: head.tenant)
         if outcome.mustWait {
-            unsafe shard.queueUntilMemoryIsFree(work, ticket: read.ticket, from: target)
+            unsafe shard.queueUntilMemoryIsFree(
+                work, for: head.tenant, ticket: read.ticket, from: target)
         } else if outcome.status.isReportable {
             let refusal = unsafe shard.explainRefusal(
                 outcome, of: work, to: target, ticket: read.ticket)

@@ -167,7 +167,6 @@ enum HTTPConversation: RequestServer {
     }
 
     static func produceOutput(for connection: Connection, on shard: inout Shard) {
-        shard.replyMemory.tenant = shard.tenant(of: connection)
         if let listing = Listings.listing(of: connection, on: shard) {
             return listing.advance(for: connection, on: &shard)
         }

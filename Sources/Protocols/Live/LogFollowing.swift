@@ -136,7 +136,6 @@ public enum LogFollowing {
             guard connection.state == .open, case .endedPoll = connection.stream else { continue }
             connection.stream = .none
             connection.phase = .head
-            shard.replyMemory.tenant = shard.tenant(of: connection)
             poll.completion(&shard, connection, poll.credential)
             if connection.state == .open, connection.input.count > 0 {
                 shard.makeRunnable(connection)

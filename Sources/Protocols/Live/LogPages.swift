@@ -73,7 +73,9 @@ struct LogPages {
     private func addEntries(
         of log: Log, to page: inout EventPage, sharing runs: inout EntryRuns, in store: inout Store
     ) throws(PageDelay) -> Ending {
-        guard store.replyMemory.admits(EventPage.bytesMax) else { throw .outOfMemory }
+        guard store.replyMemory.admits(EventPage.bytesMax, for: request.head.tenant) else {
+            throw .outOfMemory
+        }
         var cursor = unsafe store.seek(log, from: reader.from)
         var floor = LogOffset.zero
         if cursor.state == .gone || cursor.state == .ahead {
@@ -137,7 +139,7 @@ struct LogPages {
         guard let renderer = shard[.live].entryRenderer, let offset = reader.from.offset else {
             return .entries(through: nil, endsStream: true)
         }
-        let lent = unsafe LentKey(reading: key)
+        let lent = unsafe LentKey(reading: key, for: request.head.tenant)
         switch renderer.render(lent, after: offset, cursor: reader.cursor, on: &shard) {
         case .ended: return .entries(through: nil, endsStream: true)
         case .missing: return try endForMissingWrites()
@@ -145,7 +147,9 @@ struct LogPages {
         case .page(let text, let end, let isUpToDate, let isFinal):
             if let text {
                 let bytes = max(text.count, EventPage.bytesMax)
-                guard shard.replyMemory.admits(bytes) else { throw .outOfMemory }
+                guard shard.replyMemory.admits(bytes, for: request.head.tenant) else {
+                    throw .outOfMemory
+                }
                 page.addEvent(for: topic.key, seq: 0, textCount: text.count, text.write)
             }
             return .entries(through: end, isLast: isUpToDate, endsStream: isFinal)
@@ -203,7 +207,8 @@ struct LogPages {
                 return true
             }
             event = store.replyMemory.sharedText(
-                name, count: LongEvent.byteCount(textBytes: count), mayWait: true
+                name, count: LongEvent.byteCount(textBytes: count), for: request.head.tenant,
+                mayWait: true
             ) { writer in
                 LongEvent.write(into: &writer) { unsafe text.write(into: &$0) }
             }

@@ -85,8 +85,6 @@ struct PageRequest {
     /// Makes the page, which is delivered in order with the changes.
     func answer(on shard: inout Shard) {
         shard.store.ensureTableIsKnown(head.table)
-        let earlierTenant = Swift.exchange(&shard.replyMemory.tenant, with: head.tenant)
-        defer { shard.replyMemory.tenant = earlierTenant }
         var request = self
         request.dropCallerIfExpired(atMs: shard.turn.wallMs)
         if let feeds = shard[.live].feeds, !feeds.route(&request, on: &shard) { return }
@@ -100,7 +98,9 @@ struct PageRequest {
                 }
             page.finish(ending, of: request, countedIn: shard.clientMemory)
         } catch .outOfMemory {
-            return request.withMessage { shard.queueUntilMemoryIsFree($0, from: sender) }
+            return request.withMessage {
+                shard.queueUntilMemoryIsFree($0, from: sender, for: head.tenant)
+            }
         } catch {
             let name = RecordName(table: topic.table, key: topic.key)
             return shard.afterCatchingUp(onLog: name) { [request] shard, hasAll in

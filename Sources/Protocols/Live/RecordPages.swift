@@ -13,7 +13,8 @@ extension PageRequest {
     func addMissingRecords(to page: inout EventPage, in store: inout Store) throws(PageDelay)
         -> Ending
     {
-        if head.missing != .fromNow, !store.replyMemory.admits(EventPage.bytesMax) {
+        if head.missing != .fromNow, !store.replyMemory.admits(EventPage.bytesMax, for: head.tenant)
+        {
             throw .outOfMemory
         }
         if head.missing == .replay { return try addMissedChanges(to: &page, in: &store) }
@@ -88,7 +89,7 @@ extension PageRequest {
             version: record.version, isInitial: isInitial)
         let count: Int
         switch unsafe store.renderEvent(
-            text, for: record, of: topic.table, as: .text, mayWait: true)
+            text, for: record, of: topic.table, as: .text(for: head.tenant), mayWait: true)
         {
         case .later: return false
         case .text(let event):
@@ -141,7 +142,7 @@ extension PageRequest {
         let name = SharedTexts.Name(
             form: .change, table: entry.table, hash: entry.hash, stamp: entry.seq)
         let event = store.replyMemory.sharedText(
-            name, count: LongEvent.byteCount(textBytes: text.count), mayWait: true
+            name, count: LongEvent.byteCount(textBytes: text.count), for: head.tenant, mayWait: true
         ) { writer in
             LongEvent.write(into: &writer) { unsafe $0.write(text) }
         }

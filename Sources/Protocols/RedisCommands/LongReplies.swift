@@ -1,5 +1,6 @@
 import Buffers
 public import Keyspace
+import Pools
 import Safety
 public import Storage
 public import Wire
@@ -16,7 +17,7 @@ extension Call {
         store.replyMemory.dropUnusedTexts(for: offsets.count)
         let elements = SharedBytes.make(
             offsets.count, form: .elements, countedIn: store.replyMemory.client,
-            for: store.replyMemory.tenant
+            for: Tenant(context.caller)
         ) {
             unsafe list.copy(
                 offsets,
@@ -36,7 +37,7 @@ extension Call {
     /// outside its reply. One value of `--max-value` is always allowed. False: the reply is now an error.
     func ensureMemoryToCopy(_ bytes: Int) -> Bool {
         guard bytes > store.limits.valueBytesMax + ReplyMemory.copiedBytesMax else { return true }
-        if store.replyMemory.admits(bytes) { return true }
+        if store.replyMemory.admits(bytes, for: Tenant(context.caller)) { return true }
         out.replaceReply(from: replyStart, withError: RedisError.outOfClientMemory)
         return false
     }
@@ -58,12 +59,12 @@ extension CommandScratch {
     /// written.
     @usableFromInline
     mutating func replyWithLongValue(
-        _ record: Record, of store: inout Store, to out: inout RESPWriter
+        _ record: Record, of store: inout Store, for caller: Caller, to out: inout RESPWriter
     )
         -> Bool
     {
         guard out.inserts.count < Self.insertsMax else {
-            guard unsafe store.replyMemory.admits(record.valueCount) else {
+            guard unsafe store.replyMemory.admits(record.valueCount, for: Tenant(caller)) else {
                 out.writeError(RedisError.outOfClientMemory)
                 return false
             }
@@ -77,7 +78,8 @@ extension CommandScratch {
         var value = store.replyMemory.texts.find(name)
         if value == nil {
             let text = unsafe stringValue(of: record)
-            value = store.replyMemory.sharedText(name, count: text.count + 2) { writer in
+            value = store.replyMemory.sharedText(name, count: text.count + 2, for: Tenant(caller)) {
+                writer in
                 unsafe writer.write(text)
                 writer.writeLineEnd()
             }

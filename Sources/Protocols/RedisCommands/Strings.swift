@@ -23,7 +23,8 @@ extension Call {
                 return false
             }
             if unsafe record.valueCount > ReplyMemory.inlineBytesMax {
-                return unsafe scratch.replyWithLongValue(record, of: &store, to: &out)
+                return unsafe scratch.replyWithLongValue(
+                    record, of: &store, for: context.caller, to: &out)
             }
             unsafe out.writeBulk(stringValue(of: record))
         }
@@ -62,7 +63,9 @@ extension Call {
                     out.writeNull()
                 } else if unsafe record.valueCount <= ReplyMemory.inlineBytesMax {
                     unsafe out.writeBulk(stringValue(of: record))
-                } else if unsafe !scratch.replyWithLongValue(record, of: &store, to: &out) {
+                } else if unsafe !scratch.replyWithLongValue(
+                    record, of: &store, for: context.caller, to: &out)
+                {
                     return out.replaceReply(
                         from: replyStart, withError: RedisError.outOfClientMemory)
                 }

@@ -86,7 +86,7 @@ enum CommandMail {
             shard[.redis].out.writeError(TransactionJournal.busyError)
             return true
         }
-        if !isInline, !shard.replyMemory.admits(packed) {
+        if !isInline, !shard.replyMemory.admits(packed, for: Tenant(context.caller)) {
             shard[.redis].out.writeError(RedisError.outOfClientMemory)
             return true
         }
@@ -154,7 +154,6 @@ enum CommandMail {
         _ message: MessageView, from sender: Int, wasDeferred: Bool = false, on shard: inout Shard
     ) {
         var head = message.head(as: Message.Command.self)
-        shard.replyMemory.tenant = Tenant(head.context.caller)
         let packed =
             unsafe head.memory.map { unsafe UnsafeRawPointer($0.takeUnretainedValue().start) }
             ?? message.bytes.unsafeBuffer.baseAddress! + MemoryLayout<Message.Command>.stride
@@ -181,7 +180,7 @@ enum CommandMail {
             if Scripting.hasOverdueScript(on: &shard) {
                 return head.refuse(from: sender, with: Scripting.busyScript, on: &shard)
             }
-            guard shard.replyMemory.admits(message.count) else {
+            guard shard.replyMemory.admits(message.count, for: Tenant(head.context.caller)) else {
                 return head.refuse(from: sender, with: RedisError.outOfClientMemory, on: &shard)
             }
             let lockSet = CommandLocks.lockSet(

@@ -58,7 +58,7 @@ enum Execution {
         }
         shard.store.watchers.endCommand()
         shard.chargeTime(to: context.caller, since: ticks, for: metadata.command)
-        finishCommand(metadata, from: start, into: &out, on: &shard)
+        finishCommand(metadata, from: start, for: context.caller, into: &out, on: &shard)
     }
 
     @inline(never)
@@ -89,19 +89,21 @@ enum Execution {
         let start = out.count
         LongReplies.limitReplySize(metadata, context: context, into: &out, in: shard.store)
         withCall(metadata, arguments, context: context, into: &out, on: &shard) { $0.getString() }
-        finishCommand(metadata, from: start, into: &out, on: &shard)
+        finishCommand(metadata, from: start, for: context.caller, into: &out, on: &shard)
     }
 
     @inline(__always)
     private static func finishCommand(
-        _ metadata: CommandMetadata, from start: Int, into out: inout RESPWriter,
+        _ metadata: CommandMetadata, from start: Int, for caller: Caller,
+        into out: inout RESPWriter,
         on shard: inout Shard
     ) {
         shard.announceKeyChangesIfAny()
         out.countMax = 0
         if out.count &- start > ReplyMemory.copiedBytesMax || out.isFull {
             shard.turn.isClockDue = true
-            LongReplies.accountForLongReply(metadata, from: start, in: &out, &shard.store)
+            LongReplies.accountForLongReply(
+                metadata, from: start, in: &out, for: caller, &shard.store)
         }
     }
 

@@ -263,7 +263,6 @@ enum LongCommands {
 
     /// Runs one step of a command. True: the command is done, and its reply has been sent.
     private static func continueCommand(_ long: LongCommand, on shard: inout Shard) -> Bool {
-        shard.replyMemory.tenant = long.tenant
         let head = long.head
         let start = Clock.cycleCount()
         defer {
@@ -289,7 +288,8 @@ enum LongCommands {
                 TransactionJournal.endLongWrite(long.lock, hasWritten: last > 0, on: &shard)
             }
             if long.out.count > ReplyMemory.copiedBytesMax || long.out.isFull {
-                LongReplies.accountForLongReply(head.metadata, from: 0, in: &long.out, &shard.store)
+                LongReplies.accountForLongReply(
+                    head.metadata, from: 0, in: &long.out, for: head.context.caller, &shard.store)
             }
             if head.ticket != 0 {
                 unsafe CommandMail.postReply(

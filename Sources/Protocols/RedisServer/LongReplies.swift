@@ -1,5 +1,6 @@
 import Buffers
 import Keyspace
+import Pools
 import RedisCommands
 import Safety
 import ShardRuntime
@@ -59,7 +60,8 @@ enum LongReplies {
     /// False: client memory is full, and nothing has changed.
     @discardableResult @inline(never)
     static func moveToClientMemory(
-        _ out: inout RESPWriter, from start: Int, isNeeded: Bool, in store: inout Store
+        _ out: inout RESPWriter, from start: Int, isNeeded: Bool, for tenant: Tenant,
+        in store: inout Store
     ) -> Bool {
         // One byte stays in the writer, and the moved text is inserted after it.
         let first = start + 1
@@ -69,13 +71,13 @@ enum LongReplies {
         var from = 0
         if count > max(first, RESPWriter.keptBytesMax) {
             // The writer has counted the text already. A copy would need as much memory again.
-            guard isNeeded || store.replyMemory.admits(0) else { return false }
+            guard isNeeded || store.replyMemory.admits(0, for: tenant) else { return false }
             let detached = unsafe out.takeBuffer(keeping: first)
             text = unsafe SharedBytes(taking: detached.0, countedIn: store.replyMemory.client)
             inserts = unsafe detached.1
             from = first
         } else {
-            let isHeld = store.replyMemory.tryAcquire(count)
+            let isHeld = store.replyMemory.tryAcquire(count, for: tenant)
             guard isHeld || isNeeded else { return false }
             let bytes = unsafe UnsafeRawBufferPointer(rebasing: out.written[first...])
             text = SharedBytes(count, countedIn: store.replyMemory.client, isCounted: isHeld) {
@@ -109,11 +111,12 @@ enum LongReplies {
     @inline(never)
     static func accountForLongReply(
         _ metadata: CommandMetadata, from start: Int, in out: inout RESPWriter,
-        _ store: inout Store
+        for caller: Caller, _ store: inout Store
     ) {
         if !out.isFull,
             moveToClientMemory(
-                &out, from: start, isNeeded: metadata.returnsRemovedValues, in: &store)
+                &out, from: start, isNeeded: metadata.returnsRemovedValues, for: Tenant(caller),
+                in: &store)
         {
             return
         }

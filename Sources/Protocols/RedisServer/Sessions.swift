@@ -53,7 +53,6 @@ enum Sessions {
         let context = shard[.redis].sessions[session].context
         let network = PeerAddress.read(ofSocket: shard.transport.fd(of: connection)).network
         shard.setTenant(Tenant(context.caller, network: network), of: connection)
-        shard.replyMemory.tenant = shard.tenant(of: connection)
         let location = ClientLocation(
             shard: shard.shardIndex, connection: connection.number, user: context.caller.principal)
         let isAuthorized = shard[.redis].sessions[session].isAuthorized
@@ -261,8 +260,10 @@ enum Sessions {
                 connection, of: shard[.redis].sessions.lastCommand(of: connection), on: &shard)
         }
         if shard[.redis].out.count > RESPWriter.keptBytesMax {
+            let tenant = shard.tenant(of: connection)
             LongReplies.moveToClientMemory(
-                &shard.states[.redis].out, from: 0, isNeeded: true, in: &shard.storage.store)
+                &shard.states[.redis].out, from: 0, isNeeded: true, for: tenant,
+                in: &shard.storage.store)
         }
         let revealed = shard.store.commitPoint.revealed
         if shard.store.commitPoint.waitsForDisk,

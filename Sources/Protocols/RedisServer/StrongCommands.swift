@@ -155,7 +155,9 @@ enum StrongCommands {
         _ metadata: CommandMetadata, _ arguments: RESPArguments, for connection: Connection,
         context: RESPContext, on shard: inout Shard
     ) -> HookVerdict {
-        guard shard.replySlots.hasFreeSlots(.request) else { return waitForReplySlot(connection, on: &shard) }
+        guard shard.replySlots.hasFreeSlots(.request) else {
+            return waitForReplySlot(connection, on: &shard)
+        }
         let state = unsafe shard.stateAddress(of: .redis)
         if metadata.command.runsScript,
             unsafe !Scripting.validateScriptCommand(
@@ -199,7 +201,9 @@ enum StrongCommands {
             }
         }
         guard needsConsensus else { return nil }
-        guard shard.replySlots.hasFreeSlots(.request) else { return waitForReplySlot(connection, on: &shard) }
+        guard shard.replySlots.hasFreeSlots(.request) else {
+            return waitForReplySlot(connection, on: &shard)
+        }
         shard[.redis].sessions[session].multi.discard()
         shard.metrics.countCommand(metadata)
         guard fitsDraft, tables.isSubset(of: [shard[.redis].sessions[session].context.table]) else {
@@ -243,7 +247,7 @@ enum StrongCommands {
         guard let reservation = shard.replySlots.reserve(for: .clusterRequest) else {
             return refuseCommand(TransactionJournal.busyError, on: &shard)
         }
-        guard shard.hasMemoryToCopy(bytes: queue.bytes) else {
+        guard shard.hasMemoryToCopy(bytes: queue.bytes, for: shard.tenant(of: connection)) else {
             return refuseCommand(RedisError.outOfClientMemory, on: &shard)
         }
         var names = (watched ?? []).map { RecordName(table: $0.table, key: $0.key) }
@@ -300,7 +304,9 @@ enum StrongCommands {
                 let reply = runInDraft(
                     queue, watched: watched, context: context, messages: &messages, on: &shard)
                 return { [messages] in
-                    for message in messages { PubSub.publishToCluster(message, through: $0.peers.exchange) }
+                    for message in messages {
+                        PubSub.publishToCluster(message, through: $0.peers.exchange)
+                    }
                     postReply(reply, to: caller, ticket: ticket, on: &$0)
                 }
             },
@@ -365,7 +371,8 @@ enum StrongCommands {
                 out.writeRaw(reply)
             }
             if out.count - start > ReplyMemory.inlineBytesMax {
-                LongReplies.accountForLongReply(entry.metadata, from: start, in: &out, &shard.store)
+                LongReplies.accountForLongReply(
+                    entry.metadata, from: start, in: &out, for: context.caller, &shard.store)
             }
         }
         shard.store.commitPoint.reveal(upTo: revealed)
@@ -383,7 +390,8 @@ enum StrongCommands {
         Execution.executeWholeCommand(metadata, arguments, context: context, into: &out, on: &shard)
         out.countMax = 0
         if out.isFull {
-            LongReplies.accountForLongReply(metadata, from: start, in: &out, &shard.store)
+            LongReplies.accountForLongReply(
+                metadata, from: start, in: &out, for: context.caller, &shard.store)
         }
     }
 
@@ -422,16 +430,18 @@ enum StrongCommands {
         return .handled
     }
 
-    static func refuseCommand(_ error: StaticString, on shard: inout Shard) -> HookVerdict
-    {
+    static func refuseCommand(_ error: StaticString, on shard: inout Shard) -> HookVerdict {
         shard[.redis].out.writeError(error)
         return .handled
     }
 
     /// Waits for a free reply slot. A command that was copied out of the input cannot be retried,
     /// so it is refused.
-    private static func waitForReplySlot(_ connection: Connection, on shard: inout Shard) -> HookVerdict {
-        shard[.redis].sessions.mustSend(connection) ? refuseCommand(TransactionJournal.busyError, on: &shard) : .waits
+    private static func waitForReplySlot(_ connection: Connection, on shard: inout Shard)
+        -> HookVerdict
+    {
+        shard[.redis].sessions.mustSend(connection)
+            ? refuseCommand(TransactionJournal.busyError, on: &shard) : .waits
     }
 }
 

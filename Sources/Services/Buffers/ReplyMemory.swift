@@ -19,9 +19,6 @@ public struct ReplyMemory: ~Copyable {
     @inlinable public static var retryAfterMs: UInt64 { 10 }
 
     public let client: ClientMemory
-    /// The client whose request the shard is working on. It is set where a connection or a message is
-    /// served, because replies are made far below.
-    public var tenant = Tenant.backend
     public var texts = SharedTexts()
     /// When the requests that wait for memory are tried again.
     public var retryMs: UInt64 = 0
@@ -45,13 +42,13 @@ public struct ReplyMemory: ~Copyable {
 
     /// Counts a buffer for `tenant`, if it is admitted. Long texts that are kept only for the next
     /// reader are dropped first.
-    public mutating func tryAcquire(_ bytes: Int) -> Bool {
+    public mutating func tryAcquire(_ bytes: Int, for tenant: Tenant) -> Bool {
         dropUnusedTexts(for: bytes)
         return client.tryAcquireBuffer(bytes, for: tenant)
     }
 
     /// Whether `tenant` may have further bytes. If not, the caller refuses or delays it.
-    public mutating func admits(_ bytes: Int) -> Bool {
+    public mutating func admits(_ bytes: Int, for tenant: Tenant) -> Bool {
         dropUnusedTexts(for: bytes)
         if client.admits(bytes, for: tenant) { return true }
         signalMemoryPressure()
@@ -68,7 +65,8 @@ public struct ReplyMemory: ~Copyable {
     /// A long text: the copy that is being sent to other clients, or a new one. Nil: client memory
     /// is used up, or `mayWait` is set and this turn's budget for long text is used up.
     public mutating func sharedText(
-        _ name: SharedTexts.Name, count: Int, isNeeded: Bool = false, mayWait: Bool = false,
+        _ name: SharedTexts.Name, count: Int, for tenant: Tenant, isNeeded: Bool = false,
+        mayWait: Bool = false,
         _ write: (inout ByteWriter) -> Void
     ) -> SharedBytes? {
         if let known = texts.find(name) { return known }

@@ -2,6 +2,7 @@ import Buffers
 public import Hooks
 import Identity
 public import Keyspace
+import Pools
 import Pusher
 import Safety
 public import Storage
@@ -87,7 +88,7 @@ public struct DeliveryRead: Sendable {
             switch unsafe store.renderEvent(
                 text, for: record, of: record.table, as: .exactLength, mayWait: true)
             {
-            case .length(let count) where store.hasMemory(forText: count): break
+            case .length(let count) where store.hasMemory(forText: count, of: .backend): break
             case .tooLong: text.isTooLong = true
             case .length, .later, .text: return retryLater(nowMs: store.wallMs)
             }
@@ -161,7 +162,7 @@ public struct DeliveryRead: Sendable {
         if isUnwanted || isRead { return .outcome(.dropped(part)) }
         var body: [UInt8]?
         if !hook.isPush {
-            guard unsafe store.hasMemory(forText: entry.bytes.count) else {
+            guard unsafe store.hasMemory(forText: entry.bytes.count, of: .backend) else {
                 return retryLater(nowMs: store.wallMs)
             }
             body = unsafe logEventJSON(.appended, entry: entry, in: log)

@@ -1,5 +1,6 @@
 public import Buffers
 public import Keyspace
+public import Pools
 public import Wire
 
 /// The one way to render a long record: for a reply, a listing or an event.
@@ -8,13 +9,13 @@ public import Wire
 /// renders only so much, lengths and texts are cached, and a text that would take too long, or could
 /// never fit client memory, is refused.
 extension Store {
-    public enum Rendering {
+    public enum Rendering: Equatable {
         /// The length of the text, which may come from a cache.
         case lengthOnly
         /// The length of a text that the caller writes at once.
         case exactLength
-        /// The text in shared memory, unless it is short.
-        case text
+        /// The text in shared memory, which a tenant pays for, unless it is short.
+        case text(for: Tenant)
     }
 
     public enum Rendered {
@@ -40,8 +41,9 @@ extension Store {
     ) -> Rendered {
         guard unsafe record.mayBeLongText else { return .length(measure()) }
         let name = unsafe sharedTextName(form, record: record, of: table)
+        let tenant: Tenant? = if case .text(let tenant) = wanted { tenant } else { nil }
         if wanted != .exactLength, let text = replyMemory.texts.find(name) {
-            return wanted == .text ? .text(text) : .length(text.count)
+            return wanted == .lengthOnly ? .length(text.count) : .text(text)
         }
         if unsafe hasTooManyParts(record) { return .tooLong }
         let isCopied = unsafe record.kind == .json || (form == .value && record.kind == .bytes)
@@ -49,19 +51,20 @@ extension Store {
         if let count = replyMemory.texts.length(of: name) {
             if count > limit { return .tooLong }
             if wanted == .lengthOnly { return .length(count) }
-            if wanted == .text, !hasMemory(forText: count) { return .later }
+            if let tenant, !hasMemory(forText: count, of: tenant) { return .later }
         }
         if !isCopied, unsafe record.valueCount > ReplyMemory.inlineBytesMax {
             if mayWait, replyMemory.isRenderBudgetSpent() { return .later }
             unsafe replyMemory.chargeRenderBudget(record.valueCount)
-        } else if wanted == .text, mayWait, replyMemory.isRenderBudgetSpent() {
+        } else if tenant != nil, mayWait, replyMemory.isRenderBudgetSpent() {
             return .later
         }
         let count = measure()
         replyMemory.texts.record(length: count, of: name)
         if count > limit { return .tooLong }
-        guard wanted == .text, count > ReplyMemory.inlineBytesMax else { return .length(count) }
-        return replyMemory.sharedText(name, count: count, write).map { .text($0) } ?? .later
+        guard let tenant, count > ReplyMemory.inlineBytesMax else { return .length(count) }
+        return replyMemory.sharedText(name, count: count, for: tenant, write).map { .text($0) }
+            ?? .later
     }
 
     /// A text that needs nearly all client memory would wait for ever.
@@ -83,8 +86,8 @@ extension Store {
         return members.count > Self.membersMax || members.bytes > limit
     }
 
-    public mutating func hasMemory(forText count: Int) -> Bool {
-        count <= ReplyMemory.inlineBytesMax || replyMemory.admits(count)
+    public mutating func hasMemory(forText count: Int, of tenant: Tenant) -> Bool {
+        count <= ReplyMemory.inlineBytesMax || replyMemory.admits(count, for: tenant)
     }
 
     public mutating func sharedTextName(

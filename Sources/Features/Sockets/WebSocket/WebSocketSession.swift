@@ -184,7 +184,6 @@ final class WebSocketSession: StreamHandler {
         shard.runLater(onShard: shard.shardIndex) { [self] shard in
             guard isActive, isMessagePostponed else { return }
             isMessagePostponed = false
-            shard.replyMemory.tenant = shard.tenant(of: connection)
             let whole = message
             handleOperationMessage(whole.bytes, on: &shard)
             releaseMessageBuffer(on: &shard)

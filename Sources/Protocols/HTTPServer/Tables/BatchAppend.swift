@@ -129,7 +129,6 @@ final class BatchAppend {
             if inFlight == 0 { finish(on: &shard) }
             return
         }
-        shard.replyMemory.tenant = held.tenant
         guard phase == .readingKeys else { return submitKeys(from: connection, on: &shard) }
         do {
             try continueValidatingKeys(on: &shard)

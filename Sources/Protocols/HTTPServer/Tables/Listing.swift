@@ -4,6 +4,7 @@ import Cluster
 import Compression
 import HTTPAPI
 import Keyspace
+import Pools
 import Safety
 import ShardRuntime
 import Storage
@@ -221,7 +222,9 @@ final class Listing {
                 return shard.makeRunnable(connection)
             }
             guard requestMissingPages(for: connection, on: &shard) else { return }
-            guard let source = nextSource, written < limit, !isFull(in: &shard.store) else {
+            guard let source = nextSource, written < limit,
+                !isFull(for: shard.tenant(of: connection), in: &shard.store)
+            else {
                 guard endReply(to: connection, on: &shard) else { return shard.close(connection) }
                 return drop(from: connection, on: &shard)
             }
@@ -297,6 +300,7 @@ final class Listing {
     ) -> Bool {
         if source == shard.shardIndex,
             let page = job.makePage(
+                for: shard.tenant(of: connection),
                 in: &shard.store, countedIn: shard.clientMemory, atMs: shard.turn.wallMs)
         {
             receive(page, from: source)
@@ -312,7 +316,8 @@ final class Listing {
         let message = OwnedMessage(head, bodyCount: names.count) { $0.write(names.bytes) }
         if source == shard.shardIndex {
             // Once there is memory, the page is delivered like a page from another shard.
-            shard.queueUntilMemoryIsFree(message.view, from: source)
+            shard.queueUntilMemoryIsFree(
+                message.view, from: source, for: shard.tenant(of: connection))
         } else if !shard.mailbox(to: source).post(copyOf: message.view) {
             shard.makeRunnable(connection)
             return false
@@ -326,7 +331,8 @@ final class Listing {
         on shard: inout Shard
     ) {
         requested.insert(source)
-        guard shard.replyMemory.admits(ListingPage.bytesMax) else {
+        guard shard.replyMemory.admits(ListingPage.bytesMax, for: shard.tenant(of: connection))
+        else {
             let again = continuation(for: connection) { (listing, connection, _: Void, shard) in
                 listing.requested.remove(source)
                 listing.advance(for: connection, on: &shard)
@@ -344,12 +350,12 @@ final class Listing {
 
     /// Whether a page with a limit must end here: it is long enough, or the memory for clients is
     /// used up.
-    private func isFull(in store: inout Store) -> Bool {
+    private func isFull(for tenant: Tenant, in store: inout Store) -> Bool {
         guard stage == .collecting else { return false }
         let more = gathered.text.count - heldBytes
         if more >= ReplyMemory.copiedBytesMax {
             // The text is copied once more when it is sent.
-            guard store.replyMemory.tryAcquire(2 * more) else { return true }
+            guard store.replyMemory.tryAcquire(2 * more, for: tenant) else { return true }
             heldBytes += more
         }
         return gathered.count >= Self.gatheredBytesMax
@@ -368,7 +374,7 @@ final class Listing {
         if stage == .streaming {
             var writer = unsafe connection.beginProducedReply(
                 format, as: "application/json", on: &shard)
-            beginCompression(into: &writer, in: &shard.store)
+            beginCompression(into: &writer, for: shard.tenant(of: connection), in: &shard.store)
             HTTPReplyHead.writeEnd(into: &writer)
             shard.commitOutput(connection, from: writer)
             if format.contains(.headOnly) {
@@ -381,7 +387,9 @@ final class Listing {
     }
 
     /// Decides whether a streamed list is compressed, and writes the matching header fields.
-    private func beginCompression(into writer: inout ByteWriter, in store: inout Store) {
+    private func beginCompression(
+        into writer: inout ByteWriter, for tenant: Tenant, in store: inout Store
+    ) {
         guard isCompressible else { return }
         HTTPReplyHead.writeField("Vary", "Accept-Encoding", into: &writer)
         let isLong =
@@ -389,7 +397,7 @@ final class Listing {
             || pages.reduce(0) { $0 + $1.textCount } >= ShardSettings.compressedListBytesMin
         // Two copies of a part are held at most: the one that grows and the one that is sent.
         guard format.coding != .identity, isLong,
-            store.replyMemory.tryAcquire(2 * ListingPage.bytesMax)
+            store.replyMemory.tryAcquire(2 * ListingPage.bytesMax, for: tenant)
         else { return }
         HTTPReplyHead.writeField("Content-Encoding", format.coding.name, into: &writer)
         heldBytes = ListingPage.bytesMax

@@ -48,7 +48,6 @@ public struct Listings: ~Copyable {
     static func receivePageRequest(_ message: MessageView, from sender: Int, on shard: inout Shard)
     {
         let head = message.head(as: Message.List.self)
-        shard.replyMemory.tenant = head.tenant
         var body = message.body(after: head)
         let prefix = body.read(count: head.prefixCount)
         let after = body.read(count: head.afterCount)
@@ -63,9 +62,10 @@ public struct Listings: ~Copyable {
             withRecords: head.withRecords)
         guard
             let page = job.makePage(
+                for: head.tenant,
                 in: &shard.store, countedIn: shard.clientMemory, atMs: shard.turn.wallMs)
         else {
-            return shard.queueUntilMemoryIsFree(message, from: sender)
+            return shard.queueUntilMemoryIsFree(message, from: sender, for: head.tenant)
         }
         shard.run(onShard: sender, for: head.tenant) { [source = shard.shardIndex] shard in
             guard Int(head.connection) < shard.transport.slotCount,

@@ -128,12 +128,12 @@ import Wire
     /// Continues with `step` in the turn of the request's tenant.
     private func yieldTurn(on shard: inout Shard, then step: @escaping (inout Shard) -> Void) {
         items.beginStep()
-        shard.scheduleWork(.job(step), as: .bulk, for: shard.tenant(ofTicket: ticket))
+        shard.scheduleWork(
+            .job(step), as: .bulk, for: shard.tenant(ofTicket: ticket) ?? held.tenant)
     }
 
     /// Sends requests for as many keys as the window allows, and replies when all keys are done.
     private func submitNextKeys(on shard: inout Shard) {
-        shard.replyMemory.tenant = held.tenant
         while true {
             while !items.isAtEnd, refusal == nil, window.count < Self.windowMax,
                 let item = items.next()
@@ -203,7 +203,8 @@ import Wire
         } else if target != shard.shardIndex {
             guard let space = unsafe shard.reserveMail(for: work, to: target) else { return false }
             unsafe shard.postWork(
-                work, in: space, ticket: awaitReply(for: key, in: slot, on: &shard))
+                work, in: space, ticket: awaitReply(for: key, in: slot, on: &shard),
+                for: held.tenant)
         } else {
             unsafe runHere(work, for: key, reserving: slot, on: &shard)
         }
@@ -222,15 +223,15 @@ import Wire
     ) {
         if shard.hasLocks, shard.mustWaitForLock(work.hash) {
             return unsafe shard.queueUntilUnlocked(
-                work, ticket: awaitReply(for: key, in: slot, on: &shard))
+                work, for: held.tenant, ticket: awaitReply(for: key, in: slot, on: &shard))
         }
-        var outcome = unsafe shard.runWork(work)
+        var outcome = unsafe shard.runWork(work, for: held.tenant)
         if outcome.status == .forbidden {
             outcome = unsafe shard.addingKeyToRefusal(of: work, outcome)
         }
         if outcome.mustWait {
             return unsafe shard.queueUntilMemoryIsFree(
-                work, ticket: awaitReply(for: key, in: slot, on: &shard))
+                work, for: held.tenant, ticket: awaitReply(for: key, in: slot, on: &shard))
         }
         position = max(position, outcome.position)
         let index = addToWindow(key)

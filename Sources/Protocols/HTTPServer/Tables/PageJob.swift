@@ -2,6 +2,7 @@ import Buffers
 import Cluster
 import HTTPAPI
 import Keyspace
+import Pools
 import Safety
 import ShardRuntime
 import Storage
@@ -88,6 +89,7 @@ struct PageJob: GatherJob {
 
     func step(on shard: inout Shard) -> JobStep<GatheredPage> {
         let made = makePage(
+            for: Tenant(caller),
             in: &shard.store, countedIn: shard.clientMemory, atMs: shard.turn.wallMs)
         guard var page = made else { return .waits }
         return .done(GatheredPage(taking: &page))
@@ -112,9 +114,10 @@ struct PageJob: GatherJob {
 
     /// A page of this shard's own records. Nil: there is no memory for it now.
     func makePage(
+        for tenant: Tenant,
         in store: inout Store, countedIn memory: ClientMemory, atMs nowMs: Int64
     ) -> ListingPage? {
-        guard store.replyMemory.admits(ListingPage.bytesMax) else { return nil }
+        guard store.replyMemory.admits(ListingPage.bytesMax, for: tenant) else { return nil }
         let isRequested = unsafe groups.map { unsafe store.recordFilter(for: $0, in: table) }
         let access = store.readAccess(to: table, for: caller)
         var page = ListingPage()
@@ -126,7 +129,7 @@ struct PageJob: GatherJob {
             let record = unsafe store.keyspace.nextRecord(&scan, at: nowMs)
         {
             if unsafe isRequested?(record) != false, unsafe access.permits(record),
-                unsafe !add(record, to: &page, in: &store)
+                unsafe !add(record, for: tenant, to: &page, in: &store)
             {
                 // These records are sent now. The next page brings the rest.
                 guard !page.isEmpty, let last = unsafe last else { return nil }
@@ -143,7 +146,9 @@ struct PageJob: GatherJob {
     }
 
     /// False: there is no memory for its text.
-    private func add(_ record: Record, to page: inout ListingPage, in store: inout Store) -> Bool {
+    private func add(
+        _ record: Record, for tenant: Tenant, to page: inout ListingPage, in store: inout Store
+    ) -> Bool {
         let keyCount = unsafe LossyJSONString.encodedCount(record.key.bytes)
         let owner = unsafe store.owners.name(of: record.owner.rawValue)
         var detail = RecordText.Detail.whole
@@ -151,7 +156,7 @@ struct PageJob: GatherJob {
         var long: SharedBytes? = nil
         if withRecords {
             switch unsafe store.render(
-                .record, record: record, of: table, as: .text, mayWait: true,
+                .record, record: record, of: table, as: .text(for: tenant), mayWait: true,
                 measure: { unsafe RecordText.byteCount(record, owner: owner) },
                 write: { unsafe RecordText.write(record, owner: owner, into: &$0) })
             {

@@ -1,5 +1,6 @@
 import Buffers
 import Cluster
+import Pools
 import RedisCommands
 import Safety
 import ShardRuntime
@@ -40,7 +41,8 @@ enum ProxyLinks {
             tracking = options.hasNoLoop ? .withoutOwnWrites : .on
         }
         return ProxiedSessionSettings(
-            table: context.table, caller: context.caller, apiKey: shard[.redis].sessions[session].login.apiKey,
+            table: context.table, caller: context.caller,
+            apiKey: shard[.redis].sessions[session].login.apiKey,
             version: context.version, readsLocally: shard[.redis].sessions[session].readsLocally,
             tracking: tracking)
     }
@@ -79,8 +81,8 @@ enum ProxyLinks {
         var parts = [LongText.Part]()
         if reply.count > ReplyMemory.inlineBytesMax {
             // The client may be slow to read it.
-            shard.replyMemory.tenant = shard.tenant(ofTicket: ticket)
-            let isHeld = shard.replyMemory.tryAcquire(reply.count - 1)
+            let tenant = shard.tenant(ofTicket: ticket) ?? .backend
+            let isHeld = shard.replyMemory.tryAcquire(reply.count - 1, for: tenant)
             guard isHeld || isNeeded else {
                 shard.replyMemory.signalMemoryPressure()
                 return deliverForwardedReply(

@@ -145,7 +145,7 @@ enum SpreadCommands {
         }
         let bytes = shard[.redis].sessions[session].multi.queue?.bytes ?? arguments.packedBytes
         let factor = request.streamRead == nil ? 1 : ForwardedStreamRead.memoryFactor
-        guard reserveMemory(bytes * factor, for: request, on: &shard) else {
+        guard reserveMemory(bytes * factor, for: request, of: connection, on: &shard) else {
             return replyAndDiscardTransaction(
                 session, RESPText.error(RedisError.outOfClientMemory), on: &shard)
         }
@@ -184,13 +184,14 @@ enum SpreadCommands {
 
     /// A request is kept until it is answered, in case it has to go elsewhere.
     private static func reserveMemory(
-        _ bytes: Int, for request: ForwardedRequest, on shard: inout Shard
+        _ bytes: Int, for request: ForwardedRequest, of connection: Connection,
+        on shard: inout Shard
     )
         -> Bool
     {
         guard bytes > ReplyMemory.inlineBytesMax else { return true }
         guard bytes <= forwardedBytesMax else { return false }
-        let held = HeldBytes(countedIn: shard.clientMemory, for: shard.replyMemory.tenant)
+        let held = HeldBytes(countedIn: shard.clientMemory, for: shard.tenant(of: connection))
         request.held = held
         shard.replyMemory.dropUnusedTexts(for: bytes)
         if held.tryGrow(by: bytes) { return true }
@@ -293,7 +294,7 @@ enum SpreadCommands {
             parts.append((group, node, indices))
         }
         let whole = ForwardedRequest()
-        guard reserveMemory(arguments.packedBytes, for: whole, on: &shard) else {
+        guard reserveMemory(arguments.packedBytes, for: whole, of: connection, on: &shard) else {
             return StrongCommands.refuseCommand(RedisError.outOfClientMemory, on: &shard)
         }
         guard let sendReply = ProxyLinks.reserveReplyHandler(connection, pauses: false, on: &shard)
@@ -384,7 +385,8 @@ enum SpreadCommands {
         let links = forwarding.links.filter(\.hasWritten)
         guard !links.isEmpty, forwarding.receiptsMax == nil,
             let wanted = RESPNumber.parseInteger(arguments[1]),
-            RESPNumber.parseInteger(arguments[2]) ?? -1 >= 0, !shard[.redis].sessions.isMuted(connection)
+            RESPNumber.parseInteger(arguments[2]) ?? -1 >= 0,
+            !shard[.redis].sessions.isMuted(connection)
         else { return nil }
         for link in links {
             let request = ForwardedRequest()

@@ -3,7 +3,7 @@ public import HTTPAPI
 package import Keyspace
 public import Machine
 import Monitoring
-import Pools
+package import Pools
 public import Safety
 import Storage
 import Synchronization
@@ -62,9 +62,9 @@ extension Shard {
 
     package mutating func postWork(
         _ work: TableWork, in space: consuming MailReservation<Message.Work>, ticket: UInt64,
-        from connection: Connection? = nil
+        from connection: Connection? = nil, for tenant: Tenant? = nil
     ) {
-        unsafe space.post(messageHead(of: work, ticket: ticket, from: connection)) {
+        unsafe space.post(messageHead(of: work, ticket: ticket, from: connection, for: tenant)) {
             unsafe work.writeMessageBody(into: &$0)
         }
     }
@@ -73,17 +73,15 @@ extension Shard {
     /// in the backlog.
     mutating func sendWorkToKeyShard(_ work: TableWork, ticket: UInt64) {
         let target = unsafe store.shard(of: work.key.bytes, in: work.table)
-        let tenant = replyMemory.tenant
         unsafe dispatchMessage(makeWorkMessage(work, ticket: ticket), to: target)
-        replyMemory.tenant = tenant
     }
 
     /// Keeps work on a key of this shard until no transaction locks the key. `shard` is nil for a
     /// client of this shard.
     package mutating func queueUntilUnlocked(
-        _ work: TableWork, ticket: UInt64, from shard: Int? = nil
+        _ work: TableWork, for tenant: Tenant, ticket: UInt64, from shard: Int? = nil
     ) {
-        let message = unsafe makeWorkMessage(work, ticket: ticket)
+        let message = unsafe makeWorkMessage(work, ticket: ticket, for: tenant)
         queueBehindLock(
             message.view, lockSet: KeyLocks.LockSet(keys: [work.hash]), from: shard ?? shardIndex)
     }
@@ -108,11 +106,10 @@ extension Shard {
     }
 
     private mutating func makeWorkMessage(
-        _ work: TableWork, ticket: UInt64, from connection: Connection? = nil
-    )
-        -> OwnedMessage
-    {
-        let head = unsafe messageHead(of: work, ticket: ticket, from: connection)
+        _ work: TableWork, ticket: UInt64, from connection: Connection? = nil,
+        for tenant: Tenant? = nil
+    ) -> OwnedMessage {
+        let head = unsafe messageHead(of: work, ticket: ticket, from: connection, for: tenant)
         return OwnedMessage(head, bodyCount: work.messageBodyCount) {
             unsafe work.writeMessageBody(into: &$0)
         }
@@ -121,12 +118,10 @@ extension Shard {
     /// Copies a long value, so the message must end in `freeLongValue`.
     @inline(always)
     private mutating func messageHead(
-        of work: TableWork, ticket: UInt64, from connection: Connection?
-    )
-        -> Message.Work
-    {
+        of work: TableWork, ticket: UInt64, from connection: Connection?, for payer: Tenant?
+    ) -> Message.Work {
         let client = (connection ?? clientConnection(awaiting: ticket)).map { self.tenant(of: $0) }
-        let tenant = work.caller.isSignedIn ? Tenant(work.caller) : replyMemory.tenant
+        let tenant = work.caller.isSignedIn ? Tenant(work.caller) : payer ?? client ?? .backend
         return unsafe Message.Work(
             work: work.kind, form: work.form, contentType: work.contentType,
             needsSync: work.needsSync, isHead: work.isHead, argument: work.argument.kind,
@@ -146,10 +141,11 @@ extension Shard {
     /// Keeps work on a key of this shard until there is memory for its reply. `shard` is nil for
     /// a client of this shard.
     package mutating func queueUntilMemoryIsFree(
-        _ work: TableWork, ticket: UInt64, from shard: Int? = nil
+        _ work: TableWork, for tenant: Tenant, ticket: UInt64, from shard: Int? = nil
     ) {
-        let message = unsafe makeWorkMessage(work, ticket: ticket)
-        queueUntilMemoryIsFree(message.view, from: shard ?? shardIndex)
+        let message = unsafe makeWorkMessage(work, ticket: ticket, for: tenant)
+        let payer = message.view.head(as: Message.Work.self).tenant
+        queueUntilMemoryIsFree(message.view, from: shard ?? shardIndex, for: payer)
     }
 
     /// Refuses work that has waited in vain.
@@ -253,7 +249,8 @@ extension Shard {
             let head = unsafe Self.replyHead(of: outcome, count: body.count, ticket: ticket)
             message = OwnedMessage(head, bodyCount: body.count, body: body.write)
         } else if let long = SharedBytes.make(
-            body.count, countedIn: clientMemory, for: tenant(ofTicket: ticket), body.write)
+            body.count, countedIn: clientMemory, for: tenant(ofTicket: ticket) ?? .backend,
+            body.write)
         {
             message = unsafe makeReplyMessage(
                 outcome, count: body.count, long: long, ticket: ticket)
@@ -459,7 +456,6 @@ extension Shard {
     /// Runs work whose key is not locked, and sends its outcome.
     package mutating func runMailedWork(_ message: MessageView, from shard: Int, hasWaited: Bool) {
         let head = message.head(as: Message.Work.self)
-        replyMemory.tenant = head.tenant
         var body = message.body(after: head)
         let key = unsafe body.read(count: head.keyCount).unsafeBuffer
         let ifMatch =
@@ -480,9 +476,11 @@ extension Shard {
             hash: head.hash, ttlMs: head.ttlMs, key: key, value: value, ifMatch: ifMatch)
         unsafe work.argument = argument
         let start = Clock.cycleCount()
-        var outcome = unsafe runWork(work, hasWaited: hasWaited)
+        var outcome = unsafe runWork(work, for: head.tenant, hasWaited: hasWaited)
         if tookLong(sinceTicks: start) { unsafe chargeTime(for: work, since: start) }
-        if outcome.mustWait { return queueUntilMemoryIsFree(message, from: shard) }
+        if outcome.mustWait {
+            return queueUntilMemoryIsFree(message, from: shard, for: head.tenant)
+        }
         if outcome.status.isReportable {
             outcome = unsafe explainRefusal(outcome, of: work, to: shard, ticket: head.ticket)
         }

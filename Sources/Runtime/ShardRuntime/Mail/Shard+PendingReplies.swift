@@ -117,9 +117,8 @@ extension Shard {
     }
 
     /// Who pays for a pending reply.
-    package mutating func tenant(ofTicket ticket: UInt64) -> Tenant {
-        guard let connection = connection(ofTicket: ticket) else { return replyMemory.tenant }
-        return tenant(of: connection)
+    package mutating func tenant(ofTicket ticket: UInt64) -> Tenant? {
+        connection(ofTicket: ticket).map { tenant(of: $0) }
     }
 
     /// Whether a connection may have one more request in flight on other shards. The client might

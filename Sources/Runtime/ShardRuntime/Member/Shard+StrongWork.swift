@@ -51,8 +51,8 @@ extension Shard {
 
     /// Whether client memory has capacity for a copy of a request. Short requests always pass,
     /// because the reply slots limit their number.
-    package mutating func hasMemoryToCopy(bytes: Int) -> Bool {
-        bytes <= Key.bytesMax || replyMemory.admits(bytes)
+    package mutating func hasMemoryToCopy(bytes: Int, for tenant: Tenant) -> Bool {
+        bytes <= Key.bytesMax || replyMemory.admits(bytes, for: tenant)
     }
 
     /// Proposes a connection's work. The outcome is delivered to the ticket.
@@ -79,7 +79,8 @@ extension Shard {
         format: ReplyFormat
     ) -> Bool {
         guard let slot = replySlots.reserve(for: .clusterRequest),
-            unsafe hasMemoryToCopy(bytes: work.value.count)
+            unsafe hasMemoryToCopy(
+                bytes: work.value.count, for: tenant(of: work.caller, from: connection))
         else { return false }
         let owned = unsafe OwnedWork(work)
         let name = unsafe Array(table)
@@ -140,7 +141,9 @@ extension Shard {
         let replicas = peers.replicas
         let isRead = unsafe owned.work.kind == .get || outcome.status == .preconditionFailed
         if unsafe outcome.mustWait
-            || (isRead && !hasMemoryToCopy(bytes: outcome.bodyByteCount(owners)))
+            || (isRead
+                && !hasMemoryToCopy(
+                    bytes: outcome.bodyByteCount(owners), for: Tenant(owned.work.caller)))
         {
             outcome = .error(.serviceUnavailable, Outcome.outOfClientMemory)
         }

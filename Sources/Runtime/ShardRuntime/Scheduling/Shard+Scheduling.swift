@@ -260,7 +260,6 @@ extension Shard {
             turn.shareStartNs = turn.stepStartNs
             receivePostponedMessage(message.owned.view, from: message.shard)
         case .job(let step):
-            replyMemory.tenant = tenant
             step(&self)
         }
     }

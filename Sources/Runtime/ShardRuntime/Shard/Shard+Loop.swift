@@ -73,7 +73,6 @@ extension Shard {
     private mutating func resumeWaitingWork() {
         if transport.runnable.count > 0 { resumeRunnableConnections() }
         if turn.isBusy, !awaitsShedMemory { runScheduledWork() }
-        replyMemory.tenant = .backend
         if mail.waits.hasRetries { queueDueRetries() }
         runPostponedWorkIfAny()
         if mail.waits.dueMs <= turn.nowMs { runTimers() }

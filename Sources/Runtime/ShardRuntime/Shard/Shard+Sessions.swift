@@ -37,7 +37,6 @@ extension Shard {
                 return 0
             }
         }
-        replyMemory.tenant = tenant(of: connection)
         let used =
             switch connection.session {
             case .http, .unknown: requestServer.consumeRequests(connection, input, on: &self)

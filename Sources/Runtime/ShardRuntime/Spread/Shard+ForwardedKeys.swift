@@ -171,6 +171,7 @@ extension Shard {
         let isOrdered = unsafe isOrderedWrite(work)
         key.orderedTable = isOrdered ? work.table : nil
         let isRead = work.kind == .get
+        let tenant = tenant(of: work.caller, from: connection)
         let submitted = unsafe submitWork(work, from: connection, mayForward: false) {
             shard, slot in
             key.runningCount += 1
@@ -179,7 +180,9 @@ extension Shard {
                     status: result.status, tag: result.tag, extras: result.extras,
                     body: unsafe Array(result.body), reason: result.reason)
                 key.runningCount -= 1
-                if isRead || reply.isRefusal, !shard.hasMemoryToCopy(bytes: reply.body.count) {
+                if isRead || reply.isRefusal,
+                    !shard.hasMemoryToCopy(bytes: reply.body.count, for: tenant)
+                {
                     var outcome = Outcome.error(.serviceUnavailable, Outcome.outOfClientMemory)
                     outcome.extras.retryAfterS = 1
                     unsafe shard.sendForwardedOutcome(outcome, for: key, sequence: sequence)

@@ -84,7 +84,8 @@ extension Shard {
             return .done(refusal)
         }
         guard let slot = replySlots.reserve(for: .clusterRequest),
-            unsafe hasMemoryToCopy(bytes: work.value.count)
+            unsafe hasMemoryToCopy(
+                bytes: work.value.count, for: tenant(of: work.caller, from: connection))
         else { return .busy }
         let token = connection.flatMap { consistencyToken(of: $0) }
         unsafe forwardWork(work, inUnknownTable: table, token: token, ticket: ticket(&self, slot))
@@ -208,7 +209,10 @@ extension Shard {
         let token = unpacker.readStamp()
         let reply = unpackReply(from: &unpacker)
         // A client that does not read must not pile up long replies.
-        guard request.isWrite && !reply.isRefusal || hasMemoryToCopy(bytes: reply.body.count) else {
+        guard
+            request.isWrite && !reply.isRefusal
+                || hasMemoryToCopy(bytes: reply.body.count, for: request.tenant)
+        else {
             return replyUnavailable(ticket: request.ticket, message: Outcome.outOfClientMemory)
         }
         if request.isWrite { recordLastWrite(token, inGroup: group) }

@@ -149,18 +149,17 @@ extension Shard {
     }
 
     /// Whether free blocks or client memory can take a copy of some output.
-    package mutating func hasCapacity(forCopyOf bytes: Int) -> Bool {
+    package mutating func hasCapacity(forCopyOf bytes: Int, to connection: Connection) -> Bool {
         let freeBytes = (transport.pool.capacity - transport.pool.used) * BlockPool.blockBytes
         if bytes <= min(freeBytes, ReplyMemory.copiedBytesMax) { return true }
-        return replyMemory.admits(bytes)
+        return replyMemory.admits(bytes, for: tenant(of: connection))
     }
 
     /// Copies bytes into memory of their own, because they are too long for blocks or no block is
     /// free. False: there is no memory for that either.
     mutating func appendOutputCopy(_ connection: Connection, bytes: RawSpan, isNeeded: Bool) -> Bool
     {
-        replyMemory.tenant = tenant(of: connection)
-        let isHeld = replyMemory.tryAcquire(bytes.count)
+        let isHeld = replyMemory.tryAcquire(bytes.count, for: tenant(of: connection))
         guard isHeld || isNeeded else { return false }
         let copy = SharedBytes(bytes.count, countedIn: clientMemory, isCounted: isHeld) {
             $0.write(bytes)
@@ -244,7 +243,7 @@ extension Shard {
         }
         let name = unsafe store.sharedTextName(form, record: record, of: outcome.table)
         let owners = store.owners
-        return replyMemory.sharedText(name, count: count, isNeeded: true) {
+        return replyMemory.sharedText(name, count: count, for: outcome.tenant, isNeeded: true) {
             unsafe outcome.writeBody(owners, into: &$0)
         }
     }

@@ -48,7 +48,9 @@ extension Shard {
     }
 
     /// Keeps a message until there is memory for its reply.
-    package mutating func queueUntilMemoryIsFree(_ message: MessageView, from shard: Int) {
+    package mutating func queueUntilMemoryIsFree(
+        _ message: MessageView, from shard: Int, for tenant: Tenant
+    ) {
         if message.kind == .work, message.head(as: Message.Work.self).work == .publish {
             return streamServer.delayPublish(message, from: shard, on: &self)
         }
@@ -58,7 +60,7 @@ extension Shard {
         }
         transport.memoryQueue.waiters.append(
             MemoryWaiter(
-                message: copy, from: shard, tenant: replyMemory.tenant,
+                message: copy, from: shard, tenant: tenant,
                 sinceMs: transport.memoryQueue.resumedSinceMs ?? turn.nowMs))
         if let key = transport.memoryQueue.waiters.last?.writtenKey {
             transport.memoryQueue.waitingWrites.insert(key)

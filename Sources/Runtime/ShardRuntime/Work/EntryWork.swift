@@ -1,5 +1,6 @@
 import HTTPAPI
 import Keyspace
+import Pools
 import Safety
 import Storage
 import Wire
@@ -7,7 +8,9 @@ import Wire
 /// Carries out `/{t}/entries/{k}` and `/{t}/mark/{k}` on the shard of the log.
 enum EntryWork {
     @inline(never)
-    static func readPage(_ work: TableWork, key: Key, on shard: inout Shard) -> Outcome {
+    static func readPage(_ work: TableWork, key: Key, for tenant: Tenant, on shard: inout Shard)
+        -> Outcome
+    {
         let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs)
         if let refusal = unsafe shard.readRefusal(work, record: record) { return refusal }
         guard let head = unsafe record, let log = unsafe log(in: head) else { return noLog }
@@ -19,7 +22,7 @@ enum EntryWork {
         do {
             try unsafe page.unsafeValue.load(
                 from: log, isInbox: isInbox, before: query.offset, states: query.states ?? .all,
-                limit: query.limit, mayWait: !work.isDraft,
+                limit: query.limit, mayWait: !work.isDraft, for: tenant,
                 in: &shard.store)
         } catch {
             return outcome(of: error, on: &shard)

@@ -1,5 +1,6 @@
 public import HTTPAPI
 public import Keyspace
+import Pools
 import Safety
 import Storage
 import Wire
@@ -116,10 +117,11 @@ extension Shard {
 
     /// Runs a step on the shard of its key.
     @inline(never)
-    mutating func runLogStep(_ work: TableWork, key: Key) -> Outcome {
+    mutating func runLogStep(_ work: TableWork, key: Key, for tenant: Tenant) -> Outcome {
         guard let submitted = unsafe work.logStep else { return .keyNotFound }
         let refusal = unsafe submitted.step.checksRules ? refusalOfStep(work, key: key) : nil
-        let lent = unsafe LentKey(key, for: work, checksRules: submitted.step.checksRules)
+        let lent = unsafe LentKey(
+            key, for: work, of: tenant, checksRules: submitted.step.checksRules)
         guard submitted.run(&self, lent, refusal) else { return .later }
         var outcome = Outcome(status: .ok, body: .none)
         // A write waits even if it changed nothing: the reply to a repetition confirms the

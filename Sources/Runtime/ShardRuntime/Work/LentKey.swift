@@ -1,5 +1,6 @@
 public import HTTPAPI
 public import Keyspace
+public import Pools
 import Safety
 public import Storage
 
@@ -16,18 +17,21 @@ public import Storage
     let rights: Rights
     /// The step is a draft of a strong operation, so it can't wait.
     public let isDraft: Bool
+    /// Who pays for the memory of the step's result.
+    public let tenant: Tenant
 
-    init(_ key: Key, for work: TableWork, checksRules: Bool) {
+    init(_ key: Key, for work: TableWork, of tenant: Tenant, checksRules: Bool) {
         unsafe self.key = key
         unsafe valueBytes = work.value
         caller = work.caller
         rights = work.kind == .get ? .read : checksRules ? .ofCaller : .all
         isDraft = work.isDraft
+        self.tenant = tenant
     }
 
     /// For a reader whose rights are checked.
-    package init(reading key: Key) {
-        unsafe self.init(key, for: TableWork(kind: .get), checksRules: true)
+    package init(reading key: Key, for tenant: Tenant) {
+        unsafe self.init(key, for: TableWork(kind: .get), of: tenant, checksRules: true)
     }
 
     /// The number of the key's table.

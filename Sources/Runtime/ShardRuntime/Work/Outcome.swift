@@ -1,6 +1,7 @@
 import Cluster
 public import HTTPAPI
 public import Keyspace
+import Pools
 package import Safety
 public import Storage
 public import Wire
@@ -63,6 +64,8 @@ public import Wire
     public internal(set) var tag: (version: UInt64, stamp: Stamp)? = nil
     /// The table of that record.
     var table: TableNumber = 0
+    /// Who pays for its text, if that is long.
+    var tenant = Tenant.backend
     /// Additional fields for the head of the reply.
     package internal(set) var extras = ReplyExtras.none
     /// The journal position of the write that this outcome reveals. The outcome is sent once that

@@ -1,3 +1,4 @@
+import Pools
 import Storage
 import Buffers
 import Keyspace
@@ -16,7 +17,8 @@ extension Shard {
         let owners = store.owners
         switch unsafe store.render(
             form, record: record, of: work.table,
-            as: work.isHead ? .lengthOnly : mayWait ? .text : .exactLength, mayWait: mayWait,
+            as: work.isHead ? .lengthOnly : mayWait ? .text(for: outcome.tenant) : .exactLength,
+            mayWait: mayWait,
             measure: { unsafe shown.bodyByteCount(owners) },
             write: { unsafe shown.writeBody(owners, into: &$0) })
         {
@@ -36,13 +38,14 @@ extension Shard {
 
     /// Whether a PATCH can run now. It reads the whole value, and its reply can't be refused once
     /// the write has happened.
-    mutating func hasMemoryToPatch(_ record: Record, for work: TableWork) -> Bool {
+    mutating func hasMemoryToPatch(_ record: Record, for work: TableWork, of tenant: Tenant) -> Bool
+    {
         guard unsafe record.mayBeLongText, unsafe !store.hasTooManyParts(record) else {
             return true
         }
         if !work.isDraft, replyMemory.isRenderBudgetSpent() { return false }
         let count = unsafe record.valueCount + work.valueCount
         return unsafe store.hasMemory(
-            forText: min(count, store.textBytesMax(isCopied: record.kind == .json)))
+            forText: min(count, store.textBytesMax(isCopied: record.kind == .json)), of: tenant)
     }
 }

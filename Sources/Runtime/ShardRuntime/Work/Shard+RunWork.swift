@@ -1,7 +1,7 @@
 import Buffers
 import HTTPAPI
 package import Keyspace
-import Pools
+package import Pools
 import Safety
 import Storage
 import Wire
@@ -11,10 +11,13 @@ extension Shard {
     /// Carries out work on a key of this shard. The outcome is valid until the next work. If it
     /// says `mustWait`, the caller passes the work to `queueUntilMemoryIsFree`. A published message
     /// that `hasWaited` for its turn does not wait for its topic again.
-    package mutating func runWork(_ work: TableWork, hasWaited: Bool = false) -> Outcome {
+    package mutating func runWork(_ work: TableWork, for tenant: Tenant, hasWaited: Bool = false)
+        -> Outcome
+    {
         if unsafe followsWaitingWrite(work) { return .later }
-        var outcome = unsafe executeWork(work, hasWaited: hasWaited)
+        var outcome = unsafe executeWork(work, for: tenant, hasWaited: hasWaited)
         outcome.table = work.table
+        outcome.tenant = tenant
         if work.needsSync { outcome.needsSync = true }
         if work.kind != .get {
             announceKeyChangesIfAny()
@@ -36,19 +39,26 @@ extension Shard {
         return outcome
     }
 
+    /// The same for work that no anonymous client's address pays for.
+    package mutating func runWork(_ work: TableWork) -> Outcome {
+        unsafe runWork(work, for: Tenant(work.caller))
+    }
+
     @inline(always)
-    private mutating func executeWork(_ work: TableWork, hasWaited: Bool) -> Outcome {
+    private mutating func executeWork(_ work: TableWork, for tenant: Tenant, hasWaited: Bool)
+        -> Outcome
+    {
         let key = unsafe Key(work.table, work.key, hash: work.hash)
         if work.kind == .get {
             return unsafe work.form.rawValue <= TableWork.Form.value.rawValue
-                ? readRecord(work, key: key) : readSpecialForm(work, key: key)
+                ? readRecord(work, key: key) : readSpecialForm(work, key: key, for: tenant)
         }
         if store.isInCluster, let refusal = unsafe clusterRefusal(of: work, key: key) {
             return refusal
         }
         store.beginWrites(by: work.caller)
         if work.kind.rawValue >= TableWork.Kind.logStep.rawValue {
-            if work.kind == .logStep { return unsafe runLogStep(work, key: key) }
+            if work.kind == .logStep { return unsafe runLogStep(work, key: key, for: tenant) }
             if work.kind == .mark { return unsafe EntryWork.mark(work, key: key, on: &self) }
             if work.kind == .deleteEntry {
                 return unsafe EntryWork.deleteEntry(work, key: key, on: &self)
@@ -109,7 +119,7 @@ extension Shard {
             guard let record = unsafe record else { return .keyNotFound }
             // The reply contains the whole value, not only what the patch changes.
             if let refusal = unsafe readRefusal(work, record: record) { return refusal }
-            guard unsafe hasMemoryToPatch(record, for: work) else { return .later }
+            guard unsafe hasMemoryToPatch(record, for: work, of: tenant) else { return .later }
             command.expiry = work.ttlMs > 0 ? command.expiry : .keep
             return unsafe patchRecord(command, record: record, patch: work.value.bytes)
         }
@@ -130,11 +140,13 @@ extension Shard {
     }
 
     @inline(never)
-    private mutating func readSpecialForm(_ work: TableWork, key: Key) -> Outcome {
+    private mutating func readSpecialForm(_ work: TableWork, key: Key, for tenant: Tenant)
+        -> Outcome
+    {
         switch work.form {
         case .position: unsafe readWithLogOffset(work, key: key)
-        case .log: unsafe runLogStep(work, key: key)
-        case .entries: unsafe EntryWork.readPage(work, key: key, on: &self)
+        case .log: unsafe runLogStep(work, key: key, for: tenant)
+        case .entries: unsafe EntryWork.readPage(work, key: key, for: tenant, on: &self)
         default: unsafe readUsage(work, key: key)
         }
     }

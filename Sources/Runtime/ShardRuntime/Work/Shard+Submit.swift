@@ -1,5 +1,6 @@
 public import HTTPAPI
 public import Keyspace
+package import Pools
 import Storage
 public import Wire
 
@@ -125,6 +126,12 @@ extension Shard {
         if outcome.position > 0 { connection.revealedTurn = turn.number }
     }
 
+    /// Who pays for the memory of a caller's work. Behind a proxy, a connection carries many users' requests.
+    @inline(__always)
+    package mutating func tenant(of caller: Caller, from connection: Connection?) -> Tenant {
+        caller.isSignedIn ? Tenant(caller) : connection.map { tenant(of: $0) } ?? .backend
+    }
+
     /// Carries out work on one key, wherever the key lives. HTTP and WebSocket use it; commands of RESP
     /// have `routeGeneralCommand`, and plain reads a short way of their own (`serveOrForward`).
     ///
@@ -145,7 +152,10 @@ extension Shard {
         if let connection, store.isInCluster {
             if work.kind != .get, let refusal = writeRefusal { return .done(refusal) }
             if unsafe needsConsensus(work) {
-                guard mayWaitForCluster, hasMemoryToCopy(bytes: work.valueCount) else {
+                guard mayWaitForCluster,
+                    hasMemoryToCopy(
+                        bytes: work.valueCount, for: tenant(of: work.caller, from: connection))
+                else {
                     return .busy
                 }
                 unsafe proposeWork(work, from: connection, ticket: ticket(&self, slot))
@@ -168,13 +178,14 @@ extension Shard {
             unsafe postWork(work, in: space, ticket: ticket(&self, slot), from: connection)
             return .pending
         }
+        let tenant = tenant(of: work.caller, from: connection)
         if hasLocks, mustWaitForLock(work.hash) {
-            unsafe queueUntilUnlocked(work, ticket: ticket(&self, slot))
+            unsafe queueUntilUnlocked(work, for: tenant, ticket: ticket(&self, slot))
             return .pending
         }
-        let outcome = unsafe runWork(work)
+        let outcome = unsafe runWork(work, for: tenant)
         if outcome.mustWait {
-            unsafe queueUntilMemoryIsFree(work, ticket: ticket(&self, slot))
+            unsafe queueUntilMemoryIsFree(work, for: tenant, ticket: ticket(&self, slot))
             return .pending
         }
         if store.commitPoint.mustWaitForSync(outcome) {

@@ -1,5 +1,6 @@
 import Buffers
 public import Keyspace
+public import Pools
 public import Wire
 
 /// The reply of `GET /{t}/entries/{k}`: `{"entries":[{"offset":"…","value":V},…],"more":true}`. In an
@@ -39,7 +40,7 @@ public struct EntryPage {
     /// Makes this the page of the newest entries before an offset.
     public mutating func load(
         from log: Log, isInbox: Bool, before offset: LogOffset, states: EntryStates, limit: Int,
-        mayWait: Bool, in store: inout Store
+        mayWait: Bool, for tenant: Tenant, in store: inout Store
     ) throws(Refusal) {
         entries.removeAll(keepingCapacity: true)
         isJSON = unsafe log.holdsJSON
@@ -56,14 +57,16 @@ public struct EntryPage {
         // Measuring reads every byte, so the limits are asked first.
         let storedBytes = entries.reduce(0) { unsafe $0 + $1.bytes.count }
         let textBytesMax = store.textBytesMax(isCopied: false)
-        if storedBytes <= textBytesMax, !store.hasMemory(forText: storedBytes) { throw .later }
+        if storedBytes <= textBytesMax, !store.hasMemory(forText: storedBytes, of: tenant) {
+            throw .later
+        }
         if storedBytes > ReplyMemory.inlineBytesMax {
             if mayWait, store.replyMemory.isRenderBudgetSpent() { throw .later }
             store.replyMemory.chargeRenderBudget(storedBytes)
         }
         measure()
         if byteCount > textBytesMax, let entry = entries.first { throw .tooLong(entry.offset) }
-        guard store.hasMemory(forText: byteCount) else { throw .later }
+        guard store.hasMemory(forText: byteCount, of: tenant) else { throw .later }
     }
 
     @unsafe public func write(into writer: inout ByteWriter) {
