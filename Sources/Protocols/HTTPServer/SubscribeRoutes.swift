@@ -42,9 +42,8 @@ enum SubscribeRoutes {
                 format, .unavailable(.noCapacityForStream), on: &shard)
         }
         if subscriber.needsOwnerCheck {
-            if format.contains(.crossOrigin), case .events(let stream) = connection.stream {
-                shard[.subscribers][stream].flags.insert(.crossOrigin)
-                shard[.subscribers][stream].origin = format.origin
+            if let stream = connection.subscriber {
+                shard[.subscribers][stream].rememberOrigin(in: format)
             }
         } else {
             connection.writeStreamHead(format, on: &shard)
@@ -82,7 +81,7 @@ enum SubscribeRoutes {
             let number =
                 privateTable
                 ?? shard.store.catalog.findOrAwaitTable(
-named: topic.table.bytes, for: shard.tenant(of: connection))
+                    named: topic.table.bytes, for: shard.tenant(of: connection))
             guard let table = number else { return (nil, subscriber) }
             if shard.store.rules(of: table).read != .open {
                 let access = shard.store.readAccess(to: table, for: caller)
@@ -119,7 +118,8 @@ named: topic.table.bytes, for: shard.tenant(of: connection))
                     from: query.logStart(of: topic), wantsStates: query.wantsStates))
         }
         if let id = query.lastID {
-            LogFollowing.applyResumeID(to: &topics, options: &subscriber, from: id, on: &shard)
+            LogFollowing.applyResumeID(
+                to: &topics, options: &subscriber, from: id, in: &shard.store)
         }
         if isPrivate { shard.countUsage(by: caller, isServed: true) }
         return (topics, subscriber)
@@ -187,9 +187,10 @@ extension Connection {
         if isFramed { HTTPReplyHead.writeFramingField(.chunked, into: &writer) }
         HTTPReplyHead.writeEnd(into: &writer)
         if !format.contains(.headOnly) {
+            let isLeaving = goesAway && shard.refusesNewStreams
             let milliseconds =
                 goesAway
-                ? Streams.reconnectDelayMs(on: &shard)
+                ? shard[.subscribers].reconnectDelayMs(isSoon: isLeaving)
                 : Self.retryMs - Self.retrySpreadMs
                     + shard[.subscribers].jitter(below: 2 * Self.retrySpreadMs)
             Self.writeRetry(milliseconds, isFramed: isFramed, into: &writer)

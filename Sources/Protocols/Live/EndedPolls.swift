@@ -10,7 +10,7 @@ struct EndedPolls {
 
     struct Poll {
         let connection: UInt32
-        var credential: Credential
+        fileprivate(set) var credential: Credential
         let completion: Completion
     }
 

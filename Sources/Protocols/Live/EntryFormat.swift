@@ -1,7 +1,6 @@
 import Buffers
 import Keyspace
 import Machine
-import Pools
 import Safety
 package import ShardRuntime
 import Storage
@@ -9,13 +8,13 @@ import Wire
 
 extension Subscriber {
     /// Such a stream gets no event, id or control message of Live's own.
-    var isFormatted: Bool { flags.contains(.hasForm) && logs?.dialect == .formatted }
+    var isFormatted: Bool { hasForm && logs?.dialect == .formatted }
 
-    var entryFormat: EntryFormat? { flags.contains(.hasForm) ? logs?.format : nil }
+    var entryFormat: EntryFormat? { hasForm ? logs?.format : nil }
 
     /// A client that does not even read its goodbye must not hold up a drain.
     var sendTimeoutMs: UInt64 {
-        flags.contains(.ended) && entryFormat?.isComplete != true
+        hasEnded && entryFormat?.isComplete != true
             ? ShardSettings.lingerMs : ShardSettings.sendStallMs
     }
 }
@@ -27,7 +26,7 @@ package final class EntryFormat {
 
     private let render: Render
     let follows: Bool
-    private let heartbeat: [UInt8]
+    let heartbeat: [UInt8]
     private var hasBegun = false
     private var hasFailed = false
     /// All entries are in the output, so the client gets its usual time to read them.
@@ -49,7 +48,15 @@ package final class EntryFormat {
     }
 
     /// False: the stream has to end.
-    func send(_ page: EventPage, to stream: SubscriberID, on shard: inout Shard) -> Bool {
+    var goesOn: Bool { !hasFailed && !isComplete }
+
+    /// Without a last chunk, the client sees that its reply has broken off.
+    var endsRegularly: Bool { !hasFailed && (follows || isComplete) }
+
+    /// The text could not be sent.
+    func fail() { hasFailed = true }
+
+    func text(of page: EventPage, log: Logger) -> [UInt8] {
         var text: [UInt8] = []
         for entry in page.entries where !hasFailed {
             let head = LogEventHead(in: entry.text.bytes)
@@ -62,25 +69,14 @@ package final class EntryFormat {
                 do {
                     text += try render(head?.after.text ?? "", Self.value(of: entry))
                 } catch {
-                    shard.log.error("feature failed", ("error", "\(error)"))
+                    log.error("feature failed", ("error", "\(error)"))
                     hasFailed = true
                 }
             case .wake, .marked, .removed: break
             }
         }
         if !page.entries.isEmpty { hasBegun = true }
-        if !Self.send(text, to: stream, on: &shard) { hasFailed = true }
-        return !hasFailed && !isComplete
-    }
-
-    static func sendHeartbeat(to stream: SubscriberID, on shard: inout Shard) {
-        _ = send(shard[.subscribers][stream].entryFormat?.heartbeat ?? [], to: stream, on: &shard)
-    }
-
-    /// Without it, the client sees that its reply has broken off. The stream's framing is off by now.
-    func sendLastChunk(to stream: SubscriberID, on shard: inout Shard) {
-        guard !hasFailed, follows || isComplete else { return }
-        _ = Self.send(Array("0\r\n\r\n".utf8), to: stream, on: &shard)
+        return text
     }
 
     private static func value(of entry: EventPage.Entry) -> [UInt8] {
@@ -89,29 +85,5 @@ package final class EntryFormat {
             event = Array(long.span.extracting(LongEvent.jsonRange(count: long.count)))
         }
         return (JSONText.field("value", of: event) ?? .null).bytes
-    }
-
-    /// The text is this stream's alone, so its tenant pays for it. False: there is no memory.
-    private static func send(_ text: [UInt8], to stream: SubscriberID, on shard: inout Shard)
-        -> Bool
-    {
-        guard !text.isEmpty else { return true }
-        let isChunk = shard[.subscribers][stream].format == .chunked
-        let head = Array((isChunk ? String(text.count, radix: 16) + "\r\n" : "").utf8)
-        let bytes = SharedBytes.make(
-            head.count + text.count + (isChunk ? 2 : 0), countedIn: shard.clientMemory,
-            for: shard[.subscribers][stream].tenant
-        ) {
-            $0.write(head.bytes)
-            $0.write(text.bytes)
-            if isChunk { HTTPChunkWriter.writeChunkEnd(into: &$0) }
-        }
-        guard let bytes else {
-            shard.replyMemory.signalMemoryPressure()
-            return false
-        }
-        let frame = Frame(in: shard[.subscribers].frames, sharing: bytes)
-        StreamOutput.enqueue(frame, range: 0..<bytes.count, to: stream, on: &shard)
-        return true
     }
 }

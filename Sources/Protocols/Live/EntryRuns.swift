@@ -119,7 +119,7 @@ struct EntryRuns {
         _ name: EntryRun.Name, of log: Log, for request: PageRequest, at cursor: inout LogCursor,
         in store: inout Store
     ) -> SharedBytes? {
-        ByteWriter.withScratch(capacity: StreamOutput.batchBytesMax) { writer -> SharedBytes? in
+        ByteWriter.withScratch(capacity: Pieces.batchBytesMax) { writer -> SharedBytes? in
             var marks: [EntryRun.Mark] = []
             var ahead = cursor
             var end = cursor

@@ -1,5 +1,6 @@
 import Keyspace
 import Safety
+import ShardRuntime
 import Storage
 import Wire
 
@@ -26,16 +27,16 @@ final class EventFrame {
     private(set) var chunk: Chunk!
     private var dataStart = 0
     /// The same event as a WebSocket message, made when it is first needed.
-    var message: Frame?
+    private var message: Frame?
     /// The same from a `StreamTranslator`, and the one client that does not get it.
-    var translation: (message: Frame, except: UInt64)?
+    private var translation: (message: Frame, except: UInt64)?
 
     private init(_ change: RecentChanges.Entry, in pool: Immortal<FramePool>) {
         self.change = change
         self.pool = pool
     }
 
-    deinit { unsafe pool.unsafeValue.bytesInUse -= Self.ownBytes + key.capacity }
+    deinit { unsafe pool.unsafeValue.countEvent(bytes: -(Self.ownBytes + key.capacity)) }
 
     static func make(
         _ change: RecentChanges.Entry, key: RawSpan, text: RawSpan, from shard: Int, origin: UInt64,
@@ -54,12 +55,12 @@ final class EventFrame {
             writer.write(byte: 0x0A)
             EventStream.writeData(text, into: &writer)
         }
-        let frame = unsafe pool.unsafeValue.spareEvents.popLast() ?? EventFrame(change, in: pool)
+        let frame = unsafe pool.unsafeValue.takeSpareEvent() ?? EventFrame(change, in: pool)
         var ownKey = exchange(&frame.key, with: [])
         // A slow stream may keep this array, and pays only for the key's length.
         if ownKey.capacity > key.count + spareKeyBytesMax { ownKey = [] }
         unsafe ownKey.replaceSubrange(ownKey.indices, with: key.unsafeBuffer)
-        unsafe pool.unsafeValue.bytesInUse += ownBytes + ownKey.capacity
+        unsafe pool.unsafeValue.countEvent(bytes: ownBytes + ownKey.capacity)
         frame.key = ownKey
         frame.change = change
         frame.shard = shard
@@ -72,15 +73,38 @@ final class EventFrame {
     /// Drops a reference. If it is the last one, the object waits for the next `make`.
     static func recycle(_ frame: consuming EventFrame) {
         let pool = frame.pool
-        guard isKnownUniquelyReferenced(&frame),
-            pool.value.spareEvents.count < FramePool.spareObjectsMax
-        else { return }
+        guard isKnownUniquelyReferenced(&frame), pool.value.wantsSpareEvent else { return }
         if let bytes = frame.chunk.take()?.frame { Frame.recycle(bytes) }
         if let message = frame.message.take() { Frame.recycle(message) }
         frame.translation = nil
-        unsafe pool.unsafeValue.bytesInUse -= ownBytes + frame.key.capacity
-        unsafe pool.unsafeValue.spareEvents.append(frame)
+        unsafe pool.unsafeValue.countEvent(bytes: -(ownBytes + frame.key.capacity))
+        unsafe pool.unsafeValue.keepSpareEvent(frame)
     }
+
+    /// The event as a WebSocket message. Only the first call makes it.
+    @inline(__always)
+    func sharedMessage(_ make: () -> Frame) -> Frame {
+        if let message { return message }
+        let made = make()
+        message = made
+        return made
+    }
+
+    /// The same from a translator. nil: each client must translate the event by itself.
+    func translation(by translator: any StreamTranslator, in output: borrowing StreamOutput) -> (
+        message: Frame, except: UInt64
+    )? {
+        if let translation { return translation }
+        guard let (text, except) = translator.translateEvent(Array(text), of: key) else {
+            return nil
+        }
+        let made = (output.makeMessage(text.bytes), except)
+        translation = made
+        return made
+    }
+
+    /// Whose share a message takes.
+    var publisher: Principal { MessageShares.publisher(of: text, owner: change.owner) }
 
     var topic: Topic { Topic(change.table, isKey: true, hash: change.hash, key) }
 

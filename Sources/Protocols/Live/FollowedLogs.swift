@@ -3,6 +3,7 @@ import HTTPAPI
 import Keyspace
 import Safety
 import ShardRuntime
+import Storage
 import Wire
 
 /// How a stream tells its client of a log.
@@ -24,22 +25,25 @@ final class FollowedLogs {
         let table: TableNumber
         let hash: UInt64
         let key: [UInt8]
-        var from: LogStart
-        /// The log's name in event ids; nil under a prefix. Only `setName` changes it.
-        var name: UInt32? = nil
+        fileprivate(set) var from: LogStart
+        /// The log's name in event ids; nil under a prefix.
+        fileprivate var name: UInt32? = nil
         /// The client has got `following`.
-        var isAnnounced = false
+        fileprivate(set) var isAnnounced = false
         /// The offset of its last `reset`. The log may not have that one either.
-        var resetAt: LogOffset? = nil
+        fileprivate(set) var resetAt: LogOffset? = nil
 
         var isNamed: Bool { name != nil }
     }
+
+    /// What a stream does with an event that is no entry.
+    enum Verdict { case send, ignore, markStale }
 
     /// The memory of this object, and that of a position besides the bytes of its key.
     private static let ownBytes = 160
     static let positionBytes = 128
 
-    var positions: [Position] = [] {
+    private(set) var positions: [Position] = [] {
         didSet { if positions.count != countedPositions { updateMemoryAndLogCounts() } }
     }
     /// Each event's id needs this number.
@@ -52,14 +56,20 @@ final class FollowedLogs {
     /// Reading it costs less than reading the array.
     private(set) var wantsAnyStates = false
     private let held: HeldBytes
-    var dialect = LogDialect.events
+    let dialect: LogDialect
     /// For the dialect `formatted`.
-    var format: EntryFormat?
+    let format: EntryFormat?
     /// The cursor that a reader of Durable Streams was given first. Later ones are not smaller.
-    var cursor: UInt64 = 0
-    var onPollEnd: EndedPolls.Completion?
+    let cursor: UInt64
+    let onPollEnd: EndedPolls.Completion?
 
-    init(heldBy held: HeldBytes) { self.held = held }
+    init(_ options: Streams.SubscriberOptions, heldBy held: HeldBytes) {
+        self.held = held
+        dialect = options.dialect
+        format = options.entryFormat
+        cursor = options.cursor
+        onPollEnd = options.onPollEnd
+    }
 
     /// A key may become a log at any time, so its position can't be refused. No share counts it
     /// here: the subscription has paid in advance.
@@ -83,6 +93,43 @@ final class FollowedLogs {
     }
 
     func requestStates(of topic: Topic) { keysWithStates.append(topic.hash) }
+
+    func findOrAddPosition(in topic: Topic, from: LogStart) -> Int {
+        if let index = index(of: topic) { return index }
+        positions.append(Position(table: topic.table, hash: topic.hash, key: topic.key, from: from))
+        return positions.count - 1
+    }
+
+    func move(at index: Int, to start: LogStart) { positions[index].from = start }
+
+    /// The client must get `following` and `reset` only once.
+    func didSend(_ event: LogEventHead, at index: Int) {
+        if event.kind == .following { positions[index].isAnnounced = true }
+        if event.kind == .reset { positions[index].resetAt = event.after }
+    }
+
+    /// Call before an event that is no entry is sent: if its key had a log, that is gone.
+    @inline(never)
+    func prepare(forPlainEvent frame: EventFrame) -> Verdict {
+        guard let index = index(of: frame.topic) else { return .send }
+        if frame.change.isMessage { return dialect == .events ? .send : .ignore }
+        guard dialect == .events else { return .markStale }
+        if frame.change.kind == .updated {
+            removePosition(at: index)
+        } else {
+            move(at: index, to: .after(.zero))
+        }
+        return .send
+    }
+
+    func removePosition(at index: Int) { positions.remove(at: index) }
+
+    func removeUnnamedPositions() { positions.removeAll { !$0.isNamed } }
+
+    func removeAll() {
+        positions = []
+        keysWithStates = []
+    }
 
     /// Forgets the positions of a subscription that ends.
     func remove(_ topic: Topic) {
@@ -110,10 +157,9 @@ final class FollowedLogs {
 }
 
 extension Subscriber {
-
     /// How many logs the stream's event ids name.
     var logsInID: Int {
-        guard flags.contains(.followsLogs), !mayGrow, let logs else { return 0 }
+        guard followsLogs, !mayGrow, let logs else { return 0 }
         return min(logs.namedCount, LogPositions.countMax)
     }
 

@@ -99,12 +99,21 @@ package import Wire
     /// One bit for each size class whose free frames exceed `warmBytesMax`.
     private var warmClasses: UInt16 = 0
     /// The memory of all frames in use, and of the events that hold them.
-    package internal(set) var bytesInUse = 0
+    package private(set) var bytesInUse = 0
     /// Objects that nobody refers to, so that an event allocates none. They hold no block.
     fileprivate var spareFrames: [Frame] = []
-    var spareEvents: [EventFrame] = []
+    private var spareEvents: [EventFrame] = []
 
     package init() {}
+
+    var wantsSpareEvent: Bool { spareEvents.count < Self.spareObjectsMax }
+
+    mutating func keepSpareEvent(_ event: consuming EventFrame) { spareEvents.append(event) }
+
+    mutating func takeSpareEvent() -> EventFrame? { spareEvents.popLast() }
+
+    /// `bytes` is negative for an event that ends.
+    mutating func countEvent(bytes: Int) { bytesInUse += bytes }
 
     /// The smallest class for `total` bytes. From `classes` on, blocks are not kept.
     private static func sizeClass(_ total: Int) -> Int {

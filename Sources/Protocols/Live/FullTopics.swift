@@ -63,3 +63,18 @@ final class FullTopics: Sendable {
         return false
     }
 }
+
+extension MessageShares.Change {
+    /// Makes a topic full for a publisher, or ends that and wakes the messages that wait.
+    func announce(in name: TopicScope, on shard: inout Shard) {
+        shard[.live].shared.fullTopics.apply(self, to: name)
+        guard !isFull else { return }
+        for index in shard[.live].shared.fullTopics.takeWaitingShards() {
+            shard.run(onShard: index) { shard in
+                Messages.scheduleWaitingMessages(on: &shard)
+                // Publishers of Redis wait in the wait list.
+                shard.signalRetryEvent()
+            }
+        }
+    }
+}

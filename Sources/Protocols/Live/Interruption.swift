@@ -49,12 +49,11 @@ enum Interruption {
         of counts: MessageCounts, to connection: Connection, on shard: inout Shard
     ) {
         if case .events(let stream) = connection.stream, counts.topics > 0,
-            case let subscriber = shard[.subscribers][stream], subscriber.receivesMessages
+            shard[.subscribers][stream].receivesMessages
         {
             SlowSubscribers.recordLag(of: stream, because: Self.messagesWereLost, on: &shard)
             let count = UInt32(clamping: counts.topics)
-            shard[.subscribers][stream].skipped += min(count, .max - subscriber.skipped)
-            shard[.subscribers][stream].flags.insert(.lagging)
+            shard[.subscribers][stream].miss(count)
             CatchUps.sendRequests(for: stream, on: &shard)
         }
         closeIfSubscribed(connection, because: Self.messagesWereLost, on: &shard)
@@ -90,13 +89,5 @@ package struct LossReports {
         guard let next = later.take(), next != .zero else { return nil }
         later = .zero
         return next
-    }
-}
-
-extension Subscriber {
-    /// Whether the stream can miss messages. The entries of a log are stored, so its reader can't.
-    var receivesMessages: Bool {
-        Int(subscriptionCount) > logs?.namedCount ?? 0 && logs?.dialect ?? .events == .events
-            && flags.isDisjoint(with: [.ended, .headWaits])
     }
 }

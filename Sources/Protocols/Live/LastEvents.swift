@@ -20,7 +20,7 @@ struct LastEvents {
     static func hasReceivedFinalEvents(on shard: inout Shard) -> Bool {
         if let untilMs = shard[.live].lastEvents.untilMs {
             let isConfirmed = shard[.live].lastEvents.confirmedShards == shard.shardCount
-            if isConfirmed, shard[.subscribers].queue.count == 0 { return true }
+            if isConfirmed, shard[.subscribers].arrivals.count == 0 { return true }
             guard shard.turn.nowMs >= untilMs else { return false }
             shard.log.warn(
                 "drain skips late events", ("shard", shard.shardIndex),

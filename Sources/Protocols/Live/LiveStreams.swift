@@ -1,6 +1,7 @@
 import Buffers
 import Cluster
 import HTTP2
+import HookDelivery
 import Keyspace
 import Machine
 import Pools
@@ -12,25 +13,26 @@ import Storage
 enum LiveStreams: StreamServer {
     /// Changes are sent before replies if they go to at most this many subscribers.
     private static var subscribersFirstMax: Int { 8 }
-    /// Only a stream with little to send takes a long event, so that is among its first pieces.
-    private static var countedPiecesMax: Int { 32 }
 
     // MARK: One stream
 
     static func updateState(of connection: Connection, on shard: inout Shard) {
-        Streams.closeIfPeerEnded(connection, on: &shard)
+        guard connection.flags.contains(.peerEnded) else { return }
+        // A client that has only stopped sending still wants a reply that has an end.
+        let format = connection.subscriber.flatMap { shard[.subscribers][$0].entryFormat }
+        if format?.follows != false { shard.close(connection) }
     }
 
     static func hasUnsentEvents(_ stream: SubscriberID, in states: borrowing ModuleStates) -> Bool {
-        states[.subscribers][stream].firstPiece != .null
+        !states[.subscribers][stream].output.isEmpty
     }
 
     static func flush(_ stream: SubscriberID, to connection: Connection, on shard: inout Shard) {
-        StreamOutput.flush(connection, stream: stream, on: &shard)
+        StreamSends.flush(connection, stream: stream, on: &shard)
     }
 
     static func didSend(_ stream: SubscriberID, to connection: Connection, on shard: inout Shard) {
-        StreamOutput.didCompleteSend(connection, stream: stream, on: &shard)
+        StreamSends.didCompleteSend(connection, stream: stream, on: &shard)
     }
 
     static func resume(_ stream: SubscriberID, on shard: inout Shard) {
@@ -46,33 +48,30 @@ enum LiveStreams: StreamServer {
     }
 
     static func sendHeartbeats(in session: HTTP2Session, on shard: inout Shard) {
-        unsafe Streams.sendHeartbeats(in: session, on: &shard)
+        guard unsafe session.heartbeatDueMs <= shard.turn.nowMs else { return }
+        unsafe shard.states[.subscribers].sendHeartbeats(
+            of: session, nextAtMs: shard.turn.nowMs + shard.settings.heartbeatMs,
+            in: &shard.storage.store, via: &shard.transport)
     }
 
     static func summary(of stream: SubscriberID, in states: borrowing ModuleStates) -> StreamSummary
     {
-        let subscriber = states[.subscribers][stream]
-        return StreamSummary(
-            credential: subscriber.credential, network: subscriber.network,
-            subscriptionCount: Int(subscriber.subscriptionCount),
-            heldBytes: Int(subscriber.heldBytes), openedS: UInt64(subscriber.openedS),
-            lastEventMs: subscriber.lastEventMs, hasEnded: subscriber.flags.contains(.ended))
+        states[.subscribers][stream].summary
     }
 
     static func topics(of stream: SubscriberID, limit: Int, in states: borrowing ModuleStates)
         -> [Topic]
     {
-        var topics: [Topic] = []
-        states[.subscribers].forEachTopic(of: stream, limit: limit) { topics.append($0) }
-        return topics
+        let subscriptions = states[.subscribers].streams.subscriptions(of: stream).prefix(limit)
+        return subscriptions.map { states[.subscribers].streams.topics.topic(of: $0) }
     }
 
     // MARK: A turn
 
     static func didCommit(on shard: inout Shard) {
         if shard.store.events.hasSubscribers { Publishing.deliverChanges(on: &shard) }
-        if !shard[.subscribers].resting.isEmpty { shard[.subscribers].scheduleRestingQueues() }
-        guard FanOut.hasPendingEvents(on: &shard) else { return }
+        if shard[.subscribers].queues.hasResting { shard[.subscribers].queues.scheduleResting() }
+        guard shard[.subscribers].hasPendingEvents else { return }
         let replies = shard.transport.dirty.count
         FanOut.deliverPendingEvents(on: &shard)
         // A few subscribers get their events before the writer gets its reply, because the send is the
@@ -85,41 +84,34 @@ enum LiveStreams: StreamServer {
 
     static func endTurn(on shard: inout Shard) -> Bool {
         if !shard.store.catalog.heldTables.isEmpty { shard.store.catalog.releaseHeldTables() }
-        let frameBytes = frameBytes(in: shard.states)
-        if frameBytes != shard[.subscribers].countedFrameBytes {
-            shard.clientMemory.holdBuffer(frameBytes - shard[.subscribers].countedFrameBytes)
-            shard[.subscribers].countedFrameBytes = frameBytes
-        }
+        shard[.subscribers].output.countFrameMemory()
         let storeBytes = shard.store.events.interest.lingeringBytes &+ shard.store.hooked.bytes
-        if storeBytes != shard[.live].countedStoreBytes {
-            shard.clientMemory.holdBuffer(storeBytes - shard[.live].countedStoreBytes)
-            shard[.live].countedStoreBytes = storeBytes
-        }
+        let memory = shard[.subscribers].output.memory
+        shard[.live].countedStoreBytes.update(to: storeBytes, in: memory)
         return hasSpareMemory(in: shard.states)
     }
 
     static func nextWorkDueMs(on shard: inout Shard) -> UInt64 {
         if shard.states[.live].publisher.hasPageToDeliver(in: &shard.storage.store)
-            || FanOut.hasPendingEvents(on: &shard)
+            || shard[.subscribers].hasPendingEvents
         {
             return 0
         }
         // Changes wait for space in a mailbox.
         if shard[.live].publisher.isAnyShardBehind { shard.requestRetryTurn() }
-        return shard[.subscribers].resting.isEmpty ? .max : shard.turn.nowMs + 1
+        return shard[.subscribers].queues.hasResting ? shard.turn.nowMs + 1 : .max
     }
 
     static func hasEventsToDeliver(on shard: inout Shard) -> Bool {
-        FanOut.hasPendingEvents(on: &shard)
+        shard[.subscribers].hasPendingEvents
     }
 
     static func queuedEventCount(in states: borrowing ModuleStates) -> Int {
-        let sorted = states[.subscribers].queues.all.reduce(0) { $0 + $1.count }
-        return states[.subscribers].queue.count + sorted
+        states[.subscribers].arrivals.count + states[.subscribers].queues.eventCount
     }
 
     static func deliveryBudget(on shard: inout Shard) -> Int {
-        FanOut.fanOutBudget(on: shard)
+        FanOut.sendBudget(of: shard.transport) * FanOut.cost(events: 1)
     }
 
     static func hasPausedTopics(in states: borrowing ModuleStates) -> Bool {
@@ -134,8 +126,8 @@ enum LiveStreams: StreamServer {
             let change = message.head(as: Message.SubscriptionChange.self)
             change.apply(to: change.topic(in: message), from: sender, on: &shard)
         case .subscriptionRequest: PageRequest(message, from: sender).answer(on: &shard)
-        case .event: FanOut.receiveEvent(message, from: sender, on: &shard)
-        case .lost: shard[.subscribers].queue.append(.lost(from: sender))
+        case .event: shard[.subscribers].receiveEvent(message, from: sender)
+        case .lost: shard[.subscribers].arrivals.append(.lost(from: sender))
         default: invariantBroken("a message has reached the wrong server")
         }
     }
@@ -195,13 +187,24 @@ enum LiveStreams: StreamServer {
 
     static func handle(_ notice: StreamNotice, on shard: inout Shard) {
         switch notice {
-        case .loaded: Streams.resumeStreamsAfterLoad(on: &shard)
+        case .loaded:
+            // The requests for streams have waited for this.
+            for number in shard.transport.connectionNumbers {
+                let connection = shard.transport.connection(number)
+                guard connection.flags.contains(.awaitsLoading) else { continue }
+                connection.flags.remove(.awaitsLoading)
+                if connection.state == .open { shard.makeRunnable(connection) }
+            }
         case .rulesChanged(let generation):
-            Streams.recheckStreams(forRulesAfter: generation, on: &shard)
+            guard shard[.subscribers].count > 0 else { return }
+            for number in shard.transport.connectionNumbers {
+                let connection = shard.transport.connection(number)
+                Streams.recheck(connection, forRulesAfter: generation, on: &shard)
+            }
         case .loginsRevoked: StreamTokens.endRevokedSessions(on: &shard)
         case .pauseEnded:
             for queue in shard[.subscribers].paused.endPauseAndTakeQueues() {
-                shard[.subscribers].schedule(queue)
+                shard[.subscribers].queues.schedule.append(queue)
             }
         case .joinedCluster: PresentKey.refreshClusterView(restartingLingers: true, on: &shard)
         case .mapChanged(let former):
@@ -225,47 +228,43 @@ enum LiveStreams: StreamServer {
 
     static func isCharged(_ stream: SubscriberID, to tenant: Tenant, on shard: inout Shard) -> Bool
     {
-        StreamMemory.isStreamCharged(stream, to: tenant, on: &shard)
+        shard[.subscribers][stream].tenant == tenant
+            || shard[.subscribers].streams.topicMemory.payer(of: stream) == tenant
     }
 
     static func countBuffers(
         of stream: SubscriberID, into count: inout BufferCount, in states: borrowing ModuleStates
     ) {
         let subscriber = states[.subscribers][stream]
-        var unsent = Int(subscriber.heldBytes)
-        var next = subscriber.firstPiece
-        for _ in 0..<countedPiecesMax where next != .null {
-            let piece = states[.subscribers].pieces[next]
-            if let long = piece.frame.shared {
-                count.add(long, to: subscriber.connection)
-                unsent -= Int(piece.end - piece.start)
-            }
-            next = piece.next
-        }
-        count.add(eventBytes: unsent, to: subscriber.connection)
+        states[.subscribers].output.pieces.countBuffers(
+            of: subscriber.output, for: subscriber.connection, into: &count)
     }
 
     static func frameBytes(in states: borrowing ModuleStates) -> Int {
-        states[.subscribers].frames.value.bytesInUse
+        states[.subscribers].output.frameBytes
     }
 
     static func subscriptionExcess(in states: borrowing ModuleStates) -> Pool.Excess? {
-        states[.subscribers].extraTopics.excess
+        states[.subscribers].streams.extraTopics.excess
     }
 
     static func hasSpareMemory(in states: borrowing ModuleStates) -> Bool {
-        states[.subscribers].frames.value.hasSurplusFrames
+        states[.subscribers].output.frames.value.hasSurplusFrames
     }
 
     static func releaseSpareFrames(limit: Int, on shard: inout Shard) -> Bool {
-        let frames = shard[.subscribers].frames
+        let frames = shard[.subscribers].output.frames
         return unsafe frames.unsafeValue.freeUnusedFrames(
             limit: limit, freed: &shard.transport.freedFrames)
     }
 
     static func countLeakedResources(on shard: inout Shard) -> Leftovers {
-        Leftovers(
-            counts: [("ended_polls", shard[.live].endedPolls.count)],
-            lastingBytes: StreamMemory.lastingClientBytes(on: &shard))
+        // Lingering topics and holds, and the memory of hooks, outlive their clients.
+        let lastingBytes =
+            shard[.live].countedStoreBytes.count + shard.store.events.presences.bytes
+            + (shard.shardIndex == 0 ? shard.hooks.heldBytes : 0)
+        return Leftovers(
+            counts: [("ended_polls", shard[.subscribers].endedPolls.count)],
+            lastingBytes: lastingBytes)
     }
 }

@@ -5,119 +5,89 @@ import Safety
 import ShardRuntime
 import Storage
 
+/// A topic's use of the link since it was last idle.
+///
 /// With `--bandwidth`, a round goes on only as fast as its topic gets turns on the link. So the events
 /// wait in the topic's queue, where records are conflated and publishers are slowed.
-enum PacedTopics {
+package struct TopicPacing {
     /// A round should take about so long on the link. Events that it has taken are not conflated.
     private static var roundMs: Int { 100 }
 
-    /// Lets a quiet topic go on at once, and any other wait. Returns the cost, as `advanceRound`
-    /// does.
-    @inline(never)
-    static func deliverPaced(_ queue: TopicQueue, share: Int, on shard: inout Shard) -> Int {
-        guard !queue.isAbandoned, let owner = queue.firstOwner else {
-            return queue.deliverEvents(share: share, wireBytes: 0, on: &shard).work
-        }
-        let bandwidth = shard.transport.pacer.bandwidth
-        let quietBytes = bandwidth.quantumBytes - queue.pacing.sentBytes
-        guard quietBytes > 0, bandwidth.admitsShortSend(atNs: shard.turn.startNs) else {
-            var kind: Pacer.Kind = queue.pacing.isFirstRound ? .firstRound : .busyTopic
-            if quietBytes > 0 { kind = .short }
-            let tenant = Self.tenant(ofEventsBy: owner, on: &shard)
-            shard.transport.pacer.enqueue(
-                .topic(queue), as: kind, for: tenant, atNs: shard.turn.startNs)
-            return 1
-        }
-        let used = queue.deliverEvents(share: share, wireBytes: quietBytes, on: &shard)
-        bandwidth.chargeShortSend(used.wireBytes, atNs: shard.turn.startNs)
-        return used.work
+    package private(set) var sentBytes = 0
+    /// What is left of its present turn on the link.
+    package private(set) var turnBytes = 0
+    private(set) var isFirstRound = true
+    private var subscriberCount = 0
+    /// The last visit has left bytes that have no credit yet.
+    private(set) var unpaid: (connection: UInt32, bytes: Int)? = nil
+
+    package init() {}
+
+    /// The most bytes that a round may give each subscriber.
+    package func roundBytes(bytesPerS: Int) -> Int {
+        max(Bandwidth.shortBytesMax, bytesPerS / 1000 * Self.roundMs / max(1, subscriberCount))
     }
 
-    /// The writer pays. A subscriber's own downloads must not hold up the topic.
-    private static func tenant(ofEventsBy owner: Principal, on shard: inout Shard) -> Tenant {
-        if owner == .system || owner.isHidden || shard.store.limits.quota?.isBackend(owner) == true
-        {
-            return .backend
-        }
-        return shard[.live].shared.isPublishingBackend(owner) ? .backend : .user(owner.rawValue)
+    package mutating func beginTurn(wireBytes: Int) { turnBytes = wireBytes }
+
+    package mutating func charge(wireBytes: Int) {
+        turnBytes -= wireBytes
+        sentBytes += wireBytes
     }
 
-    /// Who has written how much of a topic's oldest events.
-    static func bytesByWriter(in queue: TopicQueue, on shard: inout Shard) -> [Tenant: Int] {
-        var byAuthor: [Principal: Int] = [:]
-        for event in queue.waitingEvents.prefix(SlowSubscribers.sampledEventsMax) {
-            let frame: EventFrame = event.frame
-            let author = frame.change.isMessage ? FanOut.publisher(of: frame) : frame.change.owner
-            byAuthor[author, default: 0] += event.bytes
-        }
-        var byWriter: [Tenant: Int] = [:]
-        for (author, bytes) in byAuthor {
-            let isClient = author == MessageShares.pusherClients
-            let writer = isClient ? .user(author.rawValue) : tenant(ofEventsBy: author, on: &shard)
-            byWriter[writer, default: 0] += bytes
-        }
-        return byWriter
+    /// A stream may hold a round's events already, from the visit of another topic. Paying for twice
+    /// as much keeps a backlog from staying.
+    mutating func willVisit(_ connection: UInt32, roundBytes: Int) {
+        unpaid = (connection, 2 * roundBytes)
     }
 
-    /// The most bytes of a round, and the most that wait behind it without conflation.
-    @inline(never)
-    static func pacedLimits(of queue: TopicQueue, on shard: borrowing Shard) -> (
-        round: Int, backlog: Int
+    /// Gives the last subscriber credit for its events. A long event takes several turns. The topic
+    /// does not wait for a client that leaves its credit unused.
+    fileprivate mutating func grantCredit(
+        in streams: inout StreamTable, via transport: inout Transport
     ) {
-        let bytes = shard.transport.pacer.bandwidth.bytesPerS / 1000 * roundMs
-        let perSubscriber = max(
-            Bandwidth.shortBytesMax, bytes / max(1, queue.pacing.subscriberCount))
-        let round = min(perSubscriber, FanOut.roundBytesMax(on: shard))
-        // Conflation would save the link nothing: a log's readers would ask for the same entries.
-        return (round, queue.endsWithEntry ? shard.settings.streamBufferBytes / 2 : round)
+        guard let unpaid = unpaid.take() else { return }
+        let connection = transport.connection(unpaid.connection)
+        guard connection.state == .open, connection.flags.contains(.paced),
+            let stream = connection.subscriber
+        else { return }
+        let output = streams[stream].output
+        var unsent = Int(output.heldBytes) - transport.pacer.credit(of: connection.number)
+        if output.isSending { unsent -= Int(connection.sendCount) }
+        let pendingBytes = min(unpaid.bytes, unsent)
+        let left = max(turnBytes, Bandwidth.shortBytesMax)
+        let grantedBytes = transport.pacer.grantCredit(
+            min(pendingBytes, left), to: connection.number)
+        charge(wireBytes: Bandwidth.wireBytes(forPayload: grantedBytes))
+        if connection.flags.contains(.awaitsBandwidth) { transport.scheduleFlush(connection) }
+        if grantedBytes == left, pendingBytes > grantedBytes {
+            self.unpaid = (unpaid.connection, pendingBytes - grantedBytes)
+        }
     }
 
-    /// Visits subscribers while the topic's turn lasts. Returns the cost.
-    @inline(never)
-    static func deliverToSubscribers(of queue: TopicQueue, share: Int, on shard: inout Shard) -> Int
-    {
-        var spent = 0
-        grantCreditForLastDelivery(of: queue, on: &shard)
-        while queue.nextSubscription != .null, spent < max(1, share), queue.turnBytes > 0 {
-            if SlowSubscribers.mustWithhold(in: queue, on: &shard) {
-                spent += FanOut.withholdFromNextSubscriber(of: queue, on: &shard)
-                continue
-            }
-            let stream = shard[.subscribers].topics[queue.nextSubscription].stream
-            // A stream may hold these events already, from the visit of another topic. Paying for
-            // twice as much keeps a backlog from staying.
-            queue.pacing.unpaid = (shard[.subscribers][stream].connection, 2 * queue.roundBytes)
-            let pending = shard[.subscribers][stream].catchUpCount
-            spent += FanOut.deliverToNextSubscriber(of: queue, on: &shard)
-            grantCreditForLastDelivery(of: queue, on: &shard)
-            // This stream will ask for a page. Thousands of those at once would hold up all events.
-            if shard[.subscribers][stream].catchUpCount > pending {
-                queue.chargeWireBytes(Bandwidth.shortBytesMax)
-            }
-        }
-        if queue.withheldCount > 0 {
-            // Streams that get nothing need no time on the link, so they do not shorten the rounds.
-            queue.pacing.subscriberCount = queue.visitedCount - queue.withheldCount
-        } else {
-            queue.pacing.subscriberCount = max(queue.pacing.subscriberCount, queue.visitedCount)
-        }
-        return spent
+    /// Streams that get nothing need no time on the link, so they do not shorten the rounds.
+    package mutating func countSubscribers(visited: Int, withheld: Int) {
+        subscriberCount = withheld > 0 ? visited - withheld : max(subscriberCount, visited)
+    }
+
+    package mutating func endRound(isIdle: Bool) {
+        isFirstRound = isIdle
+        if isIdle { (sentBytes, subscriberCount) = (0, 0) }
     }
 
     /// Before a drain ends a stream. False: the link can't send its waiting events in time, and it
     /// has got `lagged` for the messages. Records and entries follow when it resumes.
     @inline(never)
-    static func reserveBandwidthForWaitingEvents(of stream: SubscriberID, on shard: inout Shard)
-        -> Bool
-    {
+    static func reserveLink(forDrainOf stream: SubscriberID, on shard: inout Shard) -> Bool {
         let subscriber = shard[.subscribers][stream]
-        var bytes = Int(subscriber.heldBytes)
+        var bytes = Int(subscriber.output.heldBytes)
         var messages = Set<UInt32>()
-        for subscription in shard[.subscribers].subscriptions(of: stream) {
-            let topic = shard[.subscribers].topics[subscription].topic
-            guard let queue = shard[.subscribers].queues[topic] else { continue }
-            for event in queue.events[queue.index(after: subscriber.lastDelivered)...]
-            where FanOut.mayReceive(stream, event: event.frame, on: &shard) {
+        for queue in shard[.subscribers].queues(of: stream) {
+            for event in queue.events[queue.index(after: subscriber.lastDelivered)...] {
+                let mayReceive = shard.states[.subscribers].mayReceive(
+                    event.frame, stream: stream, in: &shard.storage.store, via: shard.transport,
+                    atMs: shard.turn.wallMs)
+                guard mayReceive else { continue }
                 bytes += event.bytes
                 if event.messageBytes > 0 || event.isLost { messages.insert(event.order.number) }
             }
@@ -126,41 +96,121 @@ enum PacedTopics {
             return true
         }
         guard !messages.isEmpty else { return false }
-        shard[.subscribers][stream].skipped &+= UInt32(messages.count)
+        shard[.subscribers][stream].skip(UInt32(messages.count))
         SlowSubscribers.reportLag(to: stream, on: &shard)
         return false
-    }
-
-    /// Gives the subscriber credit for its events. A long event takes several turns. The
-    /// topic does not wait for a client that leaves its credit unused.
-    private static func grantCreditForLastDelivery(of queue: TopicQueue, on shard: inout Shard) {
-        guard let unpaid = queue.pacing.unpaid.take(), !queue.isAbandoned else { return }
-        let connection = shard.transport.connection(unpaid.connection)
-        guard connection.state == .open, connection.flags.contains(.paced),
-            case .events(let stream) = connection.stream
-        else { return }
-        let subscriber = shard[.subscribers][stream]
-        var unsent = Int(subscriber.heldBytes) - shard.transport.pacer.credit(of: connection.number)
-        if subscriber.flags.contains(.sendingPiece) { unsent -= Int(connection.sendCount) }
-        let pendingBytes = min(unpaid.bytes, unsent)
-        let left = max(queue.turnBytes, Bandwidth.shortBytesMax)
-        let grantedBytes = shard.transport.pacer.grantCredit(
-            min(pendingBytes, left), to: connection.number)
-        queue.chargeWireBytes(Bandwidth.wireBytes(forPayload: grantedBytes))
-        if connection.flags.contains(.awaitsBandwidth) { shard.scheduleFlush(connection) }
-        if grantedBytes == left, pendingBytes > grantedBytes {
-            queue.pacing.unpaid = (unpaid.connection, pendingBytes - grantedBytes)
-        }
     }
 }
 
 extension TopicQueue: PacedTopic {
-    /// Gives a topic a turn in which it may send about `wireBytes`.
+    /// Lets a quiet topic go on at once, and any other wait. Returns the cost.
+    @inline(never)
+    func takePacedTurn(share: Int, on shard: inout Shard) -> Int {
+        guard !isAbandoned, let owner = firstOwner else {
+            return deliverEvents(share: share, wireBytes: 0, on: &shard).work
+        }
+        let bandwidth = shard.transport.pacer.bandwidth
+        let quietBytes = bandwidth.quantumBytes - pacing.sentBytes
+        guard quietBytes > 0, bandwidth.admitsShortSend(atNs: shard.turn.startNs) else {
+            var kind: Pacer.Kind = pacing.isFirstRound ? .firstRound : .busyTopic
+            if quietBytes > 0 { kind = .short }
+            let tenant = shard[.live].shared.payer(ofEventsBy: owner, in: shard.store)
+            shard.transport.pacer.enqueue(
+                .topic(self), as: kind, for: tenant, atNs: shard.turn.startNs)
+            return 1
+        }
+        let used = deliverEvents(share: share, wireBytes: quietBytes, on: &shard)
+        bandwidth.chargeShortSend(used.wireBytes, atNs: shard.turn.startNs)
+        return used.work
+    }
+
+    /// Gives the topic a turn in which it may send about `wireBytes`.
     func deliverEvents(share: Int, wireBytes: Int, on shard: inout Shard) -> (
         work: Int, wireBytes: Int
     ) {
-        turnBytes = wireBytes
-        let work = FanOut.advanceRound(self, share: share, on: &shard)
-        return (work, wireBytes - turnBytes)
+        pacing.beginTurn(wireBytes: wireBytes)
+        let bufferBytes = shard[.subscribers].bufferBytes
+        let bytes = min(
+            pacing.roundBytes(bytesPerS: shard.transport.pacer.bandwidth.bytesPerS),
+            Self.roundBytesMax(bufferBytes: bufferBytes))
+        // Conflation would save the link nothing: a log's readers would ask for the same entries.
+        let backlogBytes = endsWithEntry ? bufferBytes / 2 : bytes
+        prepareRound(bytesMax: bytes, backlogBytes: backlogBytes, on: &shard)
+        let spent = isAbandoned ? 0 : visitWhileTurnLasts(share: share, on: &shard)
+        if hasUnvisited || pacing.unpaid != nil && !isAbandoned {
+            shard[.subscribers].queues.schedule.append(self)
+        } else {
+            finishRound(on: &shard)
+            pacing.endRound(isIdle: count == 0)
+        }
+        return (max(1, spent), wireBytes - pacing.turnBytes)
+    }
+
+    /// Returns the cost.
+    private func visitWhileTurnLasts(share: Int, on shard: inout Shard) -> Int {
+        var spent = 0
+        pacing.grantCredit(in: &shard.states[.subscribers].streams, via: &shard.transport)
+        while hasUnvisited, spent < max(1, share), pacing.turnBytes > 0 {
+            if isLate(atMs: shard.turn.nowMs),
+                becomeLate().mustWithhold(fromNextOf: self, on: &shard)
+            {
+                spent += becomeLate().withhold(fromNextOf: self, on: &shard)
+                continue
+            }
+            let stream = shard[.subscribers].streams.topics[nextSubscription].stream
+            pacing.willVisit(shard[.subscribers][stream].connection, roundBytes: roundBytes)
+            let pending = shard[.subscribers][stream].catchUpCount
+            spent += visitNext(on: &shard)
+            if !isAbandoned {
+                pacing.grantCredit(in: &shard.states[.subscribers].streams, via: &shard.transport)
+            }
+            // This stream will ask for a page. Thousands of those at once would hold up all events.
+            if shard[.subscribers][stream].catchUpCount > pending {
+                pacing.charge(wireBytes: Bandwidth.shortBytesMax)
+            }
+        }
+        pacing.countSubscribers(visited: visitedCount, withheld: late?.withheldCount ?? 0)
+        return spent
+    }
+
+    /// Who has written how much of the oldest events.
+    func bytesByWriter(on shard: inout Shard) -> [Tenant: Int] {
+        var byAuthor: [Principal: Int] = [:]
+        for event in waitingEvents.prefix(LateTopic.sampledEventsMax) {
+            let frame: EventFrame = event.frame
+            let author = frame.change.isMessage ? frame.publisher : frame.change.owner
+            byAuthor[author, default: 0] += event.bytes
+        }
+        var byWriter: [Tenant: Int] = [:]
+        for (author, bytes) in byAuthor {
+            var writer = Tenant.user(author.rawValue)
+            if author != MessageShares.pusherClients {
+                writer = shard[.live].shared.payer(ofEventsBy: author, in: shard.store)
+            }
+            byWriter[writer, default: 0] += bytes
+        }
+        return byWriter
+    }
+}
+
+extension SharedLiveState {
+    /// The writer pays. A subscriber's own downloads must not hold up the topic.
+    fileprivate func payer(ofEventsBy owner: Principal, in store: borrowing Store) -> Tenant {
+        if owner == .system || owner.isHidden || store.limits.quota?.isBackend(owner) == true {
+            return .backend
+        }
+        return isPublishingBackend(owner) ? .backend : .user(owner.rawValue)
+    }
+}
+
+extension Subscribers {
+    /// How much of the messages of a stream's topics waits for the link.
+    func messageBytesAwaitingLink(of stream: SubscriberID, in transport: borrowing Transport) -> Int
+    {
+        transport.isPaced ? queues(of: stream).reduce(0) { $0 + $1.messageBytes } : 0
+    }
+
+    fileprivate func queues(of stream: SubscriberID) -> [TopicQueue] {
+        streams.subscriptions(of: stream).compactMap { queues[streams.topics[$0].topic] }
     }
 }

@@ -97,14 +97,14 @@ extension StreamPresence {
         for stream: SubscriberID, on shard: inout Shard,
         then: @escaping (inout Shard, Outcome?, _ isWanted: Bool) -> Void
     ) {
-        shard[.subscribers][stream].flags.formUnion([.hasPresence, .needsToken])
+        shard[.subscribers][stream].beginPresence()
         let caller = shard[.subscribers][stream].credential.caller(atMs: shard.turn.wallMs)
         let connection = shard.transport.connection(shard[.subscribers][stream].connection)
         // A client of Server-Sent Events sends nothing, so only an unacknowledged heartbeat shows
         // that its network is gone. By default the kernel would try for a quarter of an hour.
         KernelBuffers.setStallTimeout(
             of: shard.transport.fd(of: connection), toMs: ShardSettings.sendStallMs)
-        let held = StreamMemory.makeReservation(for: stream, on: &shard)
+        let held = HeldBytes(countedIn: shard.clientMemory, keptBy: shard.tenant(of: connection))
         shard.replyMemory.dropUnusedTexts(for: memoryBytes)
         let hasMemory = held.tryGrow(by: memoryBytes)
         let request = shard[.live].presences.request(self, for: stream, heldBy: held)

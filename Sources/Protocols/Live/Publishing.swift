@@ -42,9 +42,9 @@ enum Publishing {
             var target = bit
             while target < shard.shardCount {
                 if target == shard.shardIndex {
-                    unsafe FanOut.enqueue(
+                    unsafe shard.states[.subscribers].receive(
                         change.entry, key: change.key.bytes, text: change.text.bytes,
-                        from: shard.shardIndex, on: &shard)
+                        from: shard.shardIndex)
                 } else if !shard[.live].publisher.isBehind(target),
                     unsafe !send(change, to: target, on: &shard)
                 {
@@ -77,7 +77,7 @@ enum Publishing {
                 unsafe $0.write(change.text.bytes)
             }
             shard.run(onShard: target) { [number = shard.shardIndex] in
-                FanOut.enqueue(entry, key: key.bytes, text: text.span, from: number, on: &$0)
+                $0[.subscribers].receive(entry, key: key.bytes, text: text.span, from: number)
             }
         }
         return true
@@ -104,9 +104,9 @@ enum Publishing {
 extension Publisher.PendingPage where Page == EventPage {
     fileprivate func deliver(on shard: inout Shard) {
         if target == shard.shardIndex {
-            shard[.subscribers].queue.append(.page(page))
+            shard[.subscribers].arrivals.append(.page(page))
         } else if target < FeedOutlets.firstNumber {
-            shard.run(onShard: target) { $0[.subscribers].queue.append(.page(page)) }
+            shard.run(onShard: target) { $0[.subscribers].arrivals.append(.page(page)) }
         } else if let flow = shard[.live].feeds?.outlets.flow(numbered: target) {
             flow.send(.page, page.packed(), on: &shard)
         }

@@ -49,7 +49,7 @@ package struct SlowedPublisher: Hashable {
         guard shard[.live].slowed.pause(self, forNs: pauseNs, at: shard.turn.startNs) else {
             return
         }
-        FanOut.announceShareChange(.init(publisher: publisher, isFull: true), in: topic, on: &shard)
+        MessageShares.Change(publisher: publisher, isFull: true).announce(in: topic, on: &shard)
         resumeWhenDue(on: &shard)
     }
 
@@ -57,7 +57,6 @@ package struct SlowedPublisher: Hashable {
         if let ms = shard[.live].slowed.remainingMs(of: self, at: shard.turn.startNs) {
             return shard.after(ms: ms) { resumeWhenDue(on: &$0) }
         }
-        FanOut.announceShareChange(
-            .init(publisher: publisher, isFull: false), in: topic, on: &shard)
+        MessageShares.Change(publisher: publisher, isFull: false).announce(in: topic, on: &shard)
     }
 }

@@ -40,7 +40,7 @@ final class SourceChange {
             guard case .events(let stream) = connection.stream, connection.state == .open else {
                 continue
             }
-            let needsRestart = shard[.subscribers].subscriptions(of: stream).contains {
+            let needsRestart = shard[.subscribers].streams.subscriptions(of: stream).contains {
                 affects($0, of: &shard.states[.subscribers], in: &shard.storage.store)
             }
             guard needsRestart else { continue }
@@ -54,17 +54,19 @@ final class SourceChange {
     private func affects(
         _ subscription: SubscriptionID, of subscribers: inout Subscribers, in store: inout Store
     ) -> Bool {
-        let topic = subscribers.topics.topic(of: subscription)
+        let topic = subscribers.streams.topics.topic(of: subscription)
         let groups = topic.groups(in: &store).intersection(groups)
         guard !groups.isEmpty else { return false }
         if case .table(let table) = tables { return topic.table == table }
         guard case .spread(let map?) = tables,
             unsafe map.isSpread(store.space(of: topic.table), table: store.tableName(topic.table))
         else { return false }
-        let state = subscribers.topics[subscription].state
+        let state = subscribers.streams.topics[subscription].state
         guard !state.isLive, state.missing == .records else { return true }
         // A request that is under way goes to the new source.
-        guard let part = subscribers.catchUps[subscription]?.parts[publisher] else { return false }
+        guard let part = subscribers.streams.catchUps[subscription]?.parts[publisher] else {
+            return false
+        }
         return part.listPosition?.hasBegunListing(groups)
             ?? (part.state == .live || !part.after.isEmpty)
     }

@@ -1,12 +1,12 @@
-public import Buffers
-import HookDelivery
+import Buffers
 import Keyspace
 import Pools
-public import ShardRuntime
+import Safety
+import ShardRuntime
 import Storage
 
-/// Counts what a stream keeps as client memory, in the share of its user or address.
-public enum StreamMemory {
+/// Counts the topics of streams as client memory, in the share of their user or address.
+struct StreamMemory {
     /// A subscription, and its topic in the indexes of the subscriber's shard and the key's shard.
     private static let subscriptionBytes = 192
     /// What a prefix takes on each shard.
@@ -14,77 +14,60 @@ public enum StreamMemory {
     /// A first topic up to this length is part of what every connection costs.
     private static let shortTopicBytesMax = 128
 
-    /// The client memory that outlives clients: lingering topics and holds, and that of hooks.
-    static func lastingClientBytes(on shard: inout Shard) -> Int {
-        shard[.live].countedStoreBytes + shard.store.events.presences.bytes
-            + (shard.shardIndex == 0 ? shard.hooks.heldBytes : 0)
+    private let memory: ClientMemory
+    private let shardCount: Int
+    /// A stream with only one short topic has no entry.
+    private var held = SplitMap<HeldBytes>()
+
+    init(countedIn memory: ClientMemory, shardCount: Int) {
+        self.memory = memory
+        self.shardCount = shardCount
     }
 
-    /// An empty reservation in the share of a stream's client.
-    public static func makeReservation(for stream: SubscriberID, on shard: inout Shard) -> HeldBytes
-    {
-        let subscriber = shard[.subscribers][stream]
-        return HeldBytes(
-            countedIn: shard.clientMemory,
-            keptBy: shard.tenant(of: shard.transport.connection(subscriber.connection)))
-    }
-
-    /// Whether a tenant pays for the topics of a stream.
-    static func isStreamCharged(_ stream: SubscriberID, to tenant: Tenant, on shard: inout Shard)
-        -> Bool
-    {
-        shard[.subscribers][stream].tenant == tenant
-            || shard[.live].topicMemory[stream]?.tenant == tenant
-    }
+    func payer(of stream: SubscriberID) -> Tenant? { held[stream]?.tenant }
 
     /// Call before a topic is added. False: client memory, or the client's share, is used up.
-    static func reserveMemory(
-        forTopic topic: Topic, of stream: SubscriberID, isFirst: Bool, on shard: inout Shard
+    mutating func reserve(
+        _ topic: Topic, of stream: SubscriberID, isFirst: Bool, keptBy tenant: Tenant,
+        replies: inout ReplyMemory
     ) -> Bool {
-        let count = memoryBytes(of: topic, isOnly: isFirst, on: &shard)
+        let count = bytes(of: topic, isOnly: isFirst)
         guard count > 0 else { return true }
-        let held = shard[.live].topicMemory[stream] ?? makeReservation(for: stream, on: &shard)
-        shard.replyMemory.dropUnusedTexts(for: count)
-        guard held.tryGrow(by: count) else {
-            if !held.isOverShare { shard.replyMemory.signalMemoryPressure() }
+        let reservation = held[stream] ?? HeldBytes(countedIn: memory, keptBy: tenant)
+        replies.dropUnusedTexts(for: count)
+        guard reservation.tryGrow(by: count) else {
+            if !reservation.isOverShare { replies.signalMemoryPressure() }
             return false
         }
-        shard[.live].topicMemory[stream] = held
+        held[stream] = reservation
         return true
     }
 
     /// Charges a stream's topics to its new tenant, if that one has capacity for them.
-    public static func chargeTopicsToNewTenant(of stream: SubscriberID, on shard: inout Shard) {
-        guard let old = shard[.live].topicMemory[stream] else { return }
-        let held = makeReservation(for: stream, on: &shard)
-        if held.tryGrow(by: old.count) { shard[.live].topicMemory[stream] = held }
+    mutating func charge(_ stream: SubscriberID, to tenant: Tenant) {
+        guard let old = held[stream] else { return }
+        let reservation = HeldBytes(countedIn: memory, keptBy: tenant)
+        if reservation.tryGrow(by: old.count) { held[stream] = reservation }
     }
 
-    static func releaseMemory(
-        forTopic topic: Topic, of stream: SubscriberID, isLast: Bool, on shard: inout Shard
-    ) {
-        guard let held = shard[.live].topicMemory[stream] else { return }
-        held.shrink(by: memoryBytes(of: topic, isOnly: isLast, on: &shard))
-        if isLast { shard[.live].topicMemory[stream] = nil }
+    mutating func release(_ topic: Topic, of stream: SubscriberID, isLast: Bool) {
+        guard let reservation = held[stream] else { return }
+        reservation.shrink(by: bytes(of: topic, isOnly: isLast))
+        if isLast { held[stream] = nil }
     }
 
-    private static func memoryBytes(of topic: Topic, isOnly: Bool, on shard: inout Shard) -> Int {
+    private func bytes(of topic: Topic, isOnly: Bool) -> Int {
         let length = topic.key.count
-        let text = length > shortTopicBytesMax ? length : 0
+        let text = length > Self.shortTopicBytesMax ? length : 0
         if isOnly { return text }
-        return text + subscriptionBytes
-            + (topic.isKey ? FollowedLogs.positionBytes + length : prefixBytes * shard.shardCount)
+        return text + Self.subscriptionBytes
+            + (topic.isKey ? FollowedLogs.positionBytes + length : Self.prefixBytes * shardCount)
     }
+}
 
-    /// The logs that a stream follows. The first call makes them.
-    static func ensureFollowedLogs(of stream: SubscriberID, on shard: inout Shard) -> FollowedLogs {
-        if let logs = shard[.subscribers][stream].logs { return logs }
-        let logs = FollowedLogs(
-            heldBy: HeldBytes(
-                countedIn: shard.clientMemory, for: shard[.subscribers][stream].tenant)
-        )
-        shard[.subscribers][stream].logs = logs
-        shard[.subscribers][stream].flags.insert(.followsLogs)
-        return logs
+extension SplitMap {
+    subscript<Element>(id: SlotID<Element>) -> Value? {
+        get { self[UInt64(id.rawValue)] }
+        set { self[UInt64(id.rawValue)] = newValue }
     }
 }

@@ -1,58 +1,35 @@
-public import Keyspace
+import Buffers
+import HTTPAPI
+import Keyspace
+import Pools
 public import Safety
 public import ShardRuntime
 import Storage
+import Wire
 
-/// Streams whose clients add and remove topics.
+/// Adds topics to streams and removes them, and tells the shards of those topics.
 public enum StreamTopics {
-    /// How many topics a stream has.
-    public static func subscriptionCount(of stream: SubscriberID, on shard: borrowing Shard) -> Int
-    {
-        Int(shard[.subscribers][stream].subscriptionCount)
-    }
-
-    /// The number of a table that exists, or that a subscription waits for.
-    public static func subscribedTable(named name: RawSpan, on shard: inout Shard) -> TableNumber? {
-        shard.store.catalog.number(includingAwaited: name)
-    }
-
-    /// How many of this shard's streams and WebSockets subscribe to anything in each table.
-    public static func countSubscribersByTable(on shard: inout Shard) -> [TableNumber: Int] {
-        var counts: [TableNumber: (subscribers: Int, last: UInt32?)] = [:]
-        for index in shard.transport.connectionNumbers
-        where shard.transport.connection(index).state == .open {
-            guard case .events(let stream) = shard.transport.connection(index).stream else {
-                continue
-            }
-            shard[.subscribers].forEachTopic(of: stream) { topic in
-                let (subscribers, last) = counts[topic.table] ?? (0, nil)
-                if last != index { counts[topic.table] = (subscribers + 1, index) }
-            }
-        }
-        return counts.mapValues(\.subscribers)
-    }
-
     /// Adds all of these topics to an open stream, or none. `startStream` or `sendRequests` must
     /// follow.
     public static func addTopics(
         _ topics: [Streams.RequestedTopic], to stream: SubscriberID,
         options: Streams.SubscriberOptions, on shard: inout Shard
     ) -> Bool {
-        if options.needsToken { shard[.subscribers][stream].flags.insert(.needsToken) }
-        let resume = Streams.replayPositions(for: stream, options: options, on: &shard)
-        let skipsInitial = options.skipsInitial && options.lastID == nil && !options.hasInvalidID
-        var addedCount = 0
-        for topic in topics {
-            guard
-                Streams.subscribe(
-                    stream, to: topic, resumingAt: resume, skipsInitial: skipsInitial, on: &shard)
-            else {
-                for topic in topics[..<addedCount] {
-                    _ = removeTopic(topic, from: stream, on: &shard)
-                }
+        if options.needsToken { shard[.subscribers][stream].requireToken() }
+        let resume = shard[.subscribers].replayStarts(of: stream, options: options)
+        // If missed changes can't be replayed, the client gets the present state, even if it asked
+        // for no initial records.
+        let skipsInitial = options.skipsInitial && !options.isResuming
+        let payer = shard[.subscribers].presentTenant(of: stream, in: shard.transport)
+        for (index, topic) in topics.enumerated() {
+            let change = shard.states[.subscribers].subscribe(
+                stream, to: topic, resumingAt: resume, skipsInitial: skipsInitial, payer: payer,
+                in: &shard.storage.store)
+            guard let change else {
+                for added in topics[..<index] { _ = removeTopic(added, from: stream, on: &shard) }
                 return false
             }
-            addedCount += 1
+            change.send(on: &shard)
         }
         return true
     }
@@ -61,52 +38,111 @@ public enum StreamTopics {
     public static func removeTopic(
         _ topic: Streams.RequestedTopic, from stream: SubscriberID, on shard: inout Shard
     ) -> Bool {
-        var previous = SubscriptionID.null
-        var subscription = shard[.subscribers][stream].firstSubscription
-        while subscription != .null {
-            let next = shard[.subscribers].topics[subscription].nextOfStream
-            guard isSubscription(subscription, to: topic, on: &shard) else {
-                previous = subscription
-                subscription = next
+        guard let subscription = shard[.subscribers].subscription(of: stream, to: topic) else {
+            return false
+        }
+        let change = shard.states[.subscribers].unsubscribe(subscription, in: &shard.storage.store)
+        change.send(on: &shard)
+        return true
+    }
+
+    static func removeAll(from stream: SubscriberID, on shard: inout Shard) {
+        if shard[.subscribers][stream].hasPresence {
+            PresentClients.releasePresences(of: stream, on: &shard) { _ in true }
+        }
+        shard[.subscribers][stream].logs?.removeAll()
+        for subscription in shard[.subscribers].streams.subscriptions(of: stream) {
+            let change = shard.states[.subscribers].unsubscribe(
+                subscription, in: &shard.storage.store)
+            change.send(on: &shard)
+        }
+    }
+}
+
+/// This shard has gained or lost a subscription.
+private struct InterestChange {
+    let subscription: SubscriptionID
+    let topic: Topic
+    let begins: Bool
+    /// The shard has no other subscription of the topic.
+    let isLast: Bool
+
+    /// Notifies the topic's shards.
+    func send(on shard: inout Shard) {
+        var owners = 0..<shard.shardCount
+        if topic.isKey {
+            let owner = shard.store.shard(of: topic.key.bytes, in: topic.table)
+            owners = owner..<owner + 1
+        }
+        let head = Message.SubscriptionChange(
+            subscription: subscription, begins: begins, isLast: isLast, isKey: topic.isKey,
+            table: topic.table, byteCount: UInt32(topic.key.count), hash: topic.hash)
+        for owner in owners {
+            if owner == shard.shardIndex {
+                head.apply(to: topic, from: owner, on: &shard)
                 continue
             }
-            if previous == .null {
-                shard[.subscribers][stream].firstSubscription = next
-            } else {
-                shard[.subscribers].topics[previous].nextOfStream = next
+            if begins { shard[.live].shared.subscriptionsInFlight.countSent(to: owner) }
+            shard.postMessage(head, to: owner, bodyCount: topic.key.count) {
+                $0.write(topic.key.bytes)
             }
-            dropSubscription(subscription, of: stream, on: &shard)
-            return true
         }
-        return false
+    }
+}
+
+extension Subscribers {
+    /// Where the replay of each shard's changes begins; nil if not all of them can be replayed.
+    func replayStarts(of stream: SubscriberID, options: Streams.SubscriberOptions)
+        -> [EventID.Position]?
+    {
+        output.positions.replayStarts(after: options.lastID, for: self[stream])
     }
 
-    private static func isSubscription(
-        _ subscription: SubscriptionID, to topic: Streams.RequestedTopic, on shard: inout Shard
-    ) -> Bool {
-        let known = shard[.subscribers].topics.topic(of: subscription)
-        return known.table == topic.table && known.isKey == topic.isKey && known.key == topic.key
+    fileprivate func subscription(of stream: SubscriberID, to topic: Streams.RequestedTopic)
+        -> SubscriptionID?
+    {
+        streams.subscriptions(of: stream).first {
+            let known = streams.topics.topic(of: $0)
+            return known.table == topic.table && known.isKey == topic.isKey
+                && known.key == topic.key
+        }
     }
 
-    /// Drops a subscription. Replies to its pending requests will be ignored.
-    private static func dropSubscription(
-        _ subscription: SubscriptionID, of stream: SubscriberID, on shard: inout Shard
-    ) {
-        let state = shard[.subscribers].topics[subscription].state
-        if !state.isLive {
-            var inFlight: UInt16 = state.isRequested ? 1 : 0
-            if let catchUp = shard[.subscribers].catchUps[subscription] {
-                inFlight = catchUp.requestsInFlight
-            }
-            shard[.subscribers][stream].requestsInFlight -= min(
-                inFlight, shard[.subscribers][stream].requestsInFlight)
-            shard[.subscribers][stream].catchUpCount -= 1
-            if shard[.subscribers][stream].catchUpCount == 0 {
-                shard[.subscribers][stream].flags.insert(.isCurrent)
-            }
-            shard[.subscribers].topics[subscription].state = .live
+    /// nil: a limit is reached.
+    fileprivate mutating func subscribe(
+        _ stream: SubscriberID, to requested: Streams.RequestedTopic,
+        resumingAt resume: [EventID.Position]?, skipsInitial: Bool, payer: Tenant,
+        in store: inout Store
+    ) -> InterestChange? {
+        let topic = Topic(
+            requested.table, isKey: requested.isKey, requested.key, hasher: store.keyspace.hasher)
+        let subscription = streams.subscribe(
+            stream, to: topic, resumingAt: requested.from == nil ? resume : nil,
+            skipsInitial: skipsInitial, payer: payer, in: &store)
+        guard let subscription else { return nil }
+        if store.tables[topic.table].isAwaited {
+            store.registry.countSubscriber(of: topic.table, begins: true)
         }
-        shard[.subscribers][stream].logs?.remove(shard[.subscribers].topics.topic(of: subscription))
-        Streams.endSubscription(subscription, on: &shard)
+        if requested.wantsStates {
+            streams[stream].ensureLogs(countedIn: output.memory).requestStates(of: topic)
+        }
+        if let from = requested.from { followLog(topic, from: from, for: stream, in: &store) }
+        return InterestChange(subscription: subscription, topic: topic, begins: true, isLast: false)
+    }
+
+    fileprivate mutating func unsubscribe(_ subscription: SubscriptionID, in store: inout Store)
+        -> InterestChange
+    {
+        let isLast = streams.topics.isOnlySubscription(subscription)
+        if let queue = queues[streams.topics[subscription].topic] {
+            queue.skip(subscription, next: streams.topics[subscription].next)
+            if isLast { queues.abandon(queue) }
+        }
+        let topic = streams.unsubscribe(subscription)
+        if store.tables[topic.table].isAwaited {
+            store.registry.countSubscriber(of: topic.table, begins: false)
+        }
+        return InterestChange(
+            subscription: subscription, topic: topic, begins: false, isLast: isLast)
     }
 }

@@ -1,9 +1,8 @@
-import Accounts
+package import Accounts
 import Buffers
-import Cluster
 package import HTTPAPI
 import Keyspace
-import Pools
+package import Pools
 import Safety
 import ShardRuntime
 import Wire
@@ -21,69 +20,51 @@ public struct Subscriber {
         case webSocket
     }
 
-    package struct Flags: OptionSet, BitwiseCopyable {
-        package let rawValue: UInt16
+    private struct Flags: OptionSet, BitwiseCopyable {
+        let rawValue: UInt16
 
-        package init(rawValue: UInt16) { self.rawValue = rawValue }
-
-        /// The send in flight covers the first queued part (`Piece`).
-        static let sendingPiece = Flags(rawValue: 1 << 0)
-        /// No more events are sent. The connection ends once all output is sent.
-        static let ended = Flags(rawValue: 1 << 1)
+        static let ended = Flags(rawValue: 1 << 0)
         /// Events were left out, and `lagged` is still to be sent.
-        static let lagging = Flags(rawValue: 1 << 2)
-        /// The reply's head waits until it is known whether the client may read the key.
-        static let headWaits = Flags(rawValue: 1 << 3)
-        /// One of the stream's tables is not public, so the stream ends when its token expires.
-        static let needsToken = Flags(rawValue: 1 << 4)
-        /// Its client asked for no initial records.
-        static let skipsInitial = Flags(rawValue: 1 << 5)
-        package static let crossOrigin = Flags(rawValue: 1 << 6)
-        /// It has an entry in `LiveState.forms`, or as a WebSocket a `StreamTranslator`.
-        static let hasForm = Flags(rawValue: 1 << 14)
-        /// It has had an entry in `LiveState.presences`.
-        static let hasPresence = Flags(rawValue: 1 << 15)
-        /// The last message has no end yet, because its id may still follow.
-        static let isUnterminated = Flags(rawValue: 1 << 9)
-        /// The first queued part is partly sent, so its rest must follow directly.
-        static let midPiece = Flags(rawValue: 1 << 8)
+        static let lagging = Flags(rawValue: 1 << 1)
+        static let headWaits = Flags(rawValue: 1 << 2)
+        static let needsToken = Flags(rawValue: 1 << 3)
+        static let skipsInitial = Flags(rawValue: 1 << 4)
+        static let crossOrigin = Flags(rawValue: 1 << 5)
+        static let isCurrent = Flags(rawValue: 1 << 6)
+        static let hasForm = Flags(rawValue: 1 << 7)
+        static let hasPresence = Flags(rawValue: 1 << 8)
         /// The client was asked to renew its token.
-        static let isExpiring = Flags(rawValue: 1 << 10)
-        /// The stream has received all records that existed when it subscribed. Events from now on
-        /// carry an id.
-        static let isCurrent = Flags(rawValue: 1 << 7)
-        /// The stream has `FollowedLogs`.
-        static let followsLogs = Flags(rawValue: 1 << 11)
-        /// The client adds and removes topics, so it keeps the offsets of its logs itself.
-        static let mayGrow = Flags(rawValue: 1 << 12)
-        /// The stream's HTTP/2 connection keeps the time of its heartbeats.
-        static let sharesHeartbeat = Flags(rawValue: 1 << 13)
+        static let isExpiring = Flags(rawValue: 1 << 9)
+        static let followsLogs = Flags(rawValue: 1 << 10)
+        static let mayGrow = Flags(rawValue: 1 << 11)
+        static let sharesHeartbeat = Flags(rawValue: 1 << 12)
     }
 
     static let spansShards = UInt16.max
+    /// A stream that keeps lagging is recorded once in this time.
+    private static let lagPeriodS: UInt32 = 10
 
     // The order of the fields leaves no gaps: a subscriber takes 120 bytes.
 
-    package let connection: UInt32
-    let serial: UInt32
-    var format: Format
+    var output = OutputQueue()
+    /// Catch-up requests in flight.
+    private(set) var requestsInFlight: UInt8 = 0
+    private(set) var format: Format
     /// With `crossOrigin`: see `ReplyFormat.origin`.
-    package var origin: UInt8 = 0
-    package var flags: Flags
+    private var origin: UInt8 = 0
+    private var flags: Flags = []
     /// The one shard that all of its topics are on, or `spansShards`.
     let shard: UInt16
-    var subscriptionCount: UInt16 = 0
+    private(set) var subscriptionCount: UInt16 = 0
     /// Subscriptions that are not live: they wait for a page, or still have to send a request.
-    var catchUpCount: UInt16 = 0
-    /// Catch-up requests in flight.
-    var requestsInFlight: UInt16 = 0
-    var firstSubscription = SubscriptionID.null
-    var firstPiece = PieceID.null
+    private(set) var catchUpCount: UInt16 = 0
+    package let connection: UInt32
+    let serial: UInt32
+    private(set) var firstSubscription = SubscriptionID.null
     /// Of the events that wait for its topics, the stream has had those up to this one.
-    var lastDelivered = EventOrder()
-    /// Bytes that are queued for sending.
-    var heldBytes: UInt32 = 0
-    var skipped: UInt32 = 0
+    private(set) var lastDelivered: EventOrder
+    /// How many changes the client has missed since the last `lagged`.
+    private(set) var skipped: UInt32 = 0
     /// The lower half of the time of the next heartbeat.
     private var heartbeatMs: UInt32 = 0
     /// The parts of `credential`, which as a whole would leave gaps.
@@ -93,68 +74,90 @@ public struct Subscriber {
     /// Whose share of the subscriptions is charged.
     let tenant: Tenant
     /// The last change that the stream has received, if all its topics are on one shard. Otherwise
-    /// where its numbers begin in `Subscribers.positions`.
-    var seq: UInt64 = 0
-    var logs: FollowedLogs? = nil
+    /// its row in `StreamPositions`.
+    private(set) var seq: UInt64 = 0
+    private(set) var logs: FollowedLogs? = nil
 
     // What an operator sees of the stream.
 
     /// The client's network, also behind a proxy: see `IPAddress.network`.
-    var network: UInt64 = 0
+    private let network: UInt64
     /// Since 1970; 0 before the first event.
-    var lastEventMs: Int64 = 0
+    private var lastEventMs: Int64 = 0
     /// On the monotonic clock.
-    var openedS: UInt32 = 0
+    private let openedS: UInt32
     /// When the activity last recorded a lag, since 1970.
-    var laggedS: UInt32 = 0
+    private var laggedS: UInt32 = 0
 
-    init(
-        connection: UInt32, serial: UInt32, format: Format, flags: Flags, shard: UInt16,
-        credential: Credential, tenant: Tenant
+    package init(
+        connection: UInt32, serial: UInt32, format: Format, shard: UInt16, tenant: Tenant,
+        options: Streams.SubscriberOptions, mayGrow: Bool, after order: EventOrder, nowMs: UInt64
     ) {
         self.connection = connection
         self.serial = serial
         self.format = format
-        self.flags = flags
         self.shard = shard
         self.tenant = tenant
-        self.credential = credential
-    }
-
-    var mayGrow: Bool { flags.contains(.mayGrow) }
-
-    mutating func scheduleHeartbeat(atMs dueMs: UInt64) {
-        heartbeatMs = UInt32(truncatingIfNeeded: dueMs)
-    }
-
-    /// When the next heartbeat is due, but not before now; `.max` with `sharesHeartbeat`.
-    func heartbeatDueMs(nowMs: UInt64) -> UInt64 {
-        if flags.contains(.sharesHeartbeat) { return .max }
-        return nowMs
-            + UInt64(max(0, Int32(bitPattern: heartbeatMs &- UInt32(truncatingIfNeeded: nowMs))))
-    }
-
-    var credential: Credential {
-        get { Credential(caller: caller, endsAtMs: endsAtMs, login: login) }
-        set {
-            caller = newValue.caller(atMs: .min)
-            endsAtMs = newValue.endsAtMs
-            login = newValue.login
+        lastDelivered = order
+        network = options.network
+        openedS = UInt32(truncatingIfNeeded: nowMs / 1000)
+        renewCredential(options.credential)
+        if options.needsToken { flags.insert(.needsToken) }
+        if options.needsOwnerCheck { flags.insert(.headWaits) }
+        if options.skipsInitial { flags.insert(.skipsInitial) }
+        if options.dialect == .formatted || options.isTranslated || !options.form.isDefault {
+            flags.insert(.hasForm)
         }
+        // A poll sends nothing, so it can't ask for a new token.
+        if options.dialect == .poll { flags.insert(.isExpiring) }
+        if mayGrow { flags.insert(.mayGrow) }
     }
 
+    /// No more events are sent. The connection ends once all output is sent.
+    var hasEnded: Bool { flags.contains(.ended) }
+    /// The reply's head waits until it is known whether the client may read the key.
+    var headWaits: Bool { flags.contains(.headWaits) }
+    /// One of the stream's tables is not public, so the stream ends when its token expires.
+    var needsToken: Bool { flags.contains(.needsToken) }
+    /// Its client asked for no initial records.
+    var skipsInitial: Bool { flags.contains(.skipsInitial) }
+    /// The stream has received all records that existed when it subscribed. Events from now on
+    /// carry an id.
+    var isCurrent: Bool { flags.contains(.isCurrent) }
+    /// It has an entry in `StreamForms`, an `EntryFormat`, or as a WebSocket a `StreamTranslator`.
+    var hasForm: Bool { flags.contains(.hasForm) }
+    var isTranslated: Bool { format == .webSocket && hasForm }
+    /// It has held a key at some time.
+    var hasPresence: Bool { flags.contains(.hasPresence) }
+    /// Reading it costs less than reading `logs`.
+    var followsLogs: Bool { flags.contains(.followsLogs) }
+    /// The client adds and removes topics, so it keeps the offsets of its logs itself.
+    var mayGrow: Bool { flags.contains(.mayGrow) }
+    /// The stream's HTTP/2 connection keeps the time of its heartbeats.
+    var sharesHeartbeat: Bool { flags.contains(.sharesHeartbeat) }
     var spansShards: Bool { shard == Self.spansShards }
 
     /// Whether the stream is up to date, has no form, and has all its topics on one shard.
-    var isPlain: Bool {
-        flags.intersection([.isCurrent, .hasForm]) == .isCurrent && !spansShards
-    }
+    var isPlain: Bool { flags.intersection([.isCurrent, .hasForm]) == .isCurrent && !spansShards }
 
     /// Whether the stream sends an event with the id that the event's frame has.
-    var sharesIDs: Bool { isPlain && !flags.contains(.followsLogs) }
-}
+    var sharesIDs: Bool { isPlain && !followsLogs }
 
-extension Subscriber {
+    /// Whether the stream can miss messages. The entries of a log are stored, so its reader can't.
+    var receivesMessages: Bool {
+        Int(subscriptionCount) > logs?.namedCount ?? 0 && logs?.dialect ?? .events == .events
+            && flags.isDisjoint(with: [.ended, .headWaits])
+    }
+
+    var summary: StreamSummary {
+        StreamSummary(
+            credential: credential, network: network, subscriptionCount: Int(subscriptionCount),
+            heldBytes: Int(output.heldBytes), openedS: UInt64(openedS), lastEventMs: lastEventMs,
+            hasEnded: hasEnded)
+    }
+
+    // MARK: The head and the end
+
     /// The format of a reply whose head has waited.
     package var replyFormat: ReplyFormat {
         var replyFormat: ReplyFormat =
@@ -162,130 +165,177 @@ extension Subscriber {
         if format == .bare { replyFormat.insert(.version10) }
         return replyFormat
     }
-}
 
-extension TopicIndex.Subscription {
-    var stream: SubscriberID { SubscriberID(rawValue: streamNumber) }
-
-    var state: SubscriptionState {
-        get { SubscriptionState(rawValue: stateBits) }
-        set { stateBits = newValue.rawValue }
-    }
-}
-
-/// Whether a subscription is live, and what it requests.
-struct SubscriptionState {
-    /// The data that the subscription requests from the topic's shards.
-    enum Missing: UInt8 {
-        /// The present records, marked as initial.
-        case records
-        /// No initial record, only changes from now on.
-        case fromNow
-        /// The changes since a position.
-        case replay
-        /// The newest state of keys whose events were left out.
-        case stale
+    /// Keeps what a head that waits must know of its request.
+    package mutating func rememberOrigin(in format: ReplyFormat) {
+        guard format.contains(.crossOrigin) else { return }
+        flags.insert(.crossOrigin)
+        origin = format.origin
     }
 
-    static let live = SubscriptionState(rawValue: 0)
-
-    var rawValue: UInt32
-
-    init(rawValue: UInt32) { self.rawValue = rawValue }
-
-    /// Not live yet, and nothing was requested.
-    init(waitingFor missing: Missing) { rawValue = 1 | UInt32(missing.rawValue) << 4 }
-
-    var isLive: Bool { rawValue & 3 == 0 }
-    var isWaiting: Bool { rawValue & 3 == 1 }
-    var isRequested: Bool { rawValue & 3 == 2 }
-    /// The client may read the key. Its record is requested once this is known for all keys of the
-    /// stream.
-    var isChecked: Bool { rawValue & 3 == 3 }
-    var missing: Missing { Missing(rawValue: UInt8(rawValue >> 4 & 3)) ?? .records }
-    /// The serial of the pending request. It distinguishes the expected page from earlier ones.
-    var serial: UInt32 { rawValue >> 8 }
-
-    func requested(serial: UInt32) -> SubscriptionState {
-        SubscriptionState(rawValue: 2 | rawValue & 0x30 | serial << 8)
+    /// Lets the output flow. The caller writes the head in the returned format.
+    mutating func releaseHead() -> ReplyFormat {
+        flags.remove(.headWaits)
+        return replyFormat
     }
 
-    var waiting: SubscriptionState { SubscriptionState(rawValue: 1 | rawValue & 0x30) }
-    var checked: SubscriptionState { SubscriptionState(rawValue: 3 | rawValue & 0x30) }
-}
-
-/// The progress of a subscription that becomes live in several steps: the records of a table or
-/// prefix are listed, missed changes are replayed, or the state of stale keys is sent.
-final class CatchUp {
-    enum PartState { case waiting, requested, live }
-
-    struct Part {
-        var state = PartState.waiting
-        /// Records up to this key were listed. Later changes to them are delivered at once.
-        var after: [UInt8] = []
-        /// In a spread table, `after` holds only for some groups.
-        var listPosition: ListPosition? = nil
-        /// Changes up to this one were replayed.
-        var seq: UInt64 = 0
-        var serial: UInt32 = 0
+    /// Further bytes are sent as they are. False: the reply has no chunks.
+    mutating func endChunks() -> Bool {
+        guard format == .chunked else { return false }
+        format = .bare
+        return true
     }
 
-    var missing: SubscriptionState.Missing
-    var parts: [Part]
-    /// Keys whose events were left out, each with the number of the request for its state; 0 if it
-    /// was not requested yet.
-    var stale: [[UInt8]: UInt32] = [:]
-    /// The client memory of the stale keys.
-    var held: HeldBytes?
+    mutating func end() { flags.insert(.ended) }
 
-    /// The memory of a stale key besides its bytes.
-    static let staleKeyBytes = 96
-    /// Beyond either limit, or the client's share, the client gets the whole present state instead.
-    static let staleKeysMax = 1024
-    static let staleBytesMax = 64 * 1024 + staleKeysMax * staleKeyBytes
+    // MARK: Subscriptions, as `StreamTable` counts them
 
-    init(_ missing: SubscriptionState.Missing, shards: Int) {
-        self.missing = missing
-        parts = Array(repeating: Part(), count: shards)
+    mutating func didSubscribe(_ subscription: SubscriptionID) {
+        if subscriptionCount == 0 { firstSubscription = subscription }
+        subscriptionCount += 1
+        beginCatchUp()
     }
 
-    /// Catch-up requests in flight.
-    var requestsInFlight: UInt16 {
-        if missing == .stale { return UInt16(stale.values.count { $0 != 0 }) }
-        return UInt16(parts.count { $0.state == .requested })
-    }
-}
-
-typealias PieceID = SlotID<Piece>
-
-/// A part of a frame that a stream has to send.
-struct Piece {
-    let frame: Frame
-    var start: UInt32
-    let end: UInt32
-    var next = PieceID.null
-    /// In a stream's first piece: its last one.
-    var last = PieceID.null
-    /// The next piece belongs to the same message, so nothing may be sent between the two.
-    let joinsNext: Bool
-
-    init(_ frame: Frame, _ range: Range<Int>, joinsNext: Bool) {
-        invariant(range.upperBound <= frame.count, "a piece lies outside its frame")
-        self.frame = frame
-        start = UInt32(range.lowerBound)
-        end = UInt32(range.upperBound)
-        self.joinsNext = joinsNext
+    mutating func didUnsubscribe(
+        _ subscription: SubscriptionID, next: SubscriptionID, wasLive: Bool
+    ) {
+        invariant(subscriptionCount > 0, "a subscription is not counted")
+        if firstSubscription == subscription { firstSubscription = next }
+        subscriptionCount -= 1
+        guard !wasLive else { return }
+        endCatchUp()
+        if catchUpCount == 0 { becomeCurrent() }
     }
 
-    var range: Range<Int> { Int(start)..<Int(end) }
-
-    /// Where the unsent bytes begin.
-    var address: UnsafePointer<UInt8> { unsafe frame.address(at: Int(start)) }
-
-    func write(into writer: inout ByteWriter) {
-        let source = frame
-        writer.write(source.bytes.extracting(range))
+    mutating func beginCatchUp() {
+        catchUpCount += 1
+        flags.remove(.isCurrent)
     }
 
-    consuming func recycleFrame() { Frame.recycle((consume self).frame) }
+    mutating func endCatchUp() { catchUpCount -= 1 }
+
+    mutating func becomeCurrent() { flags.insert(.isCurrent) }
+
+    mutating func beginRequest() { requestsInFlight += 1 }
+
+    /// Their pages have come, or will be ignored.
+    mutating func endRequests(_ count: UInt8) { requestsInFlight -= min(count, requestsInFlight) }
+
+    /// All subscriptions begin again with the present state.
+    mutating func restart() {
+        logs?.removeUnnamedPositions()
+        catchUpCount = subscriptionCount
+        requestsInFlight = 0
+        flags.subtract([.lagging, .isCurrent])
+    }
+
+    /// The logs that the stream follows. The first call makes them.
+    @discardableResult
+    mutating func ensureLogs(
+        countedIn memory: ClientMemory,
+        options: @autoclosure () -> Streams.SubscriberOptions = .init()
+    ) -> FollowedLogs {
+        if let logs { return logs }
+        let made = FollowedLogs(options(), heldBy: HeldBytes(countedIn: memory, for: tenant))
+        logs = made
+        flags.insert(.followsLogs)
+        return made
+    }
+
+    /// A key is held in a user's name, so the stream ends with that user's token.
+    mutating func beginPresence() { flags.formUnion([.hasPresence, .needsToken]) }
+
+    // MARK: Events
+
+    /// Call once, after the stream has got its slot.
+    mutating func takeRow(in positions: inout StreamPositions) {
+        if spansShards { seq = UInt64(positions.addRow()) }
+    }
+
+    /// Records that the stream has received a shard's changes up to `seq`. False: it had them already.
+    @discardableResult @inline(__always)
+    mutating func advance(to seq: UInt64, on shard: Int, in positions: inout StreamPositions)
+        -> Bool
+    {
+        if spansShards { return positions.advance(row: Int(self.seq), to: seq, on: shard) }
+        guard seq > self.seq else { return false }
+        self.seq = seq
+        return true
+    }
+
+    /// No round gives the stream the events up to `last` again.
+    mutating func takeEvents(through last: EventOrder) { lastDelivered = last }
+
+    mutating func didGetEvent(atMs wallMs: Int64) { lastEventMs = wallMs }
+
+    // MARK: Missed events
+
+    /// Whether the client has yet to get `lagged`.
+    package var isLagging: Bool { flags.contains(.lagging) || skipped > 0 }
+
+    /// Counts changes that the next `lagged` reports.
+    package mutating func skip(_ count: UInt32) { skipped &+= count }
+
+    /// The same for changes that the client will notice.
+    package mutating func miss(_ count: UInt32) {
+        skipped += min(count, .max - skipped)
+        flags.insert(.lagging)
+    }
+
+    /// Returns the number for `lagged`, and counts from 0 again.
+    package mutating func endLag() -> UInt32 {
+        flags.remove(.lagging)
+        return exchange(&skipped, with: 0)
+    }
+
+    /// True: the caller records this lag for the operator.
+    package mutating func claimLagRecord(atMs wallMs: Int64) -> Bool {
+        let nowS = UInt32(truncatingIfNeeded: wallMs / 1000)
+        guard nowS &- laggedS >= Self.lagPeriodS else { return false }
+        laggedS = nowS
+        return true
+    }
+
+    // MARK: Heartbeats
+
+    /// A heartbeat tells the client that the present state is complete. The client then deletes
+    /// every record that it has not received.
+    var mayGetHeartbeat: Bool { output.heldBytes == 0 && catchUpCount == 0 }
+
+    package mutating func scheduleHeartbeat(atMs dueMs: UInt64, isShared: Bool = false) {
+        heartbeatMs = UInt32(truncatingIfNeeded: dueMs)
+        if isShared { flags.insert(.sharesHeartbeat) }
+    }
+
+    /// When the next heartbeat is due, but not before now; `.max` with `sharesHeartbeat`.
+    package func heartbeatDueMs(nowMs: UInt64) -> UInt64 {
+        if sharesHeartbeat { return .max }
+        return nowMs
+            + UInt64(max(0, Int32(bitPattern: heartbeatMs &- UInt32(truncatingIfNeeded: nowMs))))
+    }
+
+    // MARK: The token
+
+    var credential: Credential { Credential(caller: caller, endsAtMs: endsAtMs, login: login) }
+
+    /// When the client must be asked for a new token, or when the token expires. nil: the stream is
+    /// public, or its token lasts for ever.
+    package var tokenDeadlineMs: Int64? {
+        guard needsToken, endsAtMs < Int64.max else { return nil }
+        return endsAtMs - (flags.contains(.isExpiring) ? 0 : Credential.noticeMs)
+    }
+
+    package func hasTokenExpired(atMs wallMs: Int64) -> Bool { needsToken && endsAtMs <= wallMs }
+
+    package mutating func requireToken() { flags.insert(.needsToken) }
+
+    package mutating func didAskForToken() { flags.insert(.isExpiring) }
+
+    /// From now on the stream gets only events that this credential may read.
+    package mutating func renewCredential(_ credential: Credential) {
+        caller = credential.caller(atMs: .min)
+        endsAtMs = credential.endsAtMs
+        login = credential.login
+        flags.remove(.isExpiring)
+    }
 }

@@ -17,15 +17,15 @@ final class TopicQueue {
         /// nil once all subscribers have the event, while it waits to be removed.
         fileprivate(set) var frame: EventFrame!
         let order: EventOrder
-        var queuedMs: UInt64
+        fileprivate var queuedMs: UInt64
         /// Another topic's queue has the frame too.
         let isShared: Bool
         /// A message that this node had to drop. Its subscribers get `lagged`.
         let isLost: Bool
         /// How many earlier events of the key this one replaces in this queue.
-        var skipped: UInt32 = 0
+        fileprivate(set) var skipped: UInt32 = 0
         /// If those were entries of a log: the offset before the first.
-        var logFrom: LogOffset? = nil
+        fileprivate(set) var logFrom: LogOffset? = nil
 
         /// How many changes a subscriber misses with this event.
         var changeCount: UInt32 { 1 &+ skipped &+ frame.change.skipped }
@@ -52,37 +52,32 @@ final class TopicQueue {
         let needsOneCheck: Bool
     }
 
-    /// The topic's use of the link since it was last idle, with `--bandwidth`.
-    struct Pacing {
-        var sentBytes = 0
-        var subscriberCount = 0
-        /// The last visit has left bytes that have no credit yet.
-        var unpaid: (connection: UInt32, bytes: Int)? = nil
-        var isFirstRound = true
-
-        mutating func endRound(isIdle: Bool) {
-            if isIdle { self = Pacing() } else { isFirstRound = false }
-        }
+    /// A round's visit to one subscriber, with the events that it lacks.
+    struct Visit {
+        let subscription: SubscriptionID
+        let stream: SubscriberID
+        let events: Range<Int>
+        let last: EventOrder
     }
 
     /// If events wait for this long, delivery is behind.
     private static let behindMs: UInt64 = 50
     /// A publisher's share of waiting messages: one round under way, and one to follow.
     static let shareBytes = 64 * 1024
+    /// Other nodes do not wait for a full topic. Beyond this limit, their messages are dropped.
+    private static let messageBytesMax = 8 << 20
 
-    var topic = TopicID.null
-    var isOfKey = false
+    private(set) var topic = TopicID.null
+    private(set) var isOfKey = false
     /// The topic has no subscribers left, or they have all restarted.
-    var isAbandoned = false
-    var nextScheduled: TopicQueue?
-    var pacing = Pacing()
-    /// What is left of its present turn on the link.
-    var turnBytes = 0
-    private(set) var shares = MessageShares(shareBytes: TopicQueue.shareBytes)
+    private(set) var isAbandoned = false
+    fileprivate var nextScheduled: TopicQueue?
+    var pacing = TopicPacing()
+    private var shares = MessageShares(shareBytes: TopicQueue.shareBytes)
     /// Set once a publisher has waited for this queue, which may outlive its topic.
-    var name: TopicScope?
+    private var name: TopicScope?
     /// Set once the topic has been late, until it is idle.
-    var streamShares: StreamShares?
+    private(set) var late: LateTopic?
 
     private(set) var events: [Event] = []
     private var first = 0
@@ -93,22 +88,19 @@ final class TopicQueue {
     private var waitingMessageBytes = 0
     private var unconflatedCount = 0
     /// A stream may have got the events up to this one ahead of their round.
-    var seen = EventOrder()
+    private var seen = EventOrder()
 
     /// The subscription that the round visits next; none between two rounds.
-    var nextSubscription = SubscriptionID.null
-    var visitedCount = 0
-    /// So many of these visits have withheld their events.
-    var withheldCount = 0
+    private(set) var nextSubscription = SubscriptionID.null
+    private(set) var visitedCount = 0
     private(set) var batches: [Batch] = []
     /// Reading it costs less than reading `batches`.
     private var hasBatches = false
-    /// The last result of `uniformMessageCount` in this round.
-    private var uniformMessages: (events: Range<Int>, count: UInt32?)?
 
     var count: Int { events.count - first }
     var roundBytes: Int { bytesInRound }
     var messageBytes: Int { waitingMessageBytes }
+    var hasUnvisited: Bool { nextSubscription != .null }
     var firstOwner: RecordOwner? { count == 0 ? nil : events[first].frame.change.owner }
 
     var waitingEvents: ArraySlice<Event> { copyEvents()[first...] }
@@ -119,10 +111,21 @@ final class TopicQueue {
         count > 0 && events[events.count - 1].frame.logHead != nil
     }
 
+    /// Makes a new or spare queue that of a topic.
+    func begin(_ topic: TopicID, isOfKey: Bool, after order: EventOrder) {
+        self.topic = topic
+        self.isOfKey = isOfKey
+        seen = order
+    }
+
+    func abandon() {
+        isAbandoned = true
+        nextSubscription = .null
+    }
+
     /// Returns the `messageBytes` of the new event.
-    func append(
-        _ frame: EventFrame, order: EventOrder, atMs nowMs: UInt64, isShared: Bool, isLost: Bool
-    ) -> Int {
+    func append(_ frame: EventFrame, order: EventOrder, atMs nowMs: UInt64, isShared: Bool) -> Int {
+        let isLost = frame.change.isMessage && mustDrop(frame)
         let event = Event(
             frame: frame, order: order, queuedMs: nowMs, isShared: isShared, isLost: isLost)
         let messageBytes = event.messageBytes
@@ -133,8 +136,34 @@ final class TopicQueue {
         return messageBytes
     }
 
-    func addMessageBytes(_ count: Int, of publisher: Principal) -> [MessageShares.Change] {
-        shares.addBytes(count, of: publisher)
+    private func mustDrop(_ message: EventFrame) -> Bool {
+        if message.json.isEmpty { return true }
+        guard messageBytes > Self.messageBytesMax else { return false }
+        let publisher = message.publisher
+        return shares.isFull(for: publisher)
+    }
+
+    /// Counts bytes that enter or leave the queue. A publisher waits while it has its share.
+    @inline(never)
+    func countMessageBytes(_ bytes: Int, of publisher: Principal, on shard: inout Shard) {
+        for change in shares.addBytes(bytes, of: publisher) {
+            let name = name ?? scope(in: shard[.subscribers].streams)
+            self.name = name
+            change.announce(in: name, on: &shard)
+        }
+        if shares.isEmpty { name = nil }
+        for change in shard[.subscribers].queues.messageShares.addBytes(bytes, of: publisher) {
+            change.announce(in: .all, on: &shard)
+        }
+    }
+
+    private func scope(in streams: borrowing StreamTable) -> TopicScope {
+        TopicScope(streams.topics.topic(of: streams.topics.firstSubscription(ofTopic: topic)))
+    }
+
+    /// A stream gets the events up to `last` ahead of their round.
+    func markSeen(through last: EventOrder) {
+        if last.isAfter(seen) { seen = last }
     }
 
     func indexOfBatch(with layout: BatchReader.Layout) -> Int? {
@@ -160,11 +189,6 @@ final class TopicQueue {
         events = changed
     }
 
-    func chargeWireBytes(_ wireBytes: Int) {
-        turnBytes -= wireBytes
-        pacing.sentBytes += wireBytes
-    }
-
     /// The index of the first event after `order`.
     func index(after order: EventOrder) -> Int {
         var low = first
@@ -187,23 +211,11 @@ final class TopicQueue {
         return counts
     }
 
-    /// How many messages a subscriber misses with some of a late round's events. nil: they are not
-    /// all messages of one key and one owner, so each needs its own checks.
-    func uniformMessageCount(of range: Range<Int>) -> UInt32? {
-        if let uniformMessages, uniformMessages.events == range { return uniformMessages.count }
-        let events = copyEvents()
-        let owner = events[range.lowerBound].frame.change.owner
-        let isUniform =
-            isOfKey
-            && events[range].allSatisfy { $0.messageBytes > 0 && $0.frame.change.owner == owner }
-        let count: UInt32? = isUniform ? events[range].reduce(0) { $0 &+ $1.changeCount } : nil
-        uniformMessages = (range, count)
-        return count
-    }
-
     // MARK: Rounds
 
-    /// Begins or continues a round, with as many events as fit `bytesMax`, and at least one.
+    func beginRound(at subscription: SubscriptionID) { nextSubscription = subscription }
+
+    /// Gives the round as many events as fit `bytesMax`, and at least one.
     func fillRound(bytesMax: Int, nowMs: UInt64) {
         let begins = visitedCount == 0
         defer { if begins { done = roundEnd } }
@@ -215,12 +227,44 @@ final class TopicQueue {
             // A long message needs a send of its own, and so a round.
             let fits =
                 bytesInRound + bytes <= bytesMax
-                && events[roundEnd].messageBytes <= StreamOutput.coalescedPieceBytesMax
+                && events[roundEnd].messageBytes <= Pieces.coalescedBytesMax
             guard roundEnd == first || fits else { return }
             bytesInRound += bytes
             laterBytes -= bytes
             roundEnd += 1
         }
+    }
+
+    /// Moves on to the round's next subscriber. nil: it has all of the round's events.
+    @inline(always)
+    func beginVisit(in streams: borrowing StreamTable) -> Visit? {
+        let id = nextSubscription
+        let subscription = streams.topics[id]
+        invariant(subscription.topic == topic, "a round has left its topic")
+        nextSubscription = subscription.next
+        visitedCount += 1
+        let start = index(after: streams[subscription.stream].lastDelivered)
+        guard start < roundEnd else { return nil }
+        return Visit(
+            subscription: id, stream: subscription.stream, events: start..<roundEnd,
+            last: events[roundEnd - 1].order)
+    }
+
+    /// Call before a subscription is removed: the round moves on to the next one.
+    func skip(_ subscription: SubscriptionID, next: SubscriptionID) {
+        if nextSubscription == subscription { nextSubscription = next }
+    }
+
+    /// Whether `LateTopic` decides about the next visit.
+    @inline(__always)
+    func isLate(atMs nowMs: UInt64) -> Bool {
+        StreamShares.isLate(waitedMs: nowMs &- oldestMs, slowsPublisher: name != nil)
+    }
+
+    func becomeLate() -> LateTopic {
+        let late = late ?? LateTopic()
+        self.late = late
+        return late
     }
 
     /// What `endRound` will remove.
@@ -248,16 +292,14 @@ final class TopicQueue {
             first = 0
         }
         visitedCount = 0
-        if streamShares != nil { endLateRound() }
+        if late != nil { endLateRound() }
     }
 
     @inline(never)
     private func endLateRound() {
-        withheldCount = 0
-        uniformMessages = nil
-        var shares = streamShares.take()
-        shares?.endRound()
-        if count > 0 { streamShares = shares }
+        let ended = late.take()
+        ended?.endRound()
+        if count > 0 { late = ended }
     }
 
     // MARK: Conflation
@@ -317,9 +359,34 @@ final class TopicQueue {
     }
 }
 
+/// The queues that wait for their turn, linked through themselves so that waiting allocates nothing.
+struct QueueSchedule {
+    private var first: TopicQueue?
+    private var last: TopicQueue?
+    private(set) var count = 0
+
+    mutating func append(_ queue: TopicQueue) {
+        if let last { last.nextScheduled = queue } else { first = queue }
+        last = queue
+        count += 1
+    }
+
+    mutating func popFirst() -> TopicQueue? {
+        guard let queue = first else { return nil }
+        first = queue.nextScheduled.take()
+        count -= 1
+        if count == 0 { last = nil }
+        return queue
+    }
+}
+
 /// The position of an event among all that have reached this shard. The number wraps around.
-struct EventOrder: BitwiseCopyable {
-    var number: UInt32 = 0
+package struct EventOrder: BitwiseCopyable {
+    let number: UInt32
+
+    package init(number: UInt32 = 0) { self.number = number }
+
+    var next: EventOrder { EventOrder(number: number &+ 1) }
 
     func isAfter(_ other: EventOrder) -> Bool { Int32(bitPattern: number &- other.number) > 0 }
 }

@@ -1,106 +1,82 @@
 import Keyspace
 public import Safety
 public import ShardRuntime
+import Storage
 import Wire
 
-extension Subscriber {
-    var isTranslated: Bool { format == .webSocket && flags.contains(.hasForm) }
-}
-
 /// Streams whose events a `StreamTranslator` writes.
-public enum Translation {
+extension StreamTranslator {
     /// Opens a stream without topics on a connection that has a handler. False: there are too many.
-    public static func openStream(
-        _ connection: Connection, translatedBy translator: any StreamTranslator,
-        options: Streams.SubscriberOptions, on shard: inout Shard
+    public func openTranslatedStream(
+        _ connection: Connection, options: Streams.SubscriberOptions, on shard: inout Shard
     ) -> Bool {
+        var options = options
+        options.isTranslated = true
         guard let id = connection.handlerID,
             Streams.openStream(
                 connection, format: .webSocket, topics: [], options: options, mayGrow: true,
-                on: &shard),
-            let stream = connection.subscriber
+                on: &shard)
         else { return false }
-        shard.handlers[id].translator = translator
-        shard[.subscribers][stream].flags.insert(.hasForm)
+        shard.handlers[id].translator = self
         return true
-    }
-
-    static func translator(of stream: SubscriberID, on shard: inout Shard) -> (
-        any StreamTranslator
-    )? {
-        guard shard[.subscribers][stream].isTranslated else { return nil }
-        guard let id = shard.transport.connection(shard[.subscribers][stream].connection).handlerID
-        else {
-            return nil
-        }
-        return shard.handlers[id].translator
     }
 
     /// Sends a translator's own message, and returns the memory of its frame. nil: the client has
     /// not read the earlier ones.
-    public static func sendTranslatorMessage(
-        _ text: [UInt8], to stream: SubscriberID, on shard: inout Shard
-    ) -> Int? {
-        guard
-            StreamOutput.canBuffer(stream, bytes: 0, on: &shard)
-                || StreamOutput.canBufferMessages(stream, bytes: text.count, on: &shard)
-        else { return nil }
-        let before = shard[.subscribers].frames.value.bytesInUse
-        StreamOutput.sendWebSocketMessage(to: stream, capacity: text.count, on: &shard) { writer in
-            writer.write(text.bytes)
+    public func sendMessage(_ text: [UInt8], to stream: SubscriberID, on shard: inout Shard) -> Int?
+    {
+        if !shard[.subscribers].canBuffer(0, for: stream, via: shard.transport, in: shard.turn) {
+            // The message may stand for an event that comes ahead of its turn on the link.
+            let bytes = shard[.subscribers].messageBytesAwaitingLink(
+                of: stream, in: shard.transport)
+            guard
+                Streams.hasBufferSpace(
+                    stream, forBytes: text.count, areMessages: true, advancedBytes: bytes,
+                    on: &shard)
+            else { return nil }
         }
-        return shard[.subscribers].frames.value.bytesInUse - before
+        let before = shard[.subscribers].output.frameBytes
+        let message = shard[.subscribers].output.makeMessage(text.bytes)
+        shard.states[.subscribers].enqueue(message, to: stream, via: &shard.transport)
+        return shard[.subscribers].output.frameBytes - before
     }
 
-    /// A message is translated once for all clients of the shard.
+    /// Hands a catch-up page to the translator.
+    func receive(_ page: EventPage, for stream: SubscriberID, on shard: inout Shard) {
+        let subscription = page.head.subscription
+        let topic = shard[.subscribers].streams.topics.topic(of: subscription)
+        let isLive = shard[.subscribers].streams.topics[subscription].state.isLive
+        for entry in page.entries { receiveEvent(entry.text, of: entry.key, in: &shard) }
+        if isLive { didSubscribe(to: topic.key, isKey: topic.isKey, in: &shard) }
+        CatchUps.sendRequests(for: stream, on: &shard)
+    }
+}
+
+extension TopicQueue.Event {
+    /// Hands the event to a stream's translator. A message is translated once for all clients of the
+    /// shard.
     @inline(never)
-    static func pushTranslatedEvent(
-        _ frame: EventFrame, to stream: SubscriberID, on shard: inout Shard
-    ) {
-        guard let translator = Self.translator(of: stream, on: &shard) else { return }
+    func translate(for subscription: SubscriptionID, of stream: SubscriberID, on shard: inout Shard)
+    {
+        let frame: EventFrame = frame
+        guard let translator = shard.translator(of: shard[.subscribers][stream].connection) else {
+            return
+        }
+        // Of the records under a prefix, a translator needs only the newest state.
+        if skipped > 0, shard[.subscribers].streams.topics.isSingleKey(subscription) {
+            translator.didMissEvent(in: &shard)
+        }
+        shard.states[.subscribers][stream].didGetEvent(atMs: shard.turn.wallMs)
         if frame.change.isMessage {
             guard frame.change.skipped == 0 else { return translator.didMissEvent(in: &shard) }
             if let id = translator.sharingID,
-                let shared = translation(of: frame, by: translator, on: &shard)
+                let shared = frame.translation(by: translator, in: shard[.subscribers].output)
             {
-                if shared.except != id {
-                    StreamOutput.enqueue(shared.message, to: stream, on: &shard)
-                }
-                return
+                guard shared.except != id else { return }
+                return shard.states[.subscribers].enqueue(
+                    shared.message, to: stream, via: &shard.transport)
             }
         }
         translator.receiveEvent(Array(frame.text), of: frame.key, in: &shard)
-    }
-
-    private static func translation(
-        of frame: EventFrame, by translator: any StreamTranslator, on shard: inout Shard
-    ) -> (message: Frame, except: UInt64)? {
-        if let known = frame.translation { return known }
-        guard let (text, except) = translator.translateEvent(Array(frame.text), of: frame.key)
-        else { return nil }
-        let message = StreamOutput.makeWebSocketMessage(capacity: text.count, on: &shard) {
-            _, writer in
-            writer.write(text.bytes)
-        }
-        frame.translation = (message, except)
-        return frame.translation
-    }
-
-    /// Hands a catch-up page to a translator.
-    @inline(never)
-    static func translatePage(
-        _ page: EventPage, for translator: any StreamTranslator, stream: SubscriberID,
-        on shard: inout Shard
-    ) {
-        let subscription = page.head.subscription
-        let topic = shard[.subscribers].topics.topic(of: subscription)
-        let state = shard[.subscribers].topics[subscription].state
-        for entry in page.entries {
-            translator.receiveEvent(entry.text, of: entry.key, in: &shard)
-        }
-        if state.isLive {
-            translator.didSubscribe(to: topic.key, isKey: topic.isKey, in: &shard)
-        }
-        CatchUps.sendRequests(for: stream, on: &shard)
     }
 }

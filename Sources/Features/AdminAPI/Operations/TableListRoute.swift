@@ -42,7 +42,7 @@ enum TableListRoute {
     }
 
     private static func serve(_ call: Call, request _: borrowing Request, on shard: inout Shard) {
-        shard.runOnAllShards(SingleStep { StreamTopics.countSubscribersByTable(on: &$0) }) {
+        shard.runOnAllShards(SingleStep { $0[.subscribers].countByTable(in: $0.transport) }) {
             shard, parts in
             let subscribers = parts.reduce([:]) { $1.merging($0, uniquingKeysWith: +) }
             shard.measureTables { shard, result in

@@ -50,7 +50,7 @@ final class PusherConnection: StreamTranslator {
             credential: Credential(caller: .nodeComponent(.pusher)),
             network: session.address.network)
         guard !shard.isLoading,
-            Translation.openStream(connection, translatedBy: self, options: subscriber, on: &shard)
+            openTranslatedStream(connection, options: subscriber, on: &shard)
         else {
             if !shard.isLoading {
                 shard.recordRefusal(
@@ -116,22 +116,24 @@ final class PusherConnection: StreamTranslator {
         if client.tenant != tenant {
             shard.setTenant(client.tenant, of: connection)
             held = nil
-            StreamMemory.chargeTopicsToNewTenant(of: stream, on: &shard)
+            let payer = shard.tenant(of: connection)
+            shard[.subscribers].chargeTopics(of: stream, to: payer)
         }
-        guard tryChargeMemory(for: stream, on: &shard) else {
+        guard tryChargeMemory(on: &shard) else {
             return close(because: .overCapacity, stream: stream, on: &shard)
         }
         for action in actions where self.stream != nil { execute(action, for: stream, on: &shard) }
     }
 
     /// Counts the client's state as client memory. False: that, or its tenant's share, is used up.
-    private func tryChargeMemory(for stream: SubscriberID, on shard: inout Shard) -> Bool {
+    private func tryChargeMemory(on shard: inout Shard) -> Bool {
         let more = max(0, client.byteCount - Self.freeBytes) - (held?.count ?? 0)
         guard more > 0 else {
             if more < 0 { held?.shrink(by: -more) }
             return true
         }
-        let memory = held ?? StreamMemory.makeReservation(for: stream, on: &shard)
+        let memory =
+            held ?? HeldBytes(countedIn: shard.clientMemory, keptBy: shard.tenant(of: connection))
         held = memory
         return memory.tryGrow(by: more)
     }
@@ -145,7 +147,7 @@ final class PusherConnection: StreamTranslator {
         switch action {
         case .send(let text):
             if !shard.hasUnsentEvents(connection) { unsentBytes = 0 }
-            guard let bytes = Translation.sendTranslatorMessage(text, to: stream, on: &shard) else {
+            guard let bytes = sendMessage(text, to: stream, on: &shard) else {
                 return close(because: .missedEvents, stream: stream, on: &shard)
             }
             unsentBytes += bytes
@@ -212,7 +214,7 @@ final class PusherConnection: StreamTranslator {
         shard.recordForcedClose(of: connection, because: "\(reason.reason)")
         isClosing = true
         if let frame = reason.frame {
-            _ = Translation.sendTranslatorMessage(frame, to: stream, on: &shard)
+            _ = sendMessage(frame, to: stream, on: &shard)
         }
         shard.runLater(onShard: shard.shardIndex) { [session] shard in
             guard session.isActive else { return }

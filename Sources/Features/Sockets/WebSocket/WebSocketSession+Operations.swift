@@ -175,7 +175,7 @@ extension WebSocketSession {
         nextTenant = Tenant(authentication.caller)
         switchTenantIfIdle(on: &shard)
         if let stream = connection.subscriber {
-            StreamTokens.renewCredential(of: stream, with: credential, on: &shard)
+            shard[.subscribers].renewCredential(of: stream, with: credential)
         }
         sendOK(id: request.id, on: &shard)
         if let stream = connection.subscriber,

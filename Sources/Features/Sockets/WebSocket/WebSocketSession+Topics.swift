@@ -36,7 +36,7 @@ extension WebSocketSession {
         if let stream {
             for topic in wanted { _ = StreamTopics.removeTopic(topic, from: stream, on: &shard) }
         }
-        let before = stream.map { StreamTopics.subscriptionCount(of: $0, on: shard) } ?? 0
+        let before = stream.map { shard[.subscribers].subscriptionCount(of: $0) } ?? 0
         guard before + wanted.count <= SubscribeQuery.topicsMax else {
             return sendError(
                 id: request.id, .contentTooLarge, "A connection may have at most 256 topics",
@@ -58,7 +58,7 @@ extension WebSocketSession {
     func unsubscribe(_ request: SocketRequest, on shard: inout Shard) {
         var count = 0
         if let stream = connection.subscriber,
-            let table = StreamTopics.subscribedTable(named: request.table, on: &shard)
+            let table = shard.store.catalog.number(includingAwaited: request.table)
         {
             count = request.topics(in: table).count {
                 StreamTopics.removeTopic($0, from: stream, on: &shard)

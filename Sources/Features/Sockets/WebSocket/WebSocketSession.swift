@@ -254,7 +254,7 @@ final class WebSocketSession: StreamHandler {
         guard !connection.hasOutput, !shard.hasUnsentEvents(connection) else { return }
         let nowMs = shard.turn.nowMs
         var dueMs = heartbeatDueMs
-        if let endsAtMs = StreamTokens.tokenDeadlineMs(of: connection, on: &shard) {
+        if let endsAtMs = shard[.subscribers].tokenDeadlineMs(of: connection) {
             dueMs = min(dueMs, nowMs &+ UInt64(max(0, endsAtMs - shard.turn.wallMs)))
         }
         if incompleteSinceMs > 0 {
@@ -308,7 +308,7 @@ final class WebSocketSession: StreamHandler {
     /// The node shuts down or is not ready to serve, so this connection ends.
     func drain(_ connection: Connection, on shard: inout Shard) {
         if let stream = connection.subscriber, !isEnding {
-            StreamOutput.sendControlEvent(to: stream, named: "bye", on: &shard)
+            Streams.sendControlEvent(to: stream, named: "bye", on: &shard)
         }
         beginClose(.goingAway, shard.notReadyReason?.message ?? "The node is draining", on: &shard)
     }

@@ -84,6 +84,11 @@ public struct ClientDescription {
 }
 
 extension Shard {
+    /// What writes the events of a connection's stream, unless `Live` does.
+    package func translator(of number: UInt32) -> (any StreamTranslator)? {
+        transport.connection(number).handlerID.flatMap { handlers[$0].translator }
+    }
+
     /// From its next byte on, the handler serves the connection.
     public mutating func installHandler(_ handler: any ConnectionHandler, on connection: Connection)
     {

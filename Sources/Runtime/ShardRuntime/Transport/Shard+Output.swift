@@ -162,9 +162,7 @@ extension Shard {
 
     @inlinable
     package mutating func scheduleFlush(_ connection: Connection) {
-        guard !connection.flags.contains(.dirty) else { return }
-        connection.flags.insert(.dirty)
-        transport.dirty.append(connection.number)
+        transport.scheduleFlush(connection)
     }
 
     /// Copies bytes to the output, into as many blocks as necessary. Long output gets a separate

@@ -9,7 +9,7 @@ extension Shard {
     /// Who is charged for what the connection holds.
     @inline(__always)
     public mutating func tenant(of connection: Connection) -> Tenant {
-        transport.charges[Int(connection.number)].tenant
+        transport.tenant(of: connection)
     }
 
     package mutating func isFromTrustedProxy(_ connection: Connection) -> Bool {

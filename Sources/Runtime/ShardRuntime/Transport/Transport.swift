@@ -2,6 +2,7 @@ package import Buffers
 import Compression
 package import HTTP2
 public import Machine
+package import Pools
 public import Safety
 import Synchronization
 package import Wire
@@ -161,6 +162,19 @@ package import Wire
         invariant(freeCount < untouchedSlots, "a connection's slot is freed twice")
         freeSlots[freeCount] = connection.number
         freeCount += 1
+    }
+
+    /// Sends the connection's output after the commit point.
+    @inlinable @inline(__always)
+    package mutating func scheduleFlush(_ connection: Connection) {
+        guard !connection.flags.contains(.dirty) else { return }
+        connection.flags.insert(.dirty)
+        dirty.append(connection.number)
+    }
+
+    /// Who pays for what the connection holds.
+    package func tenant(of connection: Connection) -> Tenant {
+        charges[Int(connection.number)].tenant
     }
 
     /// Every slot that was ever taken: connections that are open, and free ones between them. Check a

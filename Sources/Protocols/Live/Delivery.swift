@@ -1,0 +1,151 @@
+import Accounts
+import Buffers
+import Keyspace
+import Monitoring
+import Safety
+import ShardRuntime
+import Storage
+
+extension TopicQueue.Event {
+    /// Gives one subscription this event, or records that its stream has missed it. For
+    /// `advancedBytes`, see `canBufferMessages`.
+    func deliver(
+        to subscription: SubscriptionID, isWithheld: Bool = false, advancedBytes: Int = 0,
+        on shard: inout Shard
+    ) {
+        let frame: EventFrame = frame
+        if frame.logHead != nil {
+            return deliverEntry(to: subscription, isWithheld: isWithheld, on: &shard)
+        }
+        let stream = shard[.subscribers].streams.topics[subscription].stream
+        let interest = shard.states[.subscribers].admit(
+            self, to: subscription, of: stream, in: &shard.storage.store, via: shard.transport,
+            atMs: shard.turn.wallMs)
+        if interest == .skipped { shard.metrics.counters.eventsConflated &+= 1 }
+        guard interest == .wanted else { return }
+
+        let isMessage = frame.change.isMessage
+        let isTranslated = shard[.subscribers][stream].isTranslated
+        // An event without text says that the key's record has to be asked for.
+        guard !isWithheld, !isLost, !frame.json.isEmpty,
+            Streams.hasBufferSpace(
+                stream, forBytes: frame.chunk.frame.count, areMessages: isMessage || isTranslated,
+                advancedBytes: advancedBytes, on: &shard)
+        else { return recordMiss(by: subscription, isWithheld: isWithheld, on: &shard) }
+
+        // A gap between messages is reported where it is.
+        if isMessage, shard[.subscribers][stream].skipped > 0 {
+            SlowSubscribers.reportLag(to: stream, on: &shard)
+        }
+        if shard[.subscribers][stream].followsLogs {
+            switch shard[.subscribers][stream].logs?.prepare(forPlainEvent: frame) {
+            case .send, nil: break
+            case .ignore: return
+            case .markStale: return frame.markKeyStale(for: subscription, on: &shard)
+            }
+        }
+        shard.metrics.counters.eventsPushed &+= 1
+        if isTranslated { return translate(for: subscription, of: stream, on: &shard) }
+        shard.states[.subscribers].push(
+            frame, after: skipped, to: stream, in: &shard.storage.store, via: &shard.transport,
+            atMs: shard.turn.wallMs)
+    }
+}
+
+extension Subscribers {
+    /// Whether the stream is open, and its client may see the event.
+    @inline(__always)
+    mutating func mayReceive(
+        _ frame: EventFrame, stream: SubscriberID, in store: inout Store,
+        via transport: borrowing Transport, atMs wallMs: Int64
+    ) -> Bool {
+        guard isOpen(stream, in: transport) else { return false }
+        let key = frame.key
+        let everybody = store.readAccess(to: frame.change.table, for: .nobody)
+        if unsafe everybody.permits(key.bytes, ownedBy: frame.change.owner) { return true }
+        if self[stream].isTranslated { return true }
+        let caller = self[stream].credential.caller(atMs: wallMs)
+        let access = store.readAccess(to: frame.change.table, for: caller)
+        return unsafe access.permits(key.bytes, ownedBy: frame.change.owner)
+    }
+
+    /// False if the stream has already received the event through another topic. Otherwise marks
+    /// the event as received.
+    @discardableResult @inline(__always)
+    mutating func markReceivedIfNew(_ frame: EventFrame, by stream: SubscriberID) -> Bool {
+        streams[stream].advance(to: frame.change.seq, on: frame.shard, in: &output.positions)
+    }
+
+    /// Decides whether a subscription gets an event. A wanted event counts as received.
+    @inline(always)
+    fileprivate mutating func admit(
+        _ event: TopicQueue.Event, to subscription: SubscriptionID, of stream: SubscriberID,
+        in store: inout Store, via transport: borrowing Transport, atMs wallMs: Int64
+    ) -> CatchUp.Interest {
+        let frame: EventFrame = event.frame
+        guard mayReceive(frame, stream: stream, in: &store, via: transport, atMs: wallMs) else {
+            return .unwanted
+        }
+        let state = streams.topics[subscription].state
+        if !state.isLive {
+            if frame.change.isMessage, state.missing != .stale {
+                return admitDuringCatchUp(message: event, to: subscription, of: stream)
+            }
+            let interest = streams.interest(of: subscription, in: event, store: &store)
+            guard interest == .wanted else { return interest }
+        }
+        return markReceivedIfNew(frame, by: stream) ? .wanted : .unwanted
+    }
+
+    /// Whether a message is sent to a subscription that still gets its first records or a replay.
+    /// Neither contains messages, so it can't be left to them.
+    @inline(never)
+    private mutating func admitDuringCatchUp(
+        message: TopicQueue.Event, to subscription: SubscriptionID, of stream: SubscriberID
+    ) -> CatchUp.Interest {
+        let frame: EventFrame = message.frame
+        guard !self[stream].headWaits else { return .unwanted }
+        var mayAdvance = true
+        if let replay = streams.catchUps[subscription], replay.missing == .replay {
+            // The client may have received an older message before it reconnected.
+            guard frame.change.seq > replay.parts[frame.shard].seq else { return .unwanted }
+            // The replay of a single topic has ids, which must not pass the changes still to come.
+            mayAdvance = self[stream].subscriptionCount > 1
+        }
+        if mayAdvance, !markReceivedIfNew(frame, by: stream) { return .unwanted }
+        // Pages are requested when the buffer drains, so a flood must not keep it full.
+        if self[stream].skipped == 0 { return .wanted }
+        self[stream].skip(message.changeCount)
+        return .skipped
+    }
+
+    /// `skipped` earlier events of the key were conflated into this one.
+    @inline(__always)
+    fileprivate mutating func push(
+        _ frame: EventFrame, after skipped: UInt32, to stream: SubscriberID, in store: inout Store,
+        via transport: inout Transport, atMs wallMs: Int64
+    ) {
+        if skipped > 0 {
+            output.sendLagged(skipped: skipped, to: &streams[stream], via: &transport)
+        }
+        self[stream].didGetEvent(atMs: wallMs)
+        output.push(frame, to: &streams[stream], replies: &store.replyMemory, via: &transport)
+    }
+}
+
+extension Streams {
+    @inline(__always)
+    static func hasBufferSpace(
+        _ stream: SubscriberID, forBytes count: Int, areMessages: Bool, advancedBytes: Int = 0,
+        on shard: inout Shard
+    ) -> Bool {
+        if shard[.subscribers].canBuffer(count, for: stream, via: shard.transport, in: shard.turn) {
+            return true
+        }
+        guard areMessages else { return false }
+        let isDraining = shard.refusesNewStreams
+        return shard[.subscribers].canBufferMessages(
+            count, for: stream, advancedBytes: advancedBytes, isDraining: isDraining,
+            via: shard.transport, in: shard.turn)
+    }
+}
