@@ -5,8 +5,8 @@ public enum AdminFeature: Feature {
     public static func declare(in server: inout Declarations) {
         AccountRoutes.declare(in: &server)
         SignupRoutes.declare(in: &server)
-        RevocationRoute.declare(in: &server)
-        APIKeyRoutes.declare(in: &server)
+        RevocationCall.declare(in: &server)
+        APIKeyCall.declare(in: &server)
         HookRoutes.declare(in: &server)
         OperatorRoutes.declare(in: &server)
         TableListRoute.declare(in: &server)

@@ -10,6 +10,21 @@ struct RunRoute: Hashable {
     let group: Int?
     let usesStrongLog: Bool
     let isStored: Bool
+
+    /// nil: the node is loading, or can have no more tables.
+    init?(of run: CallRun, on shard: inout Shard) {
+        guard !shard.isLoading,
+            let table = shard.tableNumber(named: run.table, in: .shared, adding: true)
+        else { return nil }
+        // `submit` routes a message itself.
+        isStored = run.kind != .messages
+        group = isStored ? shard.leaseGroup(of: RecordName(table: table, key: run.key)) : nil
+        if run.kind == .entries {
+            usesStrongLog = shard.store.logsNeedMajority(in: table)
+        } else {
+            usesStrongLog = run.kind != .messages && shard.store.writesNeedMajority(in: table)
+        }
+    }
 }
 
 /// Takes calls from PostgreSQL to the node that has their key.
@@ -17,7 +32,7 @@ enum RunRouter {
     static func dispatch(_ round: OutboxRound, on shard: inout Shard) {
         var routes: [RunRoute?: [Int]] = [:]
         for (index, run) in round.runs.enumerated() {
-            routes[route(of: run, on: &shard), default: []].append(index)
+            routes[RunRoute(of: run, on: &shard), default: []].append(index)
         }
         for (route, indices) in routes {
             let runs = indices.map { round.runs[$0] }
@@ -38,24 +53,6 @@ enum RunRouter {
                     .checkLeaseAndStartRuns(on: &shard)
             }
         }
-    }
-
-    static func route(of run: CallRun, on shard: inout Shard) -> RunRoute? {
-        guard !shard.isLoading,
-            let table = shard.tableNumber(named: run.table, in: .shared, adding: true)
-        else {
-            return nil
-        }
-        // `submit` routes a message itself.
-        if run.kind == .messages {
-            return RunRoute(group: nil, usesStrongLog: false, isStored: false)
-        }
-        return RunRoute(
-            group: shard.leaseGroup(of: RecordName(table: table, key: run.key)),
-            usesStrongLog: run.kind == .entries
-                ? shard.store.logsNeedMajority(in: table)
-                : shard.store.writesNeedMajority(in: table),
-            isStored: true)
     }
 
     // MARK: On another node
@@ -89,7 +86,7 @@ enum RunRouter {
         _ flow: Flow, firstMessage first: [UInt8], on shard: inout Shard
     ) {
         guard let (runs, untilMs) = CallRun.unpack(first), untilMs > shard.turn.wallMs,
-            case let routes = Set(runs.map { route(of: $0, on: &shard) }), routes.count == 1,
+            case let routes = Set(runs.map { RunRoute(of: $0, on: &shard) }), routes.count == 1,
             case let route?? = routes.first
         else { return shard.refuseFlow(flow) }
         let deadlineMs = shard.turn.nowMs + UInt64(untilMs - shard.turn.wallMs)

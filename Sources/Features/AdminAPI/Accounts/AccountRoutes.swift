@@ -34,19 +34,16 @@ enum AccountRoutes {
         }
         server.route(
             .get, "/admin/users", summary: "List the users", query: ["limit", "cursor"],
-            access: .admin, traits: .servedWhileLoading, handler: listUsers)
+            access: .admin, traits: .servedWhileLoading
+        ) { call, request, shard in try call.submit(listCommand(for: request), on: &shard) }
         server.route(
             .patch, "/admin/users/{user...}", summary: "Enable or disable a user", body: .bytes,
-            access: .admin, traits: .servedWhileLoading, handler: changeUser)
+            access: .admin, traits: .servedWhileLoading
+        ) { call, request, shard in try call.submit(changeCommand(for: request), on: &shard) }
         server.route(
             .delete, "/admin/users/{user...}", summary: "Delete a user", access: .admin,
-            traits: .servedWhileLoading, handler: changeUser)
-    }
-
-    /// The account service answers the call.
-    static func submit(_ command: AccountCommand, for call: Call, on shard: inout Shard) {
-        guard let connection = call.takeOver(on: &shard) else { return }
-        shard.submitAccountOperation(command, for: connection, format: call.format)
+            traits: .servedWhileLoading
+        ) { call, request, shard in try call.submit(changeCommand(for: request), on: &shard) }
     }
 
     // MARK: Logins
@@ -56,8 +53,10 @@ enum AccountRoutes {
     {
         guard let connection = call.connection else { return }
         if shard.settings.isLocalMode, AccountBody.isAdminWithoutSecret(request) {
-            try requireOwnPage(connection, request: request, on: &shard)
-            return submit(.admitLocalAdmin, for: call, on: &shard)
+            let isLocal = Authorization.isLocalRequest(connection, request, on: &shard)
+            try requireOwnPage(
+                request, isLocal: isLocal, socket: shard.transport.fd(of: connection))
+            return call.submit(.admitLocalAdmin, on: &shard)
         }
         // The login makes its own copy of the secret.
         defer { shard.wipeRequestScratch() }
@@ -69,18 +68,7 @@ enum AccountRoutes {
         let login = LoginRequest(
             name: text.extracting(name), secret: text.extracting(secret), from: address,
             onlyKnown: !mayCreate, isLocal: isLocal)
-        send(login, for: call, on: &shard)
-    }
-
-    /// The account service answers the call.
-    static func send(_ login: LoginRequest, for call: Call, on shard: inout Shard) {
-        guard let connection = call.takeOver(on: &shard),
-            let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: call.format)
-        else { return }
-        if shard.sendLogin(login, ticket: ticket) { return }
-        shard.sendReply(
-            status: .serviceUnavailable, extras: .none,
-            body: .error("Too many logins are pending: try again in a few seconds"), ticket: ticket)
+        call.submit(login, on: &shard)
     }
 
     /// The address whose failed logins are counted, and whether the client is on this machine.
@@ -88,7 +76,9 @@ enum AccountRoutes {
         of request: borrowing Request, from connection: Connection, on shard: inout Shard
     ) -> (address: IPAddress, isLocal: Bool) {
         let peer = PeerAddress.read(ofSocket: shard.transport.fd(of: connection))
-        warnOfUntrustedProxy(request, peer: peer, on: &shard)
+        if peer.isLoopback, !shard.isTrustedProxy(peer), request.isForwarded {
+            warnOfUntrustedProxy(at: peer, in: shard.log)
+        }
         let address = shard.clientAddress(of: request, from: peer)
         return (address, address.isLoopback && !request.isForwarded)
     }
@@ -108,16 +98,9 @@ enum AccountRoutes {
 
     /// Warns once that logins come through an untrusted proxy on this machine. The failed logins of
     /// all clients behind it are then counted together.
-    private static func warnOfUntrustedProxy(
-        _ request: borrowing Request, peer: IPAddress, on shard: inout Shard
-    ) {
-        guard peer.isLoopback, !shard.isTrustedProxy(peer),
-            !hasWarnedOfProxy.load(ordering: .relaxed)
-        else { return }
-        guard request.isForwarded,
-            !hasWarnedOfProxy.exchange(true, ordering: .relaxed)
-        else { return }
-        shard.log.warn(
+    private static func warnOfUntrustedProxy(at peer: IPAddress, in log: Logger) {
+        if hasWarnedOfProxy.exchange(true, ordering: .relaxed) { return }
+        log.warn(
             "a proxy is not trusted", ("addr", peer.text),
             (
                 "hint",
@@ -128,10 +111,9 @@ enum AccountRoutes {
     /// `POST /auth/admin` without a secret. The OS user who runs the node can read its signing key
     /// anyway. A web page in that user's browser cannot, so only the node's own pages get a token.
     private static func requireOwnPage(
-        _ connection: Connection, request: borrowing Request, on shard: inout Shard
+        _ request: borrowing Request, isLocal: Bool, socket: Int32
     ) throws {
-        guard Authorization.isLocalRequest(connection, request, on: &shard),
-            let port = SocketAddress.local(of: shard.transport.fd(of: connection))?.port,
+        guard isLocal, let port = SocketAddress.local(of: socket)?.port,
             request.hasNoForeignOrigin(port: port)
         else {
             throw Refusal(
@@ -155,33 +137,12 @@ enum AccountRoutes {
 
     // MARK: The user's own account
 
-    /// The user who sent the request, if they logged in here with their own secret. API keys and
-    /// the application's tokens may neither end logins nor change secrets, so a leaked one cannot
-    /// take over the account.
-    static func requireLoggedInUser(of request: borrowing Request, on shard: inout Shard) throws
-        -> Identity.Principal
-    {
-        let principal = try requirePrincipal(of: request, on: &shard)
-        // For an API key, the login's identifier is the key's own identifier.
-        let isKey =
-            principal.login == principal.credential && principal.login != principal.user
-        guard !isKey, !principal.opensTopics, principal.topics == 0 else {
-            throw Refusal(
-                .forbidden,
-                isKey
-                    ? "An API key may not do this: log in with POST /login"
-                    : "This needs a login, such as POST /auth/admin or /auth/NAME: your token was signed by an application or by needletail token"
-            )
-        }
-        return principal
-    }
-
     /// This login ends, or with `{"all":true}` every login of the user.
     private static func logOut(_ call: Call, request: borrowing Request, on shard: inout Shard)
         throws
     {
         let revocationsSeen = shard.accounts.authenticator.revocationCount
-        let principal = try requireLoggedInUser(of: request, on: &shard)
+        let principal = try requirePrincipal(of: request, on: &shard).requireOwnLogin()
         var everywhere = false
         // Clients that always send JSON send an empty object.
         if request.bodySpan.count > 0, !request.bodySpan.equals("{}") {
@@ -194,7 +155,7 @@ enum AccountRoutes {
         let logOut = LogOut(
             login: principal.login, user: principal.user, expiresAtS: principal.expiresAtS,
             everywhere: everywhere, revocationsSeen: revocationsSeen)
-        submit(.logOut(logOut), for: call, on: &shard)
+        call.submit(.logOut(logOut), on: &shard)
     }
 
     /// `{"secret":…,"new_secret":…}`: replies with a new token and revokes all earlier ones.
@@ -202,7 +163,7 @@ enum AccountRoutes {
         _ call: Call, request: borrowing Request, on shard: inout Shard
     ) throws {
         guard let connection = call.connection else { return }
-        let principal = try requireLoggedInUser(of: request, on: &shard)
+        let principal = try requirePrincipal(of: request, on: &shard).requireOwnLogin()
         guard principal.user != .admin else {
             throw Refusal(
                 .forbidden,
@@ -217,7 +178,7 @@ enum AccountRoutes {
         let login = LoginRequest(
             name: name.bytes, secret: text.extracting(secret),
             newSecret: text.extracting(newSecret), from: address, onlyKnown: true)
-        send(login, for: call, on: &shard)
+        call.submit(login, on: &shard)
     }
 
     private static func usageForm(for request: borrowing Request) throws -> TableWork.Form {
@@ -244,9 +205,7 @@ enum AccountRoutes {
 
     // MARK: Administration
 
-    private static func listUsers(_ call: Call, request: borrowing Request, on shard: inout Shard)
-        throws
-    {
+    private static func listCommand(for request: borrowing Request) throws -> AccountCommand {
         var cursor = 0
         var limit = AccountService.usersPerPageMax
         var items = request.queryItems
@@ -257,14 +216,12 @@ enum AccountRoutes {
             }
             if isLimit { limit = number } else { cursor = number }
         }
-        submit(.list(from: cursor, limit: limit), for: call, on: &shard)
+        return .list(from: cursor, limit: limit)
     }
 
-    private static func changeUser(_ call: Call, request: borrowing Request, on shard: inout Shard)
-        throws
-    {
+    private static func changeCommand(for request: borrowing Request) throws -> AccountCommand {
         var state = Account.State.deleted
-        if call.method == .patch {
+        if request.method == .patch {
             guard let isActive = AccountBody.parseFlag(named: "is_active", in: request.bodySpan)
             else { throw Refusal(.badRequest, "The body must look like {\"is_active\":false}") }
             state = isActive ? .active : .inactive
@@ -273,6 +230,43 @@ enum AccountRoutes {
         guard let name = UserName(text.bytes) else {
             throw Refusal(.notFound, "There is no user with this name")
         }
-        submit(.change(name, state), for: call, on: &shard)
+        return .change(name, state)
+    }
+}
+
+extension Identity.Principal {
+    /// For an API key, the login's identifier is the key's own.
+    var isAPIKey: Bool { login == credential && login != user }
+
+    /// Throws unless the user has logged in here with their own secret. API keys and the application's
+    /// tokens may neither end logins nor change secrets, so a leaked one cannot take over the account.
+    func requireOwnLogin() throws -> Self {
+        if isAPIKey {
+            throw Refusal(.forbidden, "An API key may not do this: log in with POST /login")
+        }
+        guard opensTopics || topics != 0 else { return self }
+        throw Refusal(
+            .forbidden,
+            "This needs a login, such as POST /auth/admin or /auth/NAME: your token was signed by an application or by needletail token"
+        )
+    }
+}
+
+extension Call {
+    /// The account service answers the call.
+    func submit(_ command: AccountCommand, on shard: inout Shard) {
+        guard let connection = takeOver(on: &shard) else { return }
+        shard.submitAccountOperation(command, for: connection, format: format)
+    }
+
+    /// The account service answers the call.
+    func submit(_ login: LoginRequest, on shard: inout Shard) {
+        guard let connection = takeOver(on: &shard),
+            let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format)
+        else { return }
+        if shard.sendLogin(login, ticket: ticket) { return }
+        shard.sendReply(
+            status: .serviceUnavailable, extras: .none,
+            body: .error("Too many logins are pending: try again in a few seconds"), ticket: ticket)
     }
 }

@@ -17,8 +17,7 @@ import Wire
 enum HookRoutes {
     private static let listLimitDefault = 100
     private static let listLimitMax = 1000
-    private static let webhookSecretBytes = 32
-    private static let pushIsOff = Refusal(
+    fileprivate static let pushIsOff = Refusal(
         .notImplemented, "Web Push is off: start the node with --push-contact")
 
     static func declare(in server: inout Declarations) {
@@ -43,97 +42,45 @@ enum HookRoutes {
         server.route(
             .delete, "/admin/hooks/{id...}", summary: "Delete any user's hook", access: .admin
         ) { call, request, shard in
-            let (_, caller) = try requireCaller(of: request, on: &shard)
+            let caller = try HookOwner(of: request, on: &shard).caller
             let id = request.path(after: "/admin/hooks/")
             let operation = HookOperation(verb: .delete, id: id, caller: caller, isOfAll: true)
-            try submit(operation, for: call, on: &shard)
+            try HookCall(operation, for: call, on: &shard).submit(on: &shard)
         }
         server.route(.get, "/push-key", summary: "The public key for Web Push") { call, _, shard in
             guard shard.hooks.pushContact != nil else { throw pushIsOff }
             let operation = HookOperation(verb: .pushKey, id: [], caller: .nobody, isOfAll: false)
-            try submit(operation, for: call, on: &shard)
+            try HookCall(operation, for: call, on: &shard).submit(on: &shard)
         }
-    }
-
-    /// A hook keeps its creator's rights, so the caller has none that come from being local.
-    private static func requireCaller(of request: borrowing Request, on shard: inout Shard) throws
-        -> (Identity.Principal, Caller)
-    {
-        let principal = try AccountRoutes.requirePrincipal(of: request, on: &shard)
-        return (principal, shard.credential(of: .user(principal)).caller(atMs: shard.turn.wallMs))
-    }
-
-    /// All credentials of the admin own the same hooks.
-    private static func hookID(
-        named name: [UInt8], of principal: Identity.Principal, as caller: Caller
-    )
-        -> [UInt8]
-    {
-        HookRecord.id(user: caller.mayAdminister ? .admin : principal.user, name: name)
     }
 
     private static func list(
         _ call: Call, request: borrowing Request, isOfAll: Bool, on shard: inout Shard
     ) throws {
-        let (principal, caller) = try requireCaller(of: request, on: &shard)
-        let id = isOfAll ? [] : hookID(named: [], of: principal, as: caller)
+        let owner = try HookOwner(of: request, on: &shard)
+        let id = isOfAll ? [] : owner.hookID(named: [])
         let verb = try parseListQuery(request)
-        let operation = HookOperation(verb: verb, id: id, caller: caller, isOfAll: isOfAll)
-        try submit(operation, for: call, on: &shard)
+        let operation = HookOperation(verb: verb, id: id, caller: owner.caller, isOfAll: isOfAll)
+        try HookCall(operation, for: call, on: &shard).submit(on: &shard)
     }
 
     private static func serveOwnHook(
         _ call: Call, request: borrowing Request, on shard: inout Shard
     ) throws {
-        let (principal, caller) = try requireCaller(of: request, on: &shard)
+        let owner = try HookOwner(of: request, on: &shard)
         let name = request.path(after: "/hooks/")
         guard HookBody.isValidName(name) else {
             throw Refusal(.badRequest, "A hook name must be 1 to 64 of A-Z a-z 0-9 . _ -")
         }
         let verb: HookOperation.Verb =
             switch call.method {
-            case .put, .post: try parseBody(of: request, by: principal, as: caller, on: &shard)
+            case .put, .post: try owner.parseBody(of: request, on: &shard)
             case .delete: .delete
             default: .get
             }
-        let id = hookID(named: name, of: principal, as: caller)
-        let operation = HookOperation(verb: verb, id: id, caller: caller, isOfAll: false)
-        try submit(operation, for: call, on: &shard)
-    }
-
-    private static func parseBody(
-        of request: borrowing Request, by principal: Identity.Principal, as caller: Caller,
-        on shard: inout Shard
-    ) throws -> HookOperation.Verb {
-        let body = try request.jsonBody(bytesMax: HookBody.bytesMax)
-        // For an API key, the login's identifier is the key's own.
-        let isKey = principal.login == principal.credential && principal.login != principal.user
-        let session = principal.credential == principal.user ? principal.login : principal.user
-        var creator = Hook.Creator(
-            user: principal.user, apiKey: isKey ? principal.credential : nil,
-            rights: caller.rights.rawValue, grants: shard.store.topicLists(of: caller),
-            era: shard.hooks.credentials.revocations.currentEra(
-                of: principal.user, session: session, isPrivileged: caller.isPrivileged,
-                nowS: UInt64(shard.turn.wallMs / 1000)))
-        if session != principal.user { creator.session = session }
-        // Another shard may have revoked the token since it was checked. The hook would then have
-        // the era after that revocation, and outlive it.
-        _ = try AccountRoutes.requirePrincipal(of: request, on: &shard)
-        do throws(HookFault) {
-            guard request.method == .put else {
-                let (log, offset) = try HookBody.parseSeenRequest(body)
-                return .markSeen(log, offset)
-            }
-            let hook = try HookBody.parseHook(
-                body, by: creator, secret: Randomness.bytes(webhookSecretBytes))
-            if !hook.isPush || shard.hooks.pushContact != nil {
-                try shard.hooks.rules.validate(hook)
-                return .put(hook)
-            }
-        } catch {
-            throw RequestRefusal.badRequest(ErrorText(error.message))
-        }
-        throw pushIsOff
+        let id = owner.hookID(named: name)
+        let operation = HookOperation(verb: verb, id: id, caller: owner.caller, isOfAll: false)
+        try HookCall(operation, for: call, on: &shard).submit(on: &shard)
     }
 
     private static func parseListQuery(_ request: borrowing Request) throws -> HookOperation.Verb {
@@ -157,44 +104,84 @@ enum HookRoutes {
         return .list(after: after, limit: limit, owner: owner)
     }
 
-    private static func submit(_ operation: HookOperation, for call: Call, on shard: inout Shard)
-        throws
-    {
+}
+
+/// The user who has sent a request about hooks.
+private struct HookOwner {
+    private static let webhookSecretBytes = 32
+
+    private let principal: Identity.Principal
+    /// A hook keeps its creator's rights, so the caller has none that come from being local.
+    let caller: Caller
+
+    init(of request: borrowing Request, on shard: inout Shard) throws {
+        principal = try AccountRoutes.requirePrincipal(of: request, on: &shard)
+        caller = shard.credential(of: .user(principal)).caller(atMs: shard.turn.wallMs)
+    }
+
+    /// All credentials of the admin own the same hooks.
+    func hookID(named name: [UInt8]) -> [UInt8] {
+        HookRecord.id(user: caller.mayAdminister ? .admin : principal.user, name: name)
+    }
+
+    func parseBody(
+        of request: borrowing Request,
+        on shard: inout Shard
+    ) throws -> HookOperation.Verb {
+        let body = try request.jsonBody(bytesMax: HookBody.bytesMax)
+        let session = principal.credential == principal.user ? principal.login : principal.user
+        var creator = Hook.Creator(
+            user: principal.user, apiKey: principal.isAPIKey ? principal.credential : nil,
+            rights: caller.rights.rawValue, grants: shard.store.topicLists(of: caller),
+            era: shard.hooks.credentials.revocations.currentEra(
+                of: principal.user, session: session, isPrivileged: caller.isPrivileged,
+                nowS: UInt64(shard.turn.wallMs / 1000)))
+        if session != principal.user { creator.session = session }
+        // Another shard may have revoked the token since it was checked. The hook would then have
+        // the era after that revocation, and outlive it.
+        _ = try AccountRoutes.requirePrincipal(of: request, on: &shard)
+        do throws(HookFault) {
+            guard request.method == .put else {
+                let (log, offset) = try HookBody.parseSeenRequest(body)
+                return .markSeen(log, offset)
+            }
+            let hook = try HookBody.parseHook(
+                body, by: creator, secret: Randomness.bytes(Self.webhookSecretBytes))
+            if !hook.isPush || shard.hooks.pushContact != nil {
+                try shard.hooks.rules.validate(hook)
+                return .put(hook)
+            }
+        } catch {
+            throw RequestRefusal.badRequest(ErrorText(error.message))
+        }
+        throw HookRoutes.pushIsOff
+    }
+}
+
+/// An operation on hooks, from the shard of its client to shard 0 and back.
+private struct HookCall {
+    private let call: Call
+    private let operation: HookOperation
+    private let author: Author
+    private let clientShard: Int
+
+    init(_ operation: HookOperation, for call: Call, on shard: inout Shard) throws {
         if operation.writes, let block = shard.writeBlock {
             throw Refusal(.serviceUnavailable, "\(block.message)")
         }
-        let home = shard.shardIndex
-        let author = shard.author(of: operation.caller)
-        shard.run(onShard: 0) { shard in
-            execute(operation, by: author, on: &shard) { shard, reply in
-                shard.run(onShard: home) { shard in
-                    call.resume(on: &shard) { _ in try send(reply, to: call) }
-                }
-            }
-        }
+        self.call = call
+        self.operation = operation
+        author = shard.author(of: operation.caller)
+        clientShard = shard.shardIndex
     }
 
-    private static func send(_ reply: HookOperation.HTTPReply, to call: Call) throws {
-        guard reply.status != .noContent else { return call.reply(.noContent) }
-        call.addHeader("Cache-Control", "no-store")
-        if let error = reply.body.error {
-            throw RequestRefusal(status: reply.status, message: error)
-        }
-        call.reply(reply.status, body: reply.body.bytes, as: "application/json")
-    }
+    func submit(on shard: inout Shard) { shard.run(onShard: 0) { execute(on: &$0) } }
 
-    // MARK: On shard 0
-
-    private typealias Completion = (inout Shard, HookOperation.HTTPReply) -> Void
-
-    /// Calls `then` once what the reply reveals is safe.
-    private static func execute(
-        _ operation: HookOperation, by author: Author, on shard: inout Shard,
-        then: @escaping Completion
-    ) {
+    /// Replies once what the reply reveals is safe.
+    private func execute(on shard: inout Shard) {
         if shard.isLoading {
-            return then(
-                &shard, HookOperation.errorReply(.serviceUnavailable, ErrorText.loadingMessage))
+            return send(
+                HookOperation.errorReply(.serviceUnavailable, ErrorText.loadingMessage), on: &shard)
         }
         if operation.needsMissingPushKey(in: &shard.store) {
             let decide: Shard.GuardDecision<Void> = { _, stored in
@@ -204,25 +191,21 @@ enum HookRoutes {
             return shard.changeGuard(name, by: nil, usesReserve: true, decide: decide) {
                 shard, result in
                 if case .failure(let failure) = result {
-                    return then(&shard, errorReply(for: failure))
+                    return send(errorReply(for: failure), on: &shard)
                 }
-                execute(operation, by: author, on: &shard, then: then)
+                execute(on: &shard)
             }
         }
-        if let name = operation.changedGuard {
-            return changeHook(name, by: operation, author: author, on: &shard, then: then)
-        }
+        if let name = operation.changedGuard { return changeHook(name, on: &shard) }
         let reply = operation.run(with: shard.hooks.service, in: &shard.store)
         if operation.writes { shard.hooks.wakeService() }
-        shard.whenCommitted { [writes = operation.writes] shard, isCommitted in
-            then(&shard, isCommitted || !writes ? reply : errorReply(for: .diskFailed))
+        shard.whenCommitted { shard, isCommitted in
+            send(
+                isCommitted || !operation.writes ? reply : errorReply(for: .diskFailed), on: &shard)
         }
     }
 
-    private static func changeHook(
-        _ name: RecordName, by operation: HookOperation, author: Author, on shard: inout Shard,
-        then: @escaping Completion
-    ) {
+    private func changeHook(_ name: RecordName, on shard: inout Shard) {
         let usesReserve = operation.caller.principal == .system
         shard.changeGuard(name, by: author, usesReserve: usesReserve) { shard, stored in
             operation.decideChange(
@@ -230,24 +213,34 @@ enum HookRoutes {
                 in: &shard.store)
         } then: { shard, result in
             switch result {
-            case .failure(let failure): then(&shard, errorReply(for: failure))
+            case .failure(let failure): send(errorReply(for: failure), on: &shard)
             case .success(let change):
                 let reply = operation.reply(to: change, with: shard.hooks.service, in: &shard.store)
-                guard reply.status == .created else { return then(&shard, reply) }
                 // A new hook begins with the next millisecond, and the client's next write belongs to it.
-                afterMillisecond(shard.turn.wallMs, on: &shard) { then(&$0, reply) }
+                send(reply, notAtMs: reply.status == .created ? shard.turn.wallMs : nil, on: &shard)
             }
         }
     }
 
-    private static func afterMillisecond(
-        _ timeMs: Int64, on shard: inout Shard, _ step: @escaping (inout Shard) -> Void
+    private func send(
+        _ reply: HookOperation.HTTPReply, notAtMs: Int64? = nil, on shard: inout Shard
     ) {
-        guard shard.turn.wallMs == timeMs else { return step(&shard) }
-        shard.runLater(onShard: 0) { afterMillisecond(timeMs, on: &$0, step) }
+        guard shard.turn.wallMs != notAtMs else {
+            return shard.runLater(onShard: 0) { send(reply, notAtMs: notAtMs, on: &$0) }
+        }
+        shard.run(onShard: clientShard) { shard in
+            call.resume(on: &shard) { _ in
+                guard reply.status != .noContent else { return call.reply(.noContent) }
+                call.addHeader("Cache-Control", "no-store")
+                if let error = reply.body.error {
+                    throw RequestRefusal(status: reply.status, message: error)
+                }
+                call.reply(reply.status, body: reply.body.bytes, as: "application/json")
+            }
+        }
     }
 
-    private static func errorReply(for failure: GuardFailure) -> HookOperation.HTTPReply {
+    private func errorReply(for failure: GuardFailure) -> HookOperation.HTTPReply {
         (failure.refusal.status, .error(failure.refusal.message))
     }
 }

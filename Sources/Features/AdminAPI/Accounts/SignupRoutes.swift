@@ -22,8 +22,13 @@ enum SignupRoutes {
             body: .bytes, traits: .servedWithoutMemory
         ) { try logIn($0, request: $1, route: .session, on: &$2) }
         server.route(
-            .post, "/token/refresh", summary: "Refresh the tokens of a login", body: .bytes,
-            handler: refreshTokens)
+            .post, "/token/refresh", summary: "Refresh the tokens of a login", body: .bytes
+        ) { call, request, shard in
+            let command = try renewal(
+                for: request, accounts: shard.accounts, hasAdmin: shard.settings.hasAdmin,
+                nowS: shard.turn.wallMs / 1000)
+            call.submit(command, on: &shard)
+        }
     }
 
     private static func signUp(_ call: Call, request: borrowing Request, on shard: inout Shard)
@@ -57,20 +62,20 @@ enum SignupRoutes {
         let login = LoginRequest(
             name: name.bytes, secret: password.bytes, from: address, onlyKnown: route == .session,
             isLocal: isLocal, email: email, route: route)
-        AccountRoutes.send(login, for: call, on: &shard)
+        call.submit(login, on: &shard)
     }
 
     /// `{"refresh_token":…}`: the next tokens of the same login.
-    private static func refreshTokens(
-        _ call: Call, request: borrowing Request, on shard: inout Shard
-    ) throws {
+    private static func renewal(
+        for request: borrowing Request, accounts: borrowing ShardAccounts, hasAdmin: Bool,
+        nowS: Int64
+    ) throws -> AccountCommand {
         let body = try request.jsonBody(bytesMax: bodyBytesMax)
         guard let token = SignupRequest.refreshToken(in: body) else {
             throw Refusal(.badRequest, "The body needs one field, refresh_token, a string")
         }
-        let verdict = shard.accounts.authenticator.verifyRefreshToken(
-            token.bytes, nowS: shard.turn.wallMs / 1000)
-        guard case .valid(let claims) = verdict, claims.subject != .admin || shard.settings.hasAdmin
+        let verdict = accounts.authenticator.verifyRefreshToken(token.bytes, nowS: nowS)
+        guard case .valid(let claims) = verdict, claims.subject != .admin || hasAdmin
         else {
             throw Refusal(
                 .unauthorized,
@@ -78,6 +83,6 @@ enum SignupRoutes {
                     ? "The refresh token has expired: log in with POST /login"
                     : "This refresh token is not valid here: log in with POST /login")
         }
-        AccountRoutes.submit(.renew(claims), for: call, on: &shard)
+        return .renew(claims)
     }
 }

@@ -75,11 +75,11 @@ final class BackupResponse: ResponseProducer {
     /// Whether nobody on a network can read the reply. This grants no access: a TCP proxy on this
     /// machine looks like a local client, so the route needs the admin's token in any case.
     static func isConnectionConfidential(
-        _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
+        _ connection: Connection, _ request: borrowing Request, in transport: borrowing Transport
     ) -> Bool {
-        if shard.transport.isSecure(connection) { return true }
+        if transport.isSecure(connection) { return true }
         if request.isForwarded { return false }
-        let fd = shard.transport.fd(of: connection)
+        let fd = transport.fd(of: connection)
         return PeerAddress.read(ofSocket: fd).isLoopback || SocketAddress.hasSameHostAtBothEnds(fd)
     }
 

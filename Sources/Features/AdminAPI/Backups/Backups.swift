@@ -36,7 +36,8 @@ final class Backups {
     /// it.
     private func serve(_ call: Call, request: borrowing Request, on shard: inout Shard) throws {
         guard let connection = call.connection else { return }
-        guard BackupResponse.isConnectionConfidential(connection, request, on: &shard) else {
+        guard BackupResponse.isConnectionConfidential(connection, request, in: shard.transport)
+        else {
             throw Refusal(
                 .forbidden,
                 "A backup is served only over TLS, or to the node's own machine without a proxy")
@@ -60,7 +61,7 @@ final class Backups {
         }
         let mapView = shard.store.mapView
         let gathered = mapView.flatMap {
-            GatheredBackup.begin(withOwn: backup, under: $0, for: connection, on: &shard)
+            GatheredBackup(withOwn: backup, under: $0, for: connection, on: &shard)
         }
         guard gathered != nil || mapView == nil else {
             backup.end()
@@ -73,38 +74,14 @@ final class Backups {
         responses[connection.number] = response
         shard.beginResponse(response, on: connection)
         resumeOnWakeUps(on: &shard)
-        Self.start(backup, on: &shard)
-    }
-
-    private static func start(_ backup: LiveBackup, on shard: inout Shard) {
-        shard.afterCatchingUp { shard, hasAll in
-            if hasAll { return takeSnapshot(for: backup, on: &shard) }
-            backup.fail("this node cannot confirm that it has the writes of the other nodes")
-        }
-    }
-
-    private static func takeSnapshot(for backup: LiveBackup, on shard: inout Shard) {
-        backup.heldFiles = shard.fileStore.holdAllVersions(
-            then: shard.inbox.makeCallback { shard, lost in
-                if lost > 0 {
-                    shard.log.warn("backup lacks files that no living node has", ("files", lost))
-                }
-                backup.lostFiles = lost
-                backup.fixStartPoint(at: shard.turn.nowMs)
-            })
+        backup.start(on: &shard)
     }
 
     /// The sweep may remove records before a snapshot reaches them.
     private func mapDidChange(on shard: inout Shard) {
         guard let mapView = shard.store.mapView else { return }
         let own = responses.values.compactMap { $0.gathered?.parts[0] }
-        for part in own + servedParts where part.totalBytes == nil {
-            if !part.label.groups.isSubset(of: mapView.served)
-                || part.label.exceptions != mapView.map.exceptions
-            {
-                part.next = .failed("groups have moved during the snapshot: try again")
-            }
-        }
+        for part in own + servedParts { part.failIfMoved(under: mapView) }
         for response in responses.values where response.gathered == nil && !response.backup.hasBegun
         {
             response.backup.fail("the cluster began to spread its records: try again")
@@ -144,8 +121,7 @@ final class Backups {
                 on: flow)
             return shard.closeFlow(flow)
         }
-        let part = BackupPart(label, backup: backup)
-        part.flow = flow
+        let part = BackupPart(label, backup: backup, flow: flow)
         servedParts.append(part)
         resumeOnWakeUps(on: &shard)
         // The first part may name files that are deleted before this one begins.
@@ -153,9 +129,9 @@ final class Backups {
         flow.handler = { shard, _, event in
             defer { withExtendedLifetime(held) {} }
             switch event {
-            case .message(_, PartMessage.begin.rawValue): Self.start(backup, on: &shard)
+            case .message(_, PartMessage.begin.rawValue): backup.start(on: &shard)
             case .message:
-                part.isBlockRequested = true
+                part.requestBlock()
                 self.sendNextBlock(of: part, on: &shard)
             case .writable: break
             case .ended: self.drop(part)
@@ -164,9 +140,8 @@ final class Backups {
     }
 
     private func sendNextBlock(of part: BackupPart, on shard: inout Shard) {
-        guard part.isBlockRequested, let flow = part.flow else { return }
-        part.pollNextBlock()
-        switch part.takeNextBlock() {
+        guard let flow = part.flow else { return }
+        switch part.takeRequestedBlock() {
         case .waiting: return
         case .failed(let reason):
             shard.sendFlowMessage(Array(reason.utf8), tag: PartMessage.failure.rawValue, on: flow)
@@ -176,7 +151,6 @@ final class Backups {
             packer.put(bytes)
             shard.sendFlowMessage(
                 packer.bytes, tag: (isLast ? PartMessage.lastBlock : .block).rawValue, on: flow)
-            part.isBlockRequested = false
             guard isLast else { return }
         }
         shard.closeFlow(flow)
@@ -187,5 +161,25 @@ final class Backups {
         servedParts.removeAll { $0 === part }
         part.backup?.heldFiles = nil
         part.backup?.end()
+    }
+}
+
+extension LiveBackup {
+    /// Takes the snapshot, once this node has the writes of the others and holds all files.
+    fileprivate func start(on shard: inout Shard) {
+        shard.afterCatchingUp { [self] shard, hasAll in
+            guard hasAll else {
+                return fail("this node cannot confirm that it has the writes of the other nodes")
+            }
+            heldFiles = shard.fileStore.holdAllVersions(
+                then: shard.inbox.makeCallback { [self] shard, lost in
+                    if lost > 0 {
+                        shard.log.warn(
+                            "backup lacks files that no living node has", ("files", lost))
+                    }
+                    lostFiles = lost
+                    fixStartPoint(at: shard.turn.nowMs)
+                })
+        }
     }
 }

@@ -9,31 +9,50 @@ final class BackupPart {
     let label: PartLabel
     /// Set on the node that makes the part.
     let backup: LiveBackup?
-    var flow: Flow?
+    fileprivate(set) var flow: Flow?
     /// Known once the snapshot has ended.
-    var totalBytes: Int?
-    var next = LiveBackup.ReadResult.waiting
+    private(set) var totalBytes: Int?
+    private(set) var next = LiveBackup.ReadResult.waiting
     /// The other node has asked for the next block.
-    var isBlockRequested = true
+    private var isBlockRequested = true
 
-    init(_ label: PartLabel, backup: LiveBackup? = nil) {
+    init(_ label: PartLabel, backup: LiveBackup? = nil, flow: Flow? = nil) {
         self.label = label
         self.backup = backup
+        self.flow = flow
     }
 
     /// Takes what this node's backup has ready.
-    func pollNextBlock() {
+    fileprivate func pollNextBlock() {
         guard let backup, case .waiting = next else { return }
         next = backup.takeNextBlock()
         if case .block(_, let bytes, _) = next { totalBytes = bytes }
     }
 
-    func takeNextBlock() -> LiveBackup.ReadResult {
+    fileprivate func takeNextBlock() -> LiveBackup.ReadResult {
         defer { next = .waiting }
         return next
     }
 
-    func receive(_ event: FlowEvent, from flow: Flow, on shard: inout Shard) {
+    func requestBlock() { isBlockRequested = true }
+
+    /// The next block for the other node, if it has asked for one.
+    func takeRequestedBlock() -> LiveBackup.ReadResult {
+        guard isBlockRequested else { return .waiting }
+        pollNextBlock()
+        if case .block = next { isBlockRequested = false }
+        return takeNextBlock()
+    }
+
+    func failIfMoved(under mapView: MapView) {
+        let isServed =
+            label.groups.isSubset(of: mapView.served) && label.exceptions == mapView.map.exceptions
+        if totalBytes == nil, !isServed {
+            next = .failed("groups have moved during the snapshot: try again")
+        }
+    }
+
+    fileprivate func receive(_ event: FlowEvent, from flow: Flow, on shard: inout Shard) {
         switch event {
         case .writable: break
         case .ended: next = .failed("a replica does not respond, or is not ready")
@@ -62,16 +81,13 @@ final class GatheredBackup {
     private var haveOthersBegun = false
 
     /// nil: a group has no living replica.
-    static func begin(
+    init?(
         withOwn own: LiveBackup, under mapView: MapView, for connection: Connection,
         on shard: inout Shard
-    )
-        -> GatheredBackup?
-    {
+    ) {
         guard mapView.orphans.isEmpty else { return nil }
-        let gathered = GatheredBackup()
         let index = connection.number
-        gathered.parts = [
+        parts = [
             BackupPart(
                 PartLabel(groups: mapView.served, exceptions: mapView.map.exceptions), backup: own)
         ]
@@ -87,7 +103,7 @@ final class GatheredBackup {
             let part = BackupPart(
                 PartLabel(groups: served.intersection(left), exceptions: mapView.map.exceptions))
             left.subtract(served)
-            gathered.parts.append(part)
+            parts.append(part)
             part.flow = shard.openFlow(
                 to: node, shard: shard.shardIndex, kind: .backup, first: part.label.encoded
             ) {
@@ -96,7 +112,6 @@ final class GatheredBackup {
                 shard.makeRunnable(shard.transport.connection(index))
             }
         }
-        return gathered
     }
 
     func nextBlock(on shard: inout Shard) -> LiveBackup.ReadResult {

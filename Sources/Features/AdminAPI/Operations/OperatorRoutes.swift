@@ -35,27 +35,27 @@ enum OperatorRoutes {
         }
         server.route(
             .get, "/membership", summary: "The nodes of the cluster", query: ["detail", "map"],
-            traits: traits, handler: replyMembership)
+            traits: traits
+        ) { call, _, shard in
+            replyMembership(to: call, from: OperationsJSON(shard.metricsSnapshot()))
+        }
         server.route(
             .get, "/admin/problems", summary: "List the problems", access: .admin, traits: traits,
             handler: listProblems)
         server.route(
             .get, "/admin/connections", summary: "List the connections",
-            query: ["topic", "all", "user"], access: .admin, traits: traits,
-            handler: listConnections)
+            query: ["topic", "all", "user"], access: .admin, traits: traits
+        ) { call, _, shard in try ClientList.connections(for: call).gather(for: call, on: &shard) }
         server.route(
             .delete, "/admin/connections/{address...}", summary: "Close a connection",
             query: ["node"], access: .admin, traits: traits, handler: closeConnection)
         server.route(
             .get, "/admin/activity", summary: "List recent refusals and ended streams",
-            query: ["limit", "topic", "user"], access: .admin, traits: traits, handler: listActivity
-        )
+            query: ["limit", "topic", "user"], access: .admin, traits: traits
+        ) { call, _, shard in try ClientList.activity(for: call).gather(for: call, on: &shard) }
     }
 
-    private static func replyMembership(
-        _ call: Call, request _: borrowing Request, on shard: inout Shard
-    ) {
-        let json = OperationsJSON(shard.metricsSnapshot())
+    private static func replyMembership(to call: Call, from json: OperationsJSON) {
         let text =
             call.query("map") == "1"
             ? json.map : call.query("detail") == "1" ? json.membersInDetail : json.members
@@ -101,17 +101,6 @@ enum OperatorRoutes {
         }
     }
 
-    private static func listConnections(
-        _ call: Call, request _: borrowing Request, on shard: inout Shard
-    ) throws {
-        let all = call.query("all") ?? "0"
-        guard all == "0" || all == "1" else { throw Refusal(.badRequest, "all must be 1 or 0") }
-        let query = AdminQuestion.connections(ClientSearch(call))
-        queryAndReply(query, allNodes: all == "1", to: call, on: &shard) { rows in
-            JSONText(["count": rows.count, "connections": jsonArray(of: rows.text.dropLast())])
-        }
-    }
-
     private static func closeConnection(
         _ call: Call, request _: borrowing Request, on shard: inout Shard
     ) throws {
@@ -137,28 +126,38 @@ enum OperatorRoutes {
         }
     }
 
-    private static func listActivity(
-        _ call: Call, request _: borrowing Request, on shard: inout Shard
-    ) throws {
+}
+
+/// Shards and nodes send their rows as JSON, with commas between them.
+private func jsonArray(of rows: ArraySlice<UInt8>) -> JSONText {
+    JSONText(unchecked: Array("[".utf8) + rows + "]".utf8)
+}
+
+/// A question about the clients of this node, or of all nodes.
+private struct ClientList {
+    let query: AdminQuestion
+    let allNodes: Bool
+    let fields: (ConnectionRows) -> JSONText
+
+    static func connections(for call: Call) throws -> Self {
+        let all = call.query("all") ?? "0"
+        guard all == "0" || all == "1" else { throw Refusal(.badRequest, "all must be 1 or 0") }
+        return Self(query: .connections(ClientSearch(call)), allNodes: all == "1") { rows in
+            JSONText(["count": rows.count, "connections": jsonArray(of: rows.text.dropLast())])
+        }
+    }
+
+    static func activity(for call: Call) throws -> Self {
         guard let limit = Int(call.query("limit") ?? "100"), (1...1000).contains(limit) else {
             throw Refusal(.badRequest, "limit must be 1 to 1000")
         }
-        let query = AdminQuestion.activity(ClientSearch(call), limit: limit)
-        queryAndReply(query, allNodes: true, to: call, on: &shard) { rows in
+        return Self(query: .activity(ClientSearch(call), limit: limit), allNodes: true) { rows in
             JSONText(["events": jsonArray(of: Activity.mergeLines(rows.text, limit: limit)[...])])
         }
     }
 
-    /// Shards and nodes send their rows as JSON, with commas between them.
-    private static func jsonArray(of rows: ArraySlice<UInt8>) -> JSONText {
-        JSONText(unchecked: Array("[".utf8) + rows + "]".utf8)
-    }
-
-    /// Asks this node or all nodes. The reply has the `fields` of their rows, and the silent nodes.
-    private static func queryAndReply(
-        _ query: AdminQuestion, allNodes: Bool, to call: Call, on shard: inout Shard,
-        fields: @escaping (ConnectionRows) -> JSONText
-    ) {
+    /// The reply has the `fields` of the nodes' rows, and the silent nodes.
+    func gather(for call: Call, on shard: inout Shard) {
         let others = allNodes ? shard.clusterNodes.filter { !$0.isMe } : []
         let finish = { (shard: inout Shard, replies: [Origin: ConnectionRows]) in
             shard.handleAdminQuery(query) { shard, own in

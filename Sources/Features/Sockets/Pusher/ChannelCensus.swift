@@ -12,13 +12,18 @@ struct ChannelCensus: ShardJob {
     private static let stepsMax = 64
 
     private let query: Census.Query
-    private var walks: [PrefixWalk]
+    private var walks: [PrefixWalk] = []
     private var nextConnection = 0
     private var census = Census()
 
-    private init(_ query: Census.Query, walks: [PrefixWalk]) {
+    private init(_ query: Census.Query, on shard: inout Shard) {
         self.query = query
-        self.walks = walks
+        // A node that has just returned still has the members that left meanwhile.
+        let name = ChannelKey.table
+        guard !shard.isCatchingUp, let table = shard.store.table(name.bytes, adding: false) else {
+            return
+        }
+        walks = query.memberPrefixes.map { PrefixWalk(table, prefix: $0) }
     }
 
     mutating func step(on shard: inout Shard) -> JobStep<Census> {
@@ -72,28 +77,17 @@ struct ChannelCensus: ShardJob {
                 }
             }
         }
-        countOnThisNode(query, on: &shard, then: add)
+        shard.runOnAllShards(ChannelCensus(query, on: &shard)) { add(&$0, Census(joining: $1)) }
     }
 
     static func servePeerQuery(_ flow: Flow, request: [UInt8], on shard: inout Shard) {
         var unpacker = Unpacker(request)
         let query = Census.Query(from: &unpacker)
         guard unpacker.isValid else { return shard.closeFlow(flow) }
-        countOnThisNode(query, on: &shard) { shard, census in
-            shard.sendFlowMessage(census.packed, on: flow)
+        shard.runOnAllShards(ChannelCensus(query, on: &shard)) { shard, parts in
+            shard.sendFlowMessage(Census(joining: parts).packed, on: flow)
             shard.closeFlow(flow)
         }
     }
 
-    private static func countOnThisNode(
-        _ query: Census.Query, on shard: inout Shard, then: @escaping (inout Shard, Census) -> Void
-    ) {
-        var walks: [PrefixWalk] = []
-        // A node that has just returned still has the members that left meanwhile.
-        let name = ChannelKey.table
-        if !shard.isCatchingUp, let table = shard.store.table(name.bytes, adding: false) {
-            walks = query.memberPrefixes.map { PrefixWalk(table, prefix: $0) }
-        }
-        shard.runOnAllShards(ChannelCensus(query, walks: walks)) { then(&$0, Census(joining: $1)) }
-    }
 }

@@ -31,7 +31,7 @@ enum WebSocketUpgrade {
                 connection, request: request, format: format, for: purpose, as: credential,
                 on: &shard)
         } else {
-            refuseHandshake(request.webSocketHandshake, for: connection, format: format, on: &shard)
+            connection.refuseHandshake(request.webSocketHandshake, format: format, on: &shard)
         }
     }
 
@@ -68,7 +68,7 @@ enum WebSocketUpgrade {
         for purpose: WebSocketSession.Purpose, as credential: Credential, on shard: inout Shard
     ) -> WebSocketSession? {
         guard case .open(let key) = request.webSocketHandshake else {
-            refuseHandshake(request.webSocketHandshake, for: connection, format: format, on: &shard)
+            connection.refuseHandshake(request.webSocketHandshake, format: format, on: &shard)
             return nil
         }
         // Browsers apply no CORS rule to WebSockets, so `--cors-origin` is enforced here.
@@ -106,8 +106,11 @@ enum WebSocketUpgrade {
         return session.isEnding ? nil : session
     }
 
-    private static func refuseHandshake(
-        _ opening: WebSocketHandshake.Verdict, for connection: Connection, format: ReplyFormat,
+}
+
+extension Connection {
+    fileprivate func refuseHandshake(
+        _ opening: WebSocketHandshake.Verdict, format: ReplyFormat,
         on shard: inout Shard
     ) {
         var status = HTTPStatus.upgradeRequired
@@ -122,7 +125,7 @@ enum WebSocketUpgrade {
             ("Upgrade", "websocket"), ("Connection", "Upgrade"),
             ("Sec-WebSocket-Version", WebSocketHandshake.version),
         ]
-        connection.replyError(
+        replyError(
             format, status, message: message, fields: status == .upgradeRequired ? fields : [],
             on: &shard)
     }

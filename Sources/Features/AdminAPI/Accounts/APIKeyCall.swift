@@ -10,36 +10,44 @@ import Storage
 import Wire
 
 /// `/apikeys`: keys for programs. A key is an internal record, and works only once it is on disk.
-enum APIKeyRoutes {
+struct APIKeyCall {
     private static let bodyBytesMax = 64 * 1024
     private static let noSuchKey = RequestRefusal(status: .notFound, message: .noSuchAPIKey)
 
+    private let call: Call
+    private let principal: Identity.Principal
+
     static func declare(in server: inout Declarations) {
-        server.route(
-            .get, "/apikeys", summary: "List your API keys", access: .person, handler: list)
-        server.route(
-            .post, "/apikeys", summary: "Create an API key", body: .bytes, access: .person,
-            handler: create)
-        server.route(
-            .delete, "/apikeys/{id...}", summary: "Delete an API key", access: .person,
-            handler: revoke)
+        server.route(.get, "/apikeys", summary: "List your API keys", access: .person) {
+            call, request, shard in
+            try Self(call, request, on: &shard).list(from: shard.accounts.keyRing)
+        }
+        server.route(.post, "/apikeys", summary: "Create an API key", body: .bytes, access: .person)
+        { call, request, shard in
+            try Self(call, request, on: &shard).create(request, on: &shard)
+        }
+        server.route(.delete, "/apikeys/{id...}", summary: "Delete an API key", access: .person) {
+            call, request, shard in
+            try Self(call, request, on: &shard).revoke(request.path(after: "/apikeys/"), on: &shard)
+        }
     }
 
-    private static func list(_ call: Call, request: borrowing Request, on shard: inout Shard) throws
-    {
-        let principal = try AccountRoutes.requireLoggedInUser(of: request, on: &shard)
-        let keys = shard.accounts.keyRing.keys(of: principal.user).map {
+    private init(_ call: Call, _ request: borrowing Request, on shard: inout Shard) throws {
+        self.call = call
+        principal = try AccountRoutes.requirePrincipal(of: request, on: &shard).requireOwnLogin()
+    }
+
+    private func list(from keyRing: KeyRing) {
+        let keys = keyRing.keys(of: principal.user).map {
             JSONText(unchecked: $0.publicJSON())
         }
         let text = JSONText(["api_keys": keys, "count": keys.count])
         call.reply(body: text.bytes, as: "application/json")
     }
 
-    private static func create(_ call: Call, request: borrowing Request, on shard: inout Shard)
-        throws
-    {
-        let principal = try AccountRoutes.requireLoggedInUser(of: request, on: &shard)
-        let keyRequest = try AccountBody.parseKeyRequest(request.jsonBody(bytesMax: bodyBytesMax))
+    private func create(_ request: borrowing Request, on shard: inout Shard) throws {
+        let keyRequest = try AccountBody.parseKeyRequest(
+            request.jsonBody(bytesMax: Self.bodyBytesMax))
         if !keyRequest.scopes.isDisjoint(with: [.admin, .backend]),
             !principal.scopes.contains(.admin)
         {
@@ -62,7 +70,7 @@ enum APIKeyRoutes {
             expiresAtMs: keyRequest.expiresInDays.map { nowMs + $0 * 86_400_000 } ?? 0,
             createdAtMs: nowMs)
         guard let database = shard.accounts.database else {
-            return store(key, secret: secret, by: principal, for: call, on: &shard)
+            return store(key, secret: secret, on: &shard)
         }
         guard let connection = call.takeOver(on: &shard),
             shard.trySubmitToDatabase(
@@ -72,14 +80,10 @@ enum APIKeyRoutes {
     }
 
     /// Revokes the key at once, also for open streams.
-    private static func revoke(_ call: Call, request: borrowing Request, on shard: inout Shard)
-        throws
-    {
-        let principal = try AccountRoutes.requireLoggedInUser(of: request, on: &shard)
-        let text = request.path(after: "/apikeys/")
-        guard let id = Identifier(text.bytes) else { throw noSuchKey }
+    private func revoke(_ text: [UInt8], on shard: inout Shard) throws {
+        guard let id = Identifier(text.bytes) else { throw Self.noSuchKey }
         guard let database = shard.accounts.database else {
-            return delete(id, of: principal, for: call, on: &shard)
+            return delete(id, on: &shard)
         }
         guard let connection = call.takeOver(on: &shard) else { return }
         shard.trySubmitToDatabase(
@@ -90,8 +94,8 @@ enum APIKeyRoutes {
     // MARK: The store
 
     /// `secret` is the key itself, which is shown once.
-    private static func store(
-        _ key: StoredKey, secret: [UInt8], by principal: Identity.Principal, for call: Call,
+    private func store(
+        _ key: StoredKey, secret: [UInt8],
         on shard: inout Shard
     ) {
         let author = shard.author(of: Authentication.user(principal).caller)
@@ -106,8 +110,8 @@ enum APIKeyRoutes {
         }
     }
 
-    private static func delete(
-        _ id: Identifier, of principal: Identity.Principal, for call: Call, on shard: inout Shard
+    private func delete(
+        _ id: Identifier, on shard: inout Shard
     ) {
         let author = shard.author(of: Authentication.user(principal).caller)
         shard.changeGuard(recordName(of: id), by: author, usesReserve: true) { _, stored in
@@ -117,14 +121,14 @@ enum APIKeyRoutes {
             call.resume(on: &shard) { _ in
                 switch result {
                 case .failure(let failure): throw failure.refusal
-                case .success(false): throw noSuchKey
+                case .success(false): throw Self.noSuchKey
                 case .success(true): call.reply(.noContent)
                 }
             }
         }
     }
 
-    private static func recordName(of id: Identifier) -> RecordName {
+    private func recordName(of id: Identifier) -> RecordName {
         RecordName(table: ReservedTable.apiKeys, key: Array(id.text.utf8))
     }
 }

@@ -11,7 +11,10 @@ import Storage
 import Wire
 
 /// `POST /token/revoke`. A revocation is stored and spread as a logout is.
-enum RevocationRoute {
+struct RevocationCall {
+    private let call: Call
+    private let revocation: Revocation
+
     static func declare(in server: inout Declarations) {
         server.route(
             .post, "/token/revoke", summary: "Revoke the tokens of an application's user",
@@ -47,27 +50,27 @@ enum RevocationRoute {
             ("devices", revocation.session == revocation.user ? "all" : "one"),
             ("by", owners.displayName(of: owners.identifier(of: caller.principal.rawValue))),
             ("as", caller.mayAdminister ? "admin" : "backend"))
-        revoke(revocation, for: call, on: &shard)
+        Self(call: call, revocation: revocation).apply(on: &shard)
     }
 
-    private static func revoke(_ requested: Revocation, for call: Call, on shard: inout Shard) {
-        let nowS = requested.issuedUpToS
-        let end = EndedLogins.End.application(requested)
+    private func apply(on shard: inout Shard) {
+        let nowS = revocation.issuedUpToS
+        let end = EndedLogins.End.application(revocation)
         shard.applyRevocation(end)
         shard.storeRevocation(key: Array(end.identifier.text.utf8), usesReserve: true) { shard in
-            let merged = shard.accounts.authenticator.mergedWithExisting(requested)
+            let merged = shard.accounts.authenticator.mergedWithExisting(revocation)
             let endMs = shard.turn.wallMs + Int64(merged.untilS - nowS) * 1000
             return .put(EndedLogins.End.application(merged).encoded, expiry: .at(endMs))
         } then: { shard, failure in
             shard.run(onShard: 0) {
-                $0.hooks.service.deleteRevokedHooks(of: requested.user, in: &$0.store)
+                $0.hooks.service.deleteRevokedHooks(of: revocation.user, in: &$0.store)
             }
-            guard let failure else { return replyRevoked(requested, to: call, on: &shard) }
+            guard let failure else { return reply(on: &shard) }
             call.resume(on: &shard) { _ in throw refusal(for: failure) }
         }
     }
 
-    private static func refusal(for failure: GuardFailure) -> any Error {
+    private func refusal(for failure: GuardFailure) -> any Error {
         switch failure {
         case .unconfirmed:
             Refusal(
@@ -83,15 +86,13 @@ enum RevocationRoute {
     }
 
     /// Answers in the next second, so that the `iat` of a token that is signed afterwards is greater.
-    private static func replyRevoked(
-        _ revocation: Revocation, to call: Call, on shard: inout Shard
+    private func reply(
+        on shard: inout Shard
     ) {
         let waitMs = Int64(revocation.issuedUpToS + 1) * 1000 - Int64(Clock.wallMs())
         // More than a second means that the clock was set back.
         if (1...1000).contains(waitMs) {
-            return shard.after(ms: UInt64(waitMs)) {
-                replyRevoked(revocation, to: call, on: &$0)
-            }
+            return shard.after(ms: UInt64(waitMs)) { reply(on: &$0) }
         }
         // A wrong `sub` or a missing `iss` would otherwise go unnoticed.
         let isKnown = shard.store.owners.contains(revocation.user)
