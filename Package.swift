@@ -288,6 +288,7 @@ let package = Package(
         tests("StorageTests", ["Storage", "TestBytes"]),
         tests("RedisCommandsTests", ["RedisCommands"]),
         tests("RedisStateTests", ["RedisServer"]),
+        tests("HTTPStateTests", ["HTTPServer"]),
         tests("LiveTests", ["Live"]),
         tests("ReplicationTests", ["Replication"]),
         tests("HTTPAPITests", ["HTTPAPI", "TestBytes"]),
