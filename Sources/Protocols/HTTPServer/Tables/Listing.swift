@@ -17,16 +17,16 @@ final class Listing {
     /// What a client wants listed, apart from the table and the range in its query.
     struct Parameters {
         /// The listing is aborted if this login is revoked.
-        var credential: Credential
-        var format: ReplyFormat = []
-        var withRecords = false
+        private(set) var credential: Credential
+        private(set) var format: ReplyFormat = []
+        private(set) var withRecords = false
         /// The request's path, for the link to the next page.
-        var path: [UInt8] = []
+        private(set) var path: [UInt8] = []
         /// Whether the table counts as existing even if it has no records.
-        var exists = false
+        private(set) var exists = false
         /// Set if a handler has requested the listing: it gets the whole page, and writes the reply
         /// itself.
-        var receiver: KeyPage.Receiver?
+        private(set) var receiver: KeyPage.Receiver?
     }
 
     private enum Stage { case awaitsReadBarrier, begun, streaming, collecting }
