@@ -32,7 +32,7 @@ extension Message {
                 return shard.store.events.interest.removeSubscription(
                     topic, of: bit, isLast: mayClear, at: shard.turn.nowMs)
             }
-            shard.store.events.hasSubscribers = true
+            shard.store.events.beginRecording()
             shard.store.events.interest.addSubscription(
                 topic, of: bit, after: shard.store.events.recent.lastSeq)
             guard sender != shard.shardIndex else { return }

@@ -82,7 +82,7 @@ final class FeedOutlets {
         guard outlets.removeValue(forKey: outlet.number) != nil else { return }
         if outlet.flow.isOpen { shard.closeFlow(outlet.flow) }
         endedSubscriptions += outlet.subscriptions.values
-        if hasEndedTopics { shard.store.events.feedsDueMs = shard.turn.nowMs }
+        if hasEndedTopics { shard.store.events.scheduleFeeds(atMs: shard.turn.nowMs) }
     }
 
     func dropUnservedGroups(on shard: inout Shard) {
@@ -138,7 +138,7 @@ final class FeedOutlets {
         if store.tables[topic.table].isAwaited {
             store.registry.countSubscriber(of: topic.table, begins: true)
         }
-        store.events.hasSubscribers = true
+        store.events.beginRecording()
         store.events.interest.addSubscription(
             topic, of: Self.interestBit, after: store.events.recent.lastSeq)
         store.events.interest.adjustFeedCount(of: topic, isAdded: true)

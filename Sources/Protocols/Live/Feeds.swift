@@ -89,8 +89,8 @@ final class Feeds {
             case .retry(let forwarded): forwarded.request.answer(on: &shard)
             }
         }
-        shard.store.events.feedsDueMs = outlets.hasEndedTopics ? shard.turn.nowMs : router.dueMs
-        if shard.store.events.feedsDueMs != nil { shard.store.events.hasSubscribers = true }
+        shard.store.events.scheduleFeeds(
+            atMs: outlets.hasEndedTopics ? shard.turn.nowMs : router.dueMs)
     }
 
     private func openFeed(to source: FeedSource, on shard: inout Shard) -> Flow {

@@ -78,7 +78,7 @@ struct PresenceCall {
         // The other node's own marker may never arrive, and a record without one would stay for
         // ever.
         let marker = PresenceMarker(origin: flow.peer, terms: terms)
-        shard.store.events.hasSubscribers = true
+        shard.store.events.beginRecording()
         if shard.store.events.presences[key.hash]?.has(marker) != true,
             case let status = shard.store.writePresenceMarker(marker, of: marker.origin, for: name),
             !status.isDone

@@ -76,7 +76,7 @@ struct PresentKey {
         let hasMemory = shard.store.reservePresenceMemory(
             for: name, terms: terms, isTrusted: caller.hasNoUserLimits, isNeeded: false)
         guard hasMemory else { return then(&shard, Self.tooManyPresences) }
-        shard.store.events.hasSubscribers = true
+        shard.store.events.beginRecording()
         shard.store.events.presences.addClient(to: name, hash: hash, terms: terms)
         Self.refreshClusterView(on: &shard)
         let finish: Written = { shard, status in

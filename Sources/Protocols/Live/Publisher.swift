@@ -72,7 +72,7 @@ package struct Publisher<Page>: ~Copyable {
         _ page: Page, for target: Int, revealing position: CommitPosition = 0, in store: inout Store
     ) {
         // Its request may have waited until after the last subscriber had left.
-        store.events.hasSubscribers = true
+        store.events.beginRecording()
         add(page, for: target, after: store.events.recent.lastSeq, revealing: position)
     }
 
@@ -131,12 +131,7 @@ package struct Publisher<Page>: ~Copyable {
         guard nowMs > Self.keptMs else { return }
         events.interest.dropAbandonedTopics(
             before: nowMs - Self.keptMs, limit: Self.forgottenPerTurn)
-        guard events.interest.isEmpty, pages.isEmpty, behindCount == 0, events.presences.isEmpty,
-            events.feedsDueMs == nil
-        else { return }
-        events.hasSubscribers = false
-        events.deferred.clear()
-        events.recent.removeAll()
+        guard pages.isEmpty, behindCount == 0, events.endRecordingIfUnused() else { return }
         deliveredSeq = events.recent.lastSeq
         cursor = events.recent.end
     }

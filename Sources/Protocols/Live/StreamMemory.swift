@@ -34,11 +34,7 @@ struct StreamMemory {
         let count = bytes(of: topic, isOnly: isFirst)
         guard count > 0 else { return true }
         let reservation = held[stream] ?? HeldBytes(countedIn: memory, keptBy: tenant)
-        replies.dropUnusedTexts(for: count)
-        guard reservation.tryGrow(by: count) else {
-            if !reservation.isOverShare { replies.signalMemoryPressure() }
-            return false
-        }
+        guard replies.tryGrow(reservation, by: count) else { return false }
         held[stream] = reservation
         return true
     }

@@ -21,10 +21,10 @@ public struct ReplyMemory: ~Copyable {
     public let client: ClientMemory
     public var texts = SharedTexts()
     /// When the requests that wait for memory are tried again.
-    public var retryMs: UInt64 = 0
+    public private(set) var retryMs: UInt64 = 0
     /// Bytes of text that this turn has made.
-    public var renderedBytes = 0
-    @usableFromInline var nowMs: UInt64 = 0
+    public private(set) var renderedBytes = 0
+    private var nowMs: UInt64 = 0
     /// The time of the last refused allocation for which this shard has tried to free memory.
     private var servedMs: UInt64 = 0
     private let otherShards: [Waker]
@@ -34,7 +34,6 @@ public struct ReplyMemory: ~Copyable {
         self.otherShards = otherShards
     }
 
-    @inlinable
     public mutating func beginTurn(nowMs: UInt64) {
         self.nowMs = nowMs
         renderedBytes = 0
@@ -45,6 +44,14 @@ public struct ReplyMemory: ~Copyable {
     public mutating func tryAcquire(_ bytes: Int, for tenant: Tenant) -> Bool {
         dropUnusedTexts(for: bytes)
         return client.tryAcquireBuffer(bytes, for: tenant)
+    }
+
+    /// Reserves more bytes; see `HeldBytes.tryGrow`. A refusal makes the shards free memory.
+    public mutating func tryGrow(_ held: HeldBytes, by bytes: Int, isNeeded: Bool = false) -> Bool {
+        dropUnusedTexts(for: bytes)
+        if held.tryGrow(by: bytes, isNeeded: isNeeded) { return true }
+        if !held.isOverShare { signalMemoryPressure() }
+        return false
     }
 
     /// Whether `tenant` may have further bytes. If not, the caller refuses or delays it.
@@ -96,6 +103,19 @@ public struct ReplyMemory: ~Copyable {
     public mutating func chargeRenderBudget(_ bytes: Int) { renderedBytes += bytes }
 
     // MARK: When memory is short
+
+    /// The first request begins to wait. If only the turn's budget stops it, it need not pause.
+    public mutating func scheduleRetry() {
+        if retryMs != nowMs { retryMs = nowMs + Self.retryAfterMs }
+    }
+
+    /// Whether the waiting requests are tried again now, and then with a new budget if `renewsBudget`.
+    public mutating func beginRetry(renewsBudget: Bool) -> Bool {
+        guard nowMs >= retryMs else { return false }
+        retryMs = nowMs + Self.retryAfterMs
+        if renewsBudget { renderedBytes = 0 }
+        return true
+    }
 
     /// Memory was refused: wakes the other shards, so that they close connections that have stopped
     /// reading.

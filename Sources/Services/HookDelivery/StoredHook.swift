@@ -27,14 +27,10 @@ public struct EndedHook {
 
 extension Store {
     mutating func hookRecord(_ name: HookRecord) -> Record? {
-        unsafe name.key.withUnsafeBytes {
-            unsafe keyspace.get(Key(ReservedTable.hooks, $0, hasher: keyspace.hasher), at: wallMs)
-        }
+        unsafe record(named: name.recordName)
     }
 
-    mutating func hookRecordValue(_ name: HookRecord) -> [UInt8]? {
-        unsafe hookRecord(name).map { unsafe Array($0.value) }
-    }
+    mutating func hookRecordValue(_ name: HookRecord) -> [UInt8]? { value(of: name.recordName) }
 
     /// Writes a record; nil deletes it. One with an owner counts for their quota.
     @discardableResult

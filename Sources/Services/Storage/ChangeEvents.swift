@@ -10,17 +10,33 @@ import Wire
 public struct ChangeEvents: ~Copyable {
     /// Whether there are subscribers, or some may reconnect. If so, changes are numbered, and those
     /// of subscribed topics are recorded.
-    public var hasSubscribers = false
+    public private(set) var hasSubscribers = false
     public var recent = RecentChanges()
-    public var deferred = DeferredEvents()
+    public internal(set) var deferred = DeferredEvents()
     /// While there are holds, `hasSubscribers` stays set, so that changes of their keys are seen.
     public var presences = PresenceIndex()
     public var interest: InterestIndex
     /// When the feeds from other nodes next need attention. Until then `hasSubscribers` stays set.
-    public var feedsDueMs: UInt64?
+    public private(set) var feedsDueMs: UInt64?
 
     init(hashing: KeyHash, lingeringBytesMax: Int) {
         interest = InterestIndex(hasher: hashing, lingeringBytesMax: lingeringBytesMax)
+    }
+
+    public mutating func beginRecording() { hasSubscribers = true }
+
+    public mutating func scheduleFeeds(atMs dueMs: UInt64?) {
+        feedsDueMs = dueMs
+        if dueMs != nil { hasSubscribers = true }
+    }
+
+    /// Drops all events, unless a topic, a presence or a feed is left. True: it has done so.
+    public mutating func endRecordingIfUnused() -> Bool {
+        guard interest.isEmpty, presences.isEmpty, feedsDueMs == nil else { return false }
+        hasSubscribers = false
+        deferred.clear()
+        recent.removeAll()
+        return true
     }
 }
 

@@ -57,9 +57,7 @@ public struct LogSweep {
 }
 
 extension Store {
-    public var isSweeping: Bool {
-        mutating get { !logs.sweep.after.isEmpty || logs.retentionScan.isRunning }
-    }
+    public var isSweeping: Bool { !logs.sweep.after.isEmpty || logs.retentionScan.isRunning }
 
     /// Call when the tables' rules may have changed. All logs are then examined again.
     public mutating func scheduleRetentionScan() {

@@ -1,5 +1,4 @@
 public import Cluster
-import Identity
 import Journal
 public import Keyspace
 public import Safety
@@ -195,15 +194,9 @@ extension Store {
         of record: Record, tables: borrowing Tables, owners: OwnerNumbers,
         contentTypes types: ContentTypes, withValue: Bool = true
     ) -> Entry {
-        let info = unsafe tables[record.table]
-        let owner = unsafe owners.identifier(of: record.owner.rawValue)
-        let empty = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         var journaled = unsafe JournalRecord(
-            walked: record, slot: Slot.forKey(record.key.bytes, offset: info.slotOffset),
-            owner: OwnerID(high: owner.high, low: owner.low), space: info.space,
-            table: tables.name(of: record.table) ?? empty, contentType: types.storedText(of: record)
-        )
-        if !withValue { unsafe journaled.value = empty }
+            walked: record, tables: tables, owners: owners, types: types)
+        if !withValue { unsafe journaled.value = UnsafeRawBufferPointer(start: nil, count: 0) }
         let mark = unsafe isGuard(record) ? Entry.guardMark : []
         return unsafe Entry(
             key: mark, value: journaled.encoded, stamp: record.stamp,

@@ -1,5 +1,4 @@
 public import Keyspace
-import Machine
 import Safety
 
 /// Tables for the node's internal records. They are stored like all others, so they are journaled

@@ -1,6 +1,5 @@
 import Cluster
 import Keyspace
-import Safety
 
 /// Finds the short logs of a shard that their table's `keep` or `keep_for` has to trim.
 ///

@@ -8,12 +8,12 @@ struct Clearings {
     /// cleared.
     static var retryMs: UInt64 { 5 }
 
-    /// `marker` is the key of the record that marks the table as cleared, at `position` in the journal.
-    private var queue: [(table: TableNumber, marker: [UInt8], position: CommitPosition)] = []
+    /// The record `marker` marks the table as cleared, at `position` in the journal.
+    private var queue: [(table: TableNumber, marker: RecordName, position: CommitPosition)] = []
     private(set) var dueMs: UInt64?
 
     mutating func add(
-        _ table: TableNumber, marker: [UInt8], at position: CommitPosition, nowMs: UInt64
+        _ table: TableNumber, marker: RecordName, at position: CommitPosition, nowMs: UInt64
     ) {
         queue.append((table, marker, position))
         dueMs = nowMs
@@ -29,7 +29,7 @@ struct Clearings {
     mutating func endSlice(nowMs: UInt64) { dueMs = queue.isEmpty ? nil : nowMs }
 
     /// The first table is empty now. Returns the marker to delete; nil: the table was cleared again.
-    mutating func finishFirst() -> [UInt8]? {
+    mutating func finishFirst() -> RecordName? {
         let done = queue.removeFirst()
         return queue.contains { $0.table == done.table } ? nil : done.marker
     }
@@ -105,21 +105,12 @@ extension Store {
             marker = unsafe ClearingRecord.key(name.bytes, shard: shard, of: shards, tag: tag)
             tag += 1
         } while self.shard(of: marker.bytes, in: ReservedTable.cleared) != shard
-        let value: StaticString = "true"
-        let reply = unsafe marker.withUnsafeBytes { key in
-            unsafe execute(
-                Command(
-                    .put, Key(ReservedTable.cleared, key, hasher: keyspace.hasher), by: .system,
-                    value: Value(
-                        .json,
-                        UnsafeRawBufferPointer(
-                            start: value.utf8Start, count: value.utf8CodeUnitCount))))
-        }
-        guard reply.status == .created || reply.status == .updated else { return false }
+        let record = RecordName(table: ReservedTable.cleared, key: marker)
+        guard writeInternalRecord(record, Array("true".utf8)).isStored else { return false }
         keyspace.clearTable(table, upTo: keyspace.clock.last)
-        clearings.add(table, marker: marker, at: reply.position, nowMs: nowMs)
+        clearings.add(table, marker: record, at: keyspace.position, nowMs: nowMs)
         holdRepliesIfStrong(table)
-        commitPoint.reveal(upTo: reply.position)
+        commitPoint.reveal(upTo: keyspace.position)
         return true
     }
 
@@ -135,18 +126,11 @@ extension Store {
             let isDone = keyspace.removeClearedRecords(budget: Self.clearBudget, at: wallMs)
             dispatchChanges()
             if isDone {
-                if let marker = clearings.finishFirst() { deleteMarker(marker) }
+                if let marker = clearings.finishFirst() { _ = writeInternalRecord(marker, nil) }
                 break
             }
         } while Clock.monotonicNs() &- startNs < Self.clearingNs
         clearings.endSlice(nowMs: nowMs)
     }
 
-    private mutating func deleteMarker(_ marker: [UInt8]) {
-        unsafe marker.withUnsafeBytes { key in
-            _ = unsafe execute(
-                Command(
-                    .delete, Key(ReservedTable.cleared, key, hasher: keyspace.hasher), by: .system))
-        }
-    }
 }

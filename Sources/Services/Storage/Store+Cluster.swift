@@ -2,7 +2,6 @@ package import Cluster
 import Identity
 package import Journal
 package import Keyspace
-import Safety
 
 /// What a member of a cluster does to its keyspace. Records of other nodes, and those of a backup, are
 /// journaled like any other change.

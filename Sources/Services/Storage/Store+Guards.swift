@@ -34,10 +34,10 @@ extension Store {
     /// Writes one of the node's own records; nil deletes it. What a user has caused `sparesReserve`:
     /// it leaves the memory that is kept for the admin.
     public mutating func writeInternalRecord(
-        _ name: RecordName, _ value: [UInt8]?, of owner: RecordOwner = .system,
-        expiry: Expiry = .never, sparesReserve: Bool
+        _ name: RecordName, _ value: [UInt8]?, isBytes: Bool = false,
+        of owner: RecordOwner = .system, expiry: Expiry = .never, sparesReserve: Bool = false
     ) -> Reply.Status {
-        let kind: ValueKind = name.table == ReservedTable.hooks ? .bytes : .json
+        let kind: ValueKind = isBytes || name.table == ReservedTable.hooks ? .bytes : .json
         let (keyBytes, valueBytes) = (name.key, value ?? [])
         defer { extendLifetime((keyBytes, valueBytes)) }
         let key = unsafe Key(name.table, keyBytes.bytes.unsafeBuffer, hasher: keyspace.hasher)

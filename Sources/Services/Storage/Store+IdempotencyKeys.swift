@@ -1,4 +1,3 @@
-import Cluster
 public import Identity
 import Journal
 public import Keyspace

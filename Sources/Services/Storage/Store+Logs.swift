@@ -76,14 +76,10 @@ extension Store {
     }
 
     /// Whether the writer is a user, who can own a side record of another's log.
-    public var isWriterCharged: Bool {
-        mutating get { keyspace.writer.isSignedIn && !keyspace.writer.isPrivileged }
-    }
+    public var isWriterCharged: Bool { keyspace.writer.isSignedIn && !keyspace.writer.isPrivileged }
 
     /// PostgreSQL has committed its call, which would wait for as long as the log's owner likes.
-    private var isWriterAboveQuotas: Bool {
-        mutating get { keyspace.writer.principal == .postgres }
-    }
+    private var isWriterAboveQuotas: Bool { keyspace.writer.principal == .postgres }
 
     /// Runs a command on a side record of the log at `key`. The caller has checked the access.
     /// With `chargesWriter`, a new record belongs to the user who writes, and not to the log's
@@ -143,14 +139,10 @@ extension Store {
     }
 
     /// The parts of logs that were changed in the draft since the last call.
-    public mutating func takeDraftedParts() -> [RecordName] {
-        defer { logs.drafted = [] }
-        return logs.drafted
-    }
+    public mutating func takeDraftedParts() -> [RecordName] { exchange(&logs.drafted, with: []) }
 
     public mutating func takeDraftedEdits() -> [RecordName: DraftedEdit] {
-        defer { logs.draftedEdits = [:] }
-        return logs.draftedEdits
+        exchange(&logs.draftedEdits, with: [:])
     }
 
     /// Call when a draft is merged. Under a busy writer, the sweep would come too late for its quota.

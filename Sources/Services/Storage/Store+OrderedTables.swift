@@ -1,5 +1,4 @@
 public import Keyspace
-import Safety
 
 /// A table that has held a log is ordered: in a cluster, a majority agrees on each write to it.
 /// Redis' databases never are. See docs/internals/decisions/0065.

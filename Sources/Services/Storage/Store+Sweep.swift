@@ -1,5 +1,4 @@
 public import Cluster
-import Journal
 public import Keyspace
 import Safety
 

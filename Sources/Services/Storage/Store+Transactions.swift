@@ -1,6 +1,5 @@
 package import Journal
 public import Keyspace
-import Machine
 import Safety
 
 /// A transaction, and the positions of the records that it has journaled in one step.

@@ -157,7 +157,8 @@ public struct StoreCounts {
     public internal(set) var evicted: UInt64 = 0
     /// Writes refused at `--max-memory`.
     public internal(set) var refusedForMemory: UInt64 = 0
-    /// Whose quota has refused a write last.
+    /// Whose quota has refused a write last. It is no result, because every write returns its
+    /// status as one byte.
     public internal(set) var ownerOverQuota = RecordOwner.anonymous
 }
 

@@ -1,6 +1,5 @@
 public import Keyspace
 public import Pools
-import Safety
 
 /// A shard's copy of the node's tables. It asks the registry only for a name that it does not know,
 /// or when the registry has changed.

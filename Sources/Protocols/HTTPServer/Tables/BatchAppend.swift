@@ -341,10 +341,7 @@ final class BatchAppend {
 extension HeldBytes {
     /// Counts more bytes of a request about many keys. Throws 503 if client memory is full.
     func grow(by bytes: Int, in store: inout Store) throws(RequestRefusal) {
-        store.replyMemory.dropUnusedTexts(for: bytes)
-        if tryGrow(by: bytes) { return }
-        store.replyMemory.signalMemoryPressure()
-        throw .outOfClientMemory
+        guard store.replyMemory.tryGrow(self, by: bytes) else { throw .outOfClientMemory }
     }
 
     fileprivate func grow(to bytes: Int, in store: inout Store) throws(RequestRefusal) {

@@ -52,7 +52,7 @@ extension Shard {
             let endMs = Int64(both.untilS) * 1000
             guard endMs > shard.turn.wallMs, shard.store.value(of: name) != value else { return }
             let status = shard.store.writeInternalRecord(
-                name, value, expiry: .at(endMs), sparesReserve: false)
+                name, value, expiry: .at(endMs))
             if !status.isStored { shard.after(ms: 1000) { $0.joinRevocation(encoded, into: name) } }
         }
     }

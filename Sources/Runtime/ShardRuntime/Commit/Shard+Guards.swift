@@ -158,7 +158,7 @@ extension Shard {
         let status: Reply.Status
         switch update {
         case .keep: return nil
-        case .delete: status = store.writeInternalRecord(name, nil, sparesReserve: false)
+        case .delete: status = store.writeInternalRecord(name, nil)
         case .put(let value, let expiry, let owner):
             status = store.writeInternalRecord(
                 name, value, of: owner, expiry: expiry, sparesReserve: !usesReserve)

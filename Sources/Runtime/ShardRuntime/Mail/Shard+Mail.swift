@@ -144,8 +144,7 @@ extension Shard {
         _ work: TableWork, for tenant: Tenant, ticket: UInt64, from shard: Int? = nil
     ) {
         let message = unsafe makeWorkMessage(work, ticket: ticket, for: tenant)
-        let payer = message.view.head(as: Message.Work.self).tenant
-        queueUntilMemoryIsFree(message.view, from: shard ?? shardIndex, for: payer)
+        queueUntilMemoryIsFree(message.view, from: shard ?? shardIndex, for: tenant)
     }
 
     /// Refuses work that has waited in vain.

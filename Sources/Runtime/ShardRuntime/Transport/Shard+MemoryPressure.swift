@@ -55,9 +55,7 @@ extension Shard {
             return streamServer.delayPublish(message, from: shard, on: &self)
         }
         let copy = OwnedMessage(copying: message)
-        if transport.memoryQueue.waiters.isEmpty, replyMemory.retryMs != turn.nowMs {
-            replyMemory.retryMs = turn.nowMs + ReplyMemory.retryAfterMs
-        }
+        if transport.memoryQueue.waiters.isEmpty { replyMemory.scheduleRetry() }
         transport.memoryQueue.waiters.append(
             MemoryWaiter(
                 message: copy, from: shard, tenant: tenant,
@@ -102,13 +100,10 @@ extension Shard {
     /// Tries each tenant's waiting messages again, in order, until one finds no memory. Tenants
     /// take turns: those that were served move behind the others.
     mutating func resumeMemoryWaiters() {
-        guard turn.nowMs >= replyMemory.retryMs else { return }
-        replyMemory.retryMs = turn.nowMs + ReplyMemory.retryAfterMs
         // The first waiting request may generate long text even if this turn's budget is used up,
         // unless it has only just arrived. Otherwise a pipeline would get two budgets in one turn.
-        if transport.memoryQueue.waiters.first?.sinceMs != turn.nowMs {
-            replyMemory.renderedBytes = 0
-        }
+        let hasWaited = transport.memoryQueue.waiters.first?.sinceMs != turn.nowMs
+        guard replyMemory.beginRetry(renewsBudget: hasWaited) else { return }
         dropCancelledMemoryWaiters()
         refuseTimedOutMemoryWaiters()
         let waiters = transport.memoryQueue.waiters

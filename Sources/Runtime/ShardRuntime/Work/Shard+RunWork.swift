@@ -11,10 +11,13 @@ extension Shard {
     /// Carries out work on a key of this shard. The outcome is valid until the next work. If it
     /// says `mustWait`, the caller passes the work to `queueUntilMemoryIsFree`. A published message
     /// that `hasWaited` for its turn does not wait for its topic again.
-    package mutating func runWork(_ work: TableWork, for tenant: Tenant, hasWaited: Bool = false)
+    package mutating func runWork(
+        _ work: TableWork, for payer: Tenant? = nil, hasWaited: Bool = false
+    )
         -> Outcome
     {
         if unsafe followsWaitingWrite(work) { return .later }
+        let tenant = payer ?? Tenant(work.caller)
         var outcome = unsafe executeWork(work, for: tenant, hasWaited: hasWaited)
         outcome.table = work.table
         outcome.tenant = tenant
@@ -37,11 +40,6 @@ extension Shard {
             unsafe countUsage(of: work, outcome: outcome)
         }
         return outcome
-    }
-
-    /// The same for work that no anonymous client's address pays for.
-    package mutating func runWork(_ work: TableWork) -> Outcome {
-        unsafe runWork(work, for: Tenant(work.caller))
     }
 
     @inline(always)

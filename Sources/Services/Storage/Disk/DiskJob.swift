@@ -1,6 +1,5 @@
 import Journal
 import Keyspace
-import Machine
 
 /// File work that may take long. A worker does it and returns it to the shard.
 final class DiskJob: BackgroundJob {

@@ -216,7 +216,6 @@ extension Store {
         var cursor = snapshot.cursor
         let owners = owners
         let types = contentTypes
-        let empty = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         // After a restart, other nodes must learn which keys an unfinished clearing has deleted.
         let withCleared = isInCluster
         let isMore = unsafe ownKeyspace.scanRecords(
@@ -224,14 +223,8 @@ extension Store {
         ) { record in
             // As `ensureTableIsKnown` does, which cannot be called while the keyspace is borrowed.
             if unsafe Int(record.table) >= tables.count { catalog.refresh() }
-            let info = unsafe tables[record.table]
-            let owner = unsafe owners.identifier(of: record.owner.rawValue)
             unsafe rows.add(
-                JournalRecord(
-                    walked: record, slot: Slot.forKey(record.key.bytes, offset: info.slotOffset),
-                    owner: OwnerID(high: owner.high, low: owner.low), space: info.space,
-                    table: tables.name(of: record.table) ?? empty,
-                    contentType: types.storedText(of: record)))
+                JournalRecord(walked: record, tables: tables, owners: owners, types: types))
         }
         snapshot.cursor = cursor
         return isMore
@@ -283,16 +276,11 @@ extension Store {
 
     /// Whether the journal is large enough for a snapshot to be useful.
     public var hasSnapshotWork: Bool {
-        mutating get {
-            durability.signals.journalBytes.load(ordering: .relaxed)
-                >= SnapshotWalk.journalBytesMin
-        }
+        durability.signals.journalBytes.load(ordering: .relaxed) >= SnapshotWalk.journalBytesMin
     }
 
     /// When the next periodic snapshot is due. Only shard 0 checks this time.
-    var nextTimedSnapshotMs: UInt64? {
-        mutating get { shard == 0 && hasSnapshotWork ? snapshot.nextMs : nil }
-    }
+    var nextTimedSnapshotMs: UInt64? { shard == 0 && hasSnapshotWork ? snapshot.nextMs : nil }
 
     /// The journal's own files may have filled the disk. A snapshot replaces them with a smaller file.
     public mutating func requestSnapshotIfDiskIsFull() {
@@ -302,5 +290,20 @@ extension Store {
             hasSnapshotWork
         else { return }
         requestSnapshot()
+    }
+}
+
+extension JournalRecord {
+    /// Replaces the keyspace's numbers with names.
+    @unsafe @inline(always)
+    init(walked record: Record, tables: borrowing Tables, owners: OwnerNumbers, types: ContentTypes)
+    {
+        let info = unsafe tables[record.table]
+        let owner = unsafe owners.identifier(of: record.owner.rawValue)
+        unsafe self.init(
+            walked: record, slot: Slot.forKey(record.key.bytes, offset: info.slotOffset),
+            owner: OwnerID(high: owner.high, low: owner.low), space: info.space,
+            table: tables.name(of: record.table) ?? UnsafeRawBufferPointer(start: nil, count: 0),
+            contentType: types.storedText(of: record))
     }
 }

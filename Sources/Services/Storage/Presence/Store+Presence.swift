@@ -77,9 +77,7 @@ extension Store {
     /// Stores a node's marker, or with nil deletes it. A marker counts for its client's quota.
     public mutating func writePresenceMarker(
         _ marker: PresenceMarker?, of origin: Origin, for name: RecordName
-    )
-        -> Reply.Status
-    {
+    ) -> Reply.Status {
         let key = presenceMarkerKey(for: name, origin: origin)
         var packer = Packer()
         if let marker {
@@ -94,17 +92,10 @@ extension Store {
             packer.put(marker.terms.reach.rawValue)
             if !marker.terms.value.isEmpty { packer.put(marker.terms.value) }
         }
-        let status = unsafe key.withUnsafeBytes { key in
-            unsafe packer.bytes.withUnsafeBytes { value in
-                var command = unsafe Command(
-                    marker == nil ? .delete : .put,
-                    Key(ReservedTable.holds, key, hasher: keyspace.hasher),
-                    by: marker?.terms.principal ?? .system, writableOwners: .all,
-                    value: Value(.bytes, value))
-                command.sparesReserve = true
-                return unsafe execute(command).status
-            }
-        }
+        let status = writeInternalRecord(
+            RecordName(table: ReservedTable.holds, key: key), marker == nil ? nil : packer.bytes,
+            isBytes: true,
+            of: marker?.terms.principal ?? .system, sparesReserve: true)
         let hash = hash(of: name)
         guard status.isDone else { return status }
         if let marker { reservePresenceMemory(for: name, terms: marker.terms, isNeeded: true) }
@@ -137,7 +128,7 @@ extension Store {
         if isStored { reservePresenceMemory(for: name, terms: marker.terms, isNeeded: true) }
         events.presences.recordMarker(
             isStored ? marker : nil, of: origin, for: name, hash: hash, at: wallMs)
-        events.hasSubscribers = true
+        events.beginRecording()
     }
 
     /// The value of a marker; nil if there is none.

@@ -97,10 +97,8 @@ struct PublishedText: ~Escapable {
 extension Store {
     /// Whether one more message may wait for delivery.
     public var hasCapacityForMessage: Bool {
-        mutating get {
-            events.recent.bytes <= DeferredEvents.backlogBytesMax
-                && replyMemory.client.hasCapacity(for: 0)
-        }
+        events.recent.bytes <= DeferredEvents.backlogBytesMax
+            && replyMemory.client.hasCapacity(for: 0)
     }
 
     /// Puts a message among the events of its key, which must be on this shard. It goes to the
@@ -108,7 +106,7 @@ extension Store {
     public mutating func publish(
         _ message: TopicMessage, in table: TableNumber, by owner: Principal, alsoTo shards: ShardSet
     ) {
-        if !shards.isEmpty { events.hasSubscribers = true }
+        if !shards.isEmpty { events.beginRecording() }
         message.withBorrowedMessage {
             publish($0, in: table, by: owner, isLost: message.isLost, alsoTo: shards)
         }
