@@ -49,7 +49,9 @@ enum Execution {
                 shard.turn.isClockDue = true
             }
             if startNs != 0 {
-                recordDuration(metadata, arguments, of: context.client, since: startNs, on: shard)
+                recordDuration(
+                    metadata, arguments, of: context.client, since: startNs,
+                    atS: shard.turn.wallMs / 1000, in: shard[.redis], shard.transport)
             }
         } else {
             shard.turn.isClockDue = true
@@ -64,18 +66,16 @@ enum Execution {
     @inline(never)
     private static func recordDuration(
         _ metadata: CommandMetadata, _ arguments: RESPArguments, of client: UInt64,
-        since startNs: UInt64, on shard: borrowing Shard
+        since startNs: UInt64, atS timeS: Int64, in redis: borrowing RESPState,
+        _ transport: borrowing Transport
     ) {
-        let shared = shard[.redis].sharedState
-        shared.value.recordDuration(
-            metadata, arguments, since: startNs, atS: shard.turn.wallMs / 1000
-        ) {
+        redis.shared.recordDuration(metadata, arguments, since: startNs, atS: timeS) {
             // The client's details are unknown if it is connected to another shard.
-            guard let location = shared.value.location(ofClient: client),
-                location.shard == shard.shardIndex,
-                let session = shard.transport.connection(location.connection).resp
+            guard redis.roster.isOwn(client),
+                let location = redis.shared.location(ofClient: client),
+                let session = transport.connection(location.connection).resp
             else { return nil }
-            return shard[.redis].sessions[session].info
+            return redis.sessions[session].info
         }
     }
 

@@ -7,7 +7,7 @@ import Storage
 import Synchronization
 import Wire
 
-/// The state that a shard needs to serve RESP. Its buffers are reused for every command.
+/// The owners of the state that a shard needs to serve RESP, and buffers that every command reuses.
 ///
 /// It is safe because `scratchMemory`, its only pointer, is never freed.
 @safe struct RESPState: ~Copyable {

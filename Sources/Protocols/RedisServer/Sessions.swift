@@ -307,6 +307,9 @@ struct ClientRoster {
         idStep = UInt64(shardCount)
     }
 
+    /// Whether an ID is of a client of this shard.
+    func isOwn(_ id: UInt64) -> Bool { id % idStep == nextID % idStep }
+
     /// Returns the new client's ID.
     mutating func enroll(_ connection: UInt32) -> UInt64 {
         connections.append(connection)

@@ -69,6 +69,7 @@ enum PubSub {
     private static func confirm(
         _ command: RESPCommand, name: RawSpan?, to session: RESPSessionID, in redis: inout RESPState
     ) {
+        redis.out.version = redis.sessions[session].context.version
         redis.out.beginPush(3)
         redis.out.writeBulk(command.rawValue)
         if let name = name { redis.out.writeBulk(name) } else { redis.out.writeNull() }

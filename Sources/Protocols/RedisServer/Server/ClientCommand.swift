@@ -25,7 +25,10 @@ enum ClientCommand {
                 connection, session, arguments: arguments, paidBy: shard.tenant(of: connection),
                 in: &shard.states[.redis], &shard.storage.store)
         case "info":
-            let line = infoLine(of: connection, session, on: &shard)
+            let line = infoLine(
+                of: connection, &shard.states[.redis].sessions[session], shard[.redis].monitors,
+                fd: shard.transport.fd(of: connection),
+                at: shard.turn.nowMs, in: &shard.storage.store)
             shard[.redis].out.writeVerbatim("txt", line)
         case "pause": pause(arguments, at: shard.turn.nowMs, in: &shard[.redis])
         case "unpause":
@@ -100,24 +103,13 @@ enum ClientCommand {
         redis.out.writeOK()
     }
 
-    /// A client's line in CLIENT LIST.
+    /// A client's line in CLIENT LIST. The session is `inout` because a borrow takes the whole shard.
     fileprivate static func infoLine(
-        of connection: Connection, _ session: RESPSessionID, on shard: inout Shard
-    ) -> String {
-        let table = shard[.redis].sessions[session].context.table
-        let database = shard.store.selectArgument(of: table) ?? "0"
-        let fd = shard.transport.fd(of: connection)
-        return infoLine(
-            of: connection, shard[.redis].sessions[session], fd: fd, database: database,
-            isMonitor: shard[.redis].monitors.connections.contains(connection.number),
-            at: shard.turn.nowMs)
-    }
-
-    private static func infoLine(
-        of connection: Connection, _ session: borrowing RESPSession, fd: Int32, database: String,
-        isMonitor: Bool, at nowMs: UInt64
+        of connection: Connection, _ session: inout RESPSession, _ monitors: Monitors,
+        fd: Int32, at nowMs: UInt64, in store: inout Store
     ) -> String {
         let info = session.info
+        let database = store.selectArgument(of: session.context.table) ?? "0"
         let queued = session.multi.queue?.entries.count ?? -1
         let input = connection.input
         let multiBytes = session.multi.queue?.bytes ?? 0
@@ -129,7 +121,7 @@ enum ClientCommand {
         text += " name=\(String(decoding: info.name, as: UTF8.self))"
         text += " age=\((nowMs - info.createdMs) / 1000) idle=\((nowMs - info.lastMs) / 1000)"
         var flags = session.isSubscribed ? "P" : ""
-        if isMonitor { flags += "O" }
+        if monitors.connections.contains(connection.number) { flags += "O" }
         if session.delay.isPaused { flags += "b" }
         if queued >= 0 { flags += "x" }
         if let mode = session.tracking?.options.mode { flags += mode == .broadcast ? "tB" : "t" }
@@ -164,7 +156,10 @@ extension ClientFilter {
                 matches(shard[.redis].sessions[session], caller: caller)
             else { continue }
             if !kills {
-                lines += ClientCommand.infoLine(of: connection, session, on: &shard)
+                lines += ClientCommand.infoLine(
+                    of: connection, &shard.states[.redis].sessions[session], shard[.redis].monitors,
+                    fd: shard.transport.fd(of: connection),
+                    at: shard.turn.nowMs, in: &shard.storage.store)
             } else if let unblocks {
                 let error = unblocks == .error ? Blocking.unblockedError : nil
                 if Blocking.unblockClient(connection, error: error, on: &shard) { killed += 1 }

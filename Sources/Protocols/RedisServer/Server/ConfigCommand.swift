@@ -12,12 +12,15 @@ import Wire
 /// CONFIG: settings under the names that Redis' tools expect.
 enum ConfigCommand {
     /// The supported parameters of Redis, with their values.
-    private static func parameters(on shard: borrowing Shard) -> [(String, String)] {
-        let nodeInfo = shard.nodeState.info
-        let dump = shard.store.durability.dumpPath.split(separator: "/").last.map(String.init) ?? ""
-        let tuned = shard[.redis].shared.shownTunables
-        let memoryMax = shard[.redis].shared.memoryMax
-        let options = shard.nodeState.options.current
+    private static func parameters(
+        of node: borrowing NodeState, _ store: borrowing Store, _ redis: borrowing SharedRedisState,
+        connectionsMax: Int
+    ) -> [(String, String)] {
+        let nodeInfo = node.info
+        let dump = store.durability.dumpPath.split(separator: "/").last.map(String.init) ?? ""
+        let tuned = redis.shownTunables
+        let memoryMax = redis.memoryMax
+        let options = node.options.current
         // Every user may send CONFIG GET, and the URL of the keys may contain a secret.
         let shared: [(String, String)] = SharedOption.allCases.filter { $0 != .tokenKeys }.map {
             ($0.rawValue, options[$0] ?? "")
@@ -25,18 +28,18 @@ enum ConfigCommand {
         return [
             ("port", nodeInfo.port),
             ("databases", "\(RESPDatabases.count)"),
-            ("maxclients", "\(shard.settings.connectionsMax)"),
-            ("maxmemory", "\(memoryMax > 0 ? memoryMax : shard.store.limits.memoryBytesMax)"),
-            ("proto-max-bulk-len", "\(shard.store.limits.valueBytesMax)"),
+            ("maxclients", "\(connectionsMax)"),
+            ("maxmemory", "\(memoryMax > 0 ? memoryMax : store.limits.memoryBytesMax)"),
+            ("proto-max-bulk-len", "\(store.limits.valueBytesMax)"),
             ("dir", nodeInfo.directory),
             ("dbfilename", dump), ("rdbcompression", "yes"), ("rdbchecksum", "yes"),
             // Dumps are written only on request. The journal is always written.
             ("save", ""), ("stop-writes-on-bgsave-error", "no"), ("appendonly", "yes"),
-            ("appendfsync", shard.store.durability.policy.rawValue), ("timeout", "0"),
-            ("notify-keyspace-events", shard.store.keyEvents.text), ("bind", "\(nodeInfo.address)"),
+            ("appendfsync", store.durability.policy.rawValue), ("timeout", "0"),
+            ("notify-keyspace-events", store.keyEvents.text), ("bind", "\(nodeInfo.address)"),
             ("replicaof", ""), ("slaveof", ""), ("requirepass", ""), ("daemonize", "no"),
-            ("cluster-enabled", "no"), ("loglevel", shard.log.level.name),
-            ("maxmemory-policy", shard.store.limits.evicts ? "allkeys-lru" : "noeviction"),
+            ("cluster-enabled", "no"), ("loglevel", store.log.level.name),
+            ("maxmemory-policy", store.limits.evicts ? "allkeys-lru" : "noeviction"),
         ] + tuned + shared
     }
 
@@ -44,9 +47,12 @@ enum ConfigCommand {
         _ arguments: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
     ) {
         guard let row = out.requireSubcommand(of: .config, arguments) else { return }
+        let current = parameters(
+            of: shard.nodeState, shard.store, shard[.redis].shared,
+            connectionsMax: shard.settings.connectionsMax)
         switch row.name {
         case "get":
-            let found = parameters(on: shard).filter { parameter in
+            let found = current.filter { parameter in
                 (2..<arguments.count).contains { index in
                     if Tunables.hidden.contains(parameter.0) {
                         return String(decoding: arguments[index]) == parameter.0
@@ -64,7 +70,7 @@ enum ConfigCommand {
             var change = ConfigChange()
             guard
                 change.parse(
-                    arguments, current: parameters(on: shard),
+                    arguments, current: current,
                     options: shard.nodeState.options.current, limits: shard.store.limits,
                     isLoading: shard.isLoading, into: &out)
             else { return }
@@ -78,21 +84,23 @@ enum ConfigCommand {
         }
     }
 
-    fileprivate static func applyLogLevel(on shard: inout Shard) {
-        let isOn = shard.logsRefusals
-        if !isOn { shard.metrics.loggedRequests.byConnection = [:] }
-        for connectionNumber in shard.transport.connectionNumbers
-        where shard.transport.connection(connectionNumber).state == .open {
-            let connection = shard.transport.connection(connectionNumber)
+    fileprivate static func logRefusals(
+        _ isOn: Bool, in sessions: inout Slab<RESPSession>, _ transport: inout Transport,
+        _ logged: inout LoggedRequests
+    ) {
+        if !isOn { logged.byConnection = [:] }
+        for connectionNumber in transport.connectionNumbers
+        where transport.connection(connectionNumber).state == .open {
+            let connection = transport.connection(connectionNumber)
             // Another node logs for the clients whose requests it forwards here.
-            guard shard.transport.flow(of: connection) == nil else { continue }
+            guard transport.flow(of: connection) == nil else { continue }
             if isOn {
                 connection.flags.insert(.logsRefusals)
             } else {
                 connection.flags.remove(.logsRefusals)
             }
             if let session = connection.resp {
-                shard[.redis].sessions[session].mode.logRefusals(isOn)
+                sessions[session].mode.logRefusals(isOn)
             }
         }
     }
@@ -182,7 +190,11 @@ private struct ConfigChange {
         if let logLevel {
             Logger.changeLevel(to: logLevel)
             for target in 0..<shard.shardCount {
-                shard.run(onShard: target) { ConfigCommand.applyLogLevel(on: &$0) }
+                shard.run(onShard: target) { shard in
+                    ConfigCommand.logRefusals(
+                        shard.logsRefusals, in: &shard.states[.redis].sessions, &shard.transport,
+                        &shard.metrics.loggedRequests)
+                }
             }
         }
         if let keyEvents {
