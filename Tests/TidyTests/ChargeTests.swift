@@ -5,7 +5,7 @@ import Testing
 /// `SharedBytes.make`.
 private let filesWithBuffers = """
     CompressedPart EventPage Flow KeyLocks ListingPage LiveStreams LongReplies
-    ProxyLinks Publishing Shard+Commit Shard+Input Shard+LongOutput Shard+Mail
+    ProxyLink Publishing Shard+Commit Shard+Input Shard+LongOutput Shard+Mail
     Shard+PendingReplies Shard+StrongWork Shard+Tenants StreamForms TransferMemory
     """
 

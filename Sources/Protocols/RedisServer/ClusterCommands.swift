@@ -151,25 +151,6 @@ enum ClusterCommands {
         return .handled
     }
 
-    /// Keeps this node the cluster's write leader until the transaction ends, if it writes.
-    static func pinLease(for transaction: RESPTransaction, on shard: inout Shard) {
-        guard shard.store.isInCluster, transaction.writes else { return }
-        transaction.leaseRound = shard.peers.groupWaiters.beginTransaction()
-    }
-
-    @inline(never)
-    static func unpinLease(for transaction: RESPTransaction, on shard: inout Shard) {
-        shard.peers.groupWaiters.endTransaction(of: transaction.leaseRound)
-    }
-
-    /// Whether a long command that writes has been in progress since this time. Such a write needs
-    /// this node to stay the write leader.
-    static func hasLongWrite(since timeMs: UInt64, on shard: inout Shard) -> Bool {
-        shard[.redis].longCommands.longCommands.contains {
-            $0.head.metadata.flags.contains(.write) && $0.sinceMs <= timeMs
-        }
-    }
-
     /// The most pending WAIT commands. They outlive their connections, so the connection limit does
     /// not bound them.
     private static var waitsMax: Int { 4096 }
@@ -192,7 +173,7 @@ enum ClusterCommands {
         guard let slot = shard.replySlots.reserve(for: .clusterRequest),
             shard.receiptWaitCount < waitsMax
         else {
-            return StrongCommands.refuseCommand(TransactionJournal.busyError, on: &shard)
+            return shard[.redis].out.refuse(RedisError.busy)
         }
         shard.metrics.countCommand(metadata)
         let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
@@ -204,7 +185,7 @@ enum ClusterCommands {
             var confirmed = 0
             if let session = shard[.redis].sessions.session(of: connection, withClientID: id) {
                 let countMax =
-                    shard[.redis].sessions[session].proxy.forwarding?.receiptsMax.take() ?? .max
+                    shard[.redis].sessions[session].proxy.forwarding?.takeReceiptsMax() ?? .max
                 let found = shard[.redis].sessions[session].writes.confirm(
                     receipts, wanted: Int(count))
                 confirmed = min(found, countMax)

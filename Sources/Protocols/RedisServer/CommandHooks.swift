@@ -106,7 +106,7 @@ struct CommandHooks: OptionSet {
             case .function: FunctionCommand.changesLibraries(arguments)
             default:
                 metadata.flags.contains(.write)
-                    || Scripting.runsWritingScript(metadata.command, arguments, on: &shard)
+                    || shard[.redis].scripts.runsWritingScript(metadata.command, arguments)
             }
         }
         // The client that paused the node must be able to unpause it.

@@ -83,7 +83,7 @@ enum CommandMail {
         }
         guard let slot = shard.replySlots.reserve(for: .request) else {
             guard shard[.redis].sessions[session].mustSend else { return false }
-            shard[.redis].out.writeError(TransactionJournal.busyError)
+            shard[.redis].out.writeError(RedisError.busy)
             return true
         }
         if !isInline, !shard.replyMemory.admits(packed, for: Tenant(context.caller)) {
@@ -133,7 +133,7 @@ enum CommandMail {
 
     /// Runs a step that has no reply on every shard. `context.step` says what the words mean.
     static func announce(_ words: [[UInt8]], context: RESPContext, on shard: inout Shard) {
-        guard let metadata = shard[.redis].metadata(of: .publish) else { return }
+        let metadata = shard[.redis].lookup.metadata(of: .publish)
         PackedCommand(words).withArguments { arguments in
             for other in 0..<shard.shardCount where other != shard.shardIndex {
                 postCommand(metadata, arguments, context: context, to: other, ticket: 0, on: &shard)
@@ -165,7 +165,7 @@ enum CommandMail {
                 return head.freeArguments(on: &shard)
             }
             if !shard.transactions.unlockedKeys.isEmpty {
-                CommandLocks.denyWritesIfKeysUnlocked(&head, arguments, on: &shard)
+                head.denyWritesIfKeysUnlocked(arguments, on: shard)
             }
         } else if shard.hasLocks,
             CommandLocks.mustWait(head.metadata, arguments, context: head.context, on: &shard)
@@ -177,19 +177,19 @@ enum CommandMail {
             else {
                 return head.refuse(from: sender, with: RedisError.noPermission, on: &shard)
             }
-            if Scripting.hasOverdueScript(on: &shard) {
-                return head.refuse(from: sender, with: Scripting.busyScript, on: &shard)
+            if shard[.redis].scripts.hasOverdueScript {
+                return head.refuse(from: sender, with: RedisError.busyScript, on: &shard)
             }
             guard shard.replyMemory.admits(message.count, for: Tenant(head.context.caller)) else {
                 return head.refuse(from: sender, with: RedisError.outOfClientMemory, on: &shard)
             }
             let lockSet = CommandLocks.lockSet(
-                head.metadata, arguments, context: head.context, on: &shard)
+                head.metadata, arguments, context: head.context, on: shard)
             return shard.queueBehindLock(message, lockSet: lockSet, from: sender)
         }
-        if head.context.ownsLocks, !wasDeferred, DeferredCommands.hasAny(on: &shard),
-            DeferredCommands.enqueueIfBlocked(
-                message, of: head.context.transaction, from: sender, on: &shard)
+        if head.context.ownsLocks, !wasDeferred, !shard[.redis].deferredCommands.isEmpty,
+            shard[.redis].deferredCommands.defers(
+                (OwnedMessage(copying: message), sender), of: head.context.transaction)
         {
             return
         }
@@ -209,7 +209,7 @@ enum CommandMail {
             return LongCommands.startLongCommand(head, arguments, from: sender, on: &shard)
         }
         if head.context.step == .borrow,
-            RemoteKeys.isLongWithLentRecords(
+            LongCommands.isLongWithLentRecords(
                 head.metadata, arguments, context: head.context, on: &shard)
         {
             return LongCommands.startLongCommand(head, arguments, from: sender, on: &shard)
@@ -294,9 +294,9 @@ enum CommandMail {
         guard let index = shard.mail.pending.index(ofTicket: ticket) else { return }
         if case .transaction(let id, let slot) = shard.mail.pending.recipient(at: index) {
             shard.mail.pending.releaseSlot(at: index)
-            return deliverToTransaction(
-                SlotID(rawValue: id), slot: Int(slot), bytes: bytes, parts: parts, last: last,
-                from: sender, on: &shard)
+            let transaction = shard[.redis].coordinator[SlotID(rawValue: id)]
+            return transaction.receiveReply(
+                bytes, parts: parts, slot: Int(slot), last: last, from: sender, on: &shard)
         }
         // Replies that have only waited for the disk name no command, and are counted already.
         if bytes.first == UInt8(ascii: "-"),
@@ -320,29 +320,6 @@ enum CommandMail {
                 shard.close(connection)
             }
         }
-    }
-
-    @inline(never)
-    private static func deliverToTransaction(
-        _ id: SlotID<RESPTransaction>, slot: Int, bytes: RawSpan, parts: [LongText.Part],
-        last: CommitPosition, from sender: Int, on shard: inout Shard
-    ) {
-        let transaction = shard[.redis].coordinator.coordinated[id]
-        if last > 0 { transaction.recordLastPosition(last, of: sender) }
-        if parts.isEmpty, bytes.count <= ReplyMemory.inlineBytesMax {
-            let reply = Coordinator.retainReply(
-                bytes, of: transaction, isNeeded: last > 0, on: &shard)
-            return Coordinator.handleReply(transaction, slot: slot, reply: reply, on: &shard)
-        }
-        if transaction.relaysReplyUnchanged(slot: slot) {
-            transaction.longReplies[slot] = LongText(Array(bytes), parts)
-            return Coordinator.handleReply(transaction, slot: slot, reply: [], on: &shard)
-        }
-        let all = LongText(Array(bytes), parts).flattened(
-            heldBy: transaction.heldReplies, isNeeded: last > 0)
-        if all == nil { shard.replyMemory.signalMemoryPressure() }
-        Coordinator.handleReply(
-            transaction, slot: slot, reply: all ?? RESPTransaction.outOfClientMemory, on: &shard)
     }
 }
 

@@ -150,7 +150,8 @@ enum Dispatch {
             isLoading: shard.isLoading, notReadyReason: mayRefuse ? shard.notReadyReason : nil,
             isOutOfMemory: mayRefuse && shard.isRefusedForMemory(caller),
             hasAdmin: shard.settings.hasAdmin,
-            mayEveryoneRunScripts: Scripting.mayEveryoneRunScripts(on: shard))
+            mayEveryoneRunScripts: shard.nodeState.options.everybodyRunsScripts
+                && shard[.redis].shared.hasScriptTimer)
         if checks.admit(
             metadata, arguments, connection, session, in: &shard.states[.redis],
             &shard.storage.store)
@@ -204,7 +205,6 @@ enum Dispatch {
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
         arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
-        let state = unsafe shard.stateAddress(of: .redis)
         var context = shard[.redis].sessions[session].context
         let mustSend = shard[.redis].sessions[session].mustSend
         shard[.redis].out.version = context.version
@@ -243,10 +243,10 @@ enum Dispatch {
             return Coordinator.beginCoordinatedCommand(
                 connection, session, metadata: metadata, arguments: arguments, on: &shard)
         case .ping
-        where Scripting.hasOverdueScript(on: &shard)
+        where shard[.redis].scripts.hasOverdueScript
             && shard[.redis].sessions[session].mayAdminister(hasAdmin: shard.settings.hasAdmin):
             // A client that may kill the script gets BUSY, as in Redis. Other clients are served.
-            shard[.redis].out.writeError(Scripting.busyScript)
+            shard[.redis].out.writeError(RedisError.busyScript)
         case .publish, .spublish:
             let verdict = TopicChannels.awaitCapacity(
                 connection, session, metadata: metadata, arguments: arguments, on: &shard)
@@ -270,8 +270,7 @@ enum Dispatch {
         case .eval, .evalsha, .evalRO, .evalshaRO, .fcall, .fcallRO:
             shard.metrics.countCommand(metadata)
             guard
-                unsafe Scripting.validateScriptCommand(
-                    metadata, arguments, into: &state.pointee.out, on: &shard)
+                shard[.redis].validateScript(metadata.command, arguments)
             else { return true }
             if DirectScripts.runWithoutLocks(
                 connection, session, metadata: metadata, arguments: arguments, on: &shard)
@@ -371,7 +370,7 @@ enum Dispatch {
             guard arguments.count > 2, arguments[1].equalsOption("usage") else { return .here }
             return route(to: shard.store.shard(of: arguments[2], in: context.table))
         case .function where FunctionCommand.changesLibraries(arguments):
-            return route(to: FunctionCommand.librariesShard(on: &shard))
+            return route(to: FunctionCommand.librariesShard(in: &shard.store))
         case .client: return ClientCommand.involvesAllShards(arguments) ? .many : .here
         case .info: return RedisInfo.needsDatabaseMetrics(for: arguments) ? .many : .here
         case .scan:

@@ -28,7 +28,7 @@ enum Execution {
             let startNs = shard[.redis].shared.shouldTime(metadata) ? Clock.monotonicNs() : 0
             let isAtomic =
                 metadata.flags.contains(.writesSeveralKeys)
-                && TransactionJournal.needsAtomicWrites(metadata, arguments, on: &shard)
+                && metadata.needsAtomicWrites(arguments, in: shard.store)
             if isAtomic { shard.store.beginAtomicWrites() }
             // Commands on data skip `executeWholeCommand`, because a call costs 28 instructions.
             switch metadata.command {
@@ -135,7 +135,7 @@ enum Execution {
             ServerCommands.handleServerCommand(metadata, arguments, into: &out, on: &shard)
         case .readonly, .readwrite: out.writeError("ERR Command not allowed inside a transaction")
         case .script:
-            ScriptCommand.handleScriptCommand(arguments, context.caller, into: &out, on: &shard)
+            shard[.redis].scripts.handleScriptCommand(arguments, context.caller, into: &out)
         case .function: FunctionCommand.handleFunctionCommand(arguments, into: &out, on: &shard)
         default:
             withCall(metadata, arguments, context: context, into: &out, on: &shard) { $0.execute() }

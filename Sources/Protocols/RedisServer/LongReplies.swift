@@ -15,16 +15,6 @@ final class LongReply {
 
 }
 
-/// The replies to the commands of a MULTI, until they are sent.
-struct TransactionReplies {
-    /// How many bytes are collected before they are handed to the connection.
-    static let pieceBytes = 256 * 1024
-
-    var short: [[UInt8]]
-    let long: [Int: LongText]
-    let held: HeldBytes
-}
-
 /// Counts long RESP replies as client memory, and drops those that do not fit.
 enum LongReplies {
     private static var replyDropped: StaticString {
@@ -32,28 +22,6 @@ enum LongReplies {
     }
     private static var replyTooLong: StaticString {
         "ERR the reply would exceed both 64 MiB and twice --max-value: ask for it in parts"
-    }
-
-    /// Appends the reply to EXEC, piece by piece. Each command's reply is freed on the way, so that
-    /// the node never holds two copies of all replies.
-    static func appendExecReplies(
-        to connection: Connection, replies: inout TransactionReplies, on shard: inout Shard
-    ) -> Bool {
-        var piece = LongText(RESPText.arrayHead(count: replies.short.count))
-        for index in replies.short.indices {
-            if let long = replies.long[index] {
-                piece.append(long)
-            } else {
-                let reply = replies.short[index]
-                piece.append(reply.bytes)
-                replies.short[index] = []
-            }
-            guard piece.text.count >= TransactionReplies.pieceBytes else { continue }
-            replies.held.shrink(by: piece.text.count)
-            guard shard.appendOutput(connection, text: piece) else { return false }
-            piece = LongText()
-        }
-        return shard.appendOutput(connection, text: piece)
     }
 
     /// Moves the output from `start` on to counted client memory, so that the writer can go on.

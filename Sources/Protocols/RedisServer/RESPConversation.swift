@@ -99,11 +99,18 @@ enum RESPConversation: CommandServer {
     // MARK: A turn
 
     static func continueCommands(on shard: inout Shard) {
-        Coordinator.resumeTransactions(on: &shard)
+        shard.transactions.hasUnfinishedWork = false
+        if shard.hasLocks { shard.resumeLockWaiters() }
+        if shard[.redis].coordinator.hasStalled {
+            Coordinator.resumeStalledTransactions(on: &shard)
+        }
         LongCommands.continueLongCommands(on: &shard)
-        if DeferredCommands.hasAny(on: &shard) { DeferredCommands.runUnblockedCommands(on: &shard) }
+        if !shard[.redis].deferredCommands.isEmpty { LongCommands.runDeferredCommands(on: &shard) }
+        CommandHooks.resumePausedConnections(on: &shard)
         Blocking.pollBlockedClients(on: &shard)
-        TransactionJournal.finishCommittedTransactions(on: &shard)
+        if !shard[.redis].coordinator.commits.isEmpty {
+            Coordinator.finishCommittedTransactions(on: &shard)
+        }
     }
 
     static func didCommit(on shard: inout Shard) {
@@ -116,19 +123,19 @@ enum RESPConversation: CommandServer {
 
     static func nextWorkDueMs(on shard: inout Shard) -> UInt64 {
         let hasWork =
-            LongCommands.hasLongCommands(on: &shard) && LongCommands.hasReadyLongCommand(on: &shard)
-            || shard.transactions.hasUnfinishedWork || Blocking.hasPendingWork(on: &shard)
-            || TransactionJournal.hasTransactionReadyToFinish(on: &shard)
-            || shard[.redis].channels.hasDetached
-            || DeferredCommands.hasAny(on: &shard)
-                && DeferredCommands.hasUnblockedCommands(on: &shard)
+            hasLongCommands(on: &shard) && LongCommands.hasReadyLongCommand(on: &shard)
+            || shard.transactions.hasUnfinishedWork || shard[.redis].parked.hasWoken
+            || shard[.redis].waiting.hasWorkForNextTurn
+            || shard[.redis].coordinator.hasFinishedCommit(in: shard.store)
+            || shard[.redis].channels.hasDetached || shard[.redis].deferredCommands.hasUnblocked
         if hasWork { return 0 }
-        if !shard[.redis].coordinator.stalled.isEmpty { shard.requestRetryTurn() }
-        return Blocking.nextDeadlineMs(on: &shard) ?? .max
+        if shard[.redis].coordinator.hasStalled { shard.requestRetryTurn() }
+        let timeoutMs = shard[.redis].waiting.nextDeadlineMs ?? .max
+        return min(timeoutMs, shard[.redis].paused.dueMs(shard[.redis].shared) ?? .max)
     }
 
     static func hasLongCommands(on shard: inout Shard) -> Bool {
-        LongCommands.hasLongCommands(on: &shard)
+        !shard[.redis].longCommands.isEmpty
     }
 
     // MARK: Keys and locks
@@ -136,13 +143,15 @@ enum RESPConversation: CommandServer {
     static func keyDidChange(_ changed: ChangedKey, on shard: inout Shard) {
         switch changed.reason {
         case .event(let event): KeyEvents.publishKeyEvent(event, for: changed, on: &shard)
-        case .filled: Blocking.markKeyChanged(changed, on: &shard)
+        case .filled:
+            shard.store.watchers.reviewBlockedClients(areLeft: !shard[.redis].waiting.isEmpty)
+            shard[.redis].waiting.markChanged(WaitingKey(table: changed.table, name: changed.key))
         case .changed(let writer):
             Tracking.recordChange(
                 changed, writer: writer, in: &shard.states[.redis], &shard.storage.store)
         case .hooked: break
         case .overflow:
-            shard[.redis].blocked.waiting.markAllChanged()
+            shard[.redis].waiting.markAllChanged()
             if shard.store.hasTrackers { shard[.redis].trackers.recordAllChanged() }
         }
     }
@@ -167,7 +176,7 @@ enum RESPConversation: CommandServer {
         case .commandReply: CommandMail.receiveReply(message, from: sender, on: &shard)
         case .invalidated: message.head(as: Message.Invalidated.self).receive(on: &shard)
         case .abandoned:
-            AbandonedCommands.receiveAbandonmentNotice(message, from: sender, on: &shard)
+            message.head(as: Message.Abandoned.self).handle(from: sender, on: &shard)
         default: invariantBroken("a message has reached the wrong server")
         }
     }
@@ -214,12 +223,12 @@ enum RESPConversation: CommandServer {
                 InvalidatedKeys.everything.notifyTrackers(on: &shard)
             }
             Blocking.endWaitsThatNeedMajority(on: &shard)
-        case .writersUnblocked: CostEstimate.resumeWritersAfterSnapshot(on: &shard)
+        case .writersUnblocked: Coordinator.resumeWritersAfterSnapshot(on: &shard)
         case .membershipChanged:
             shard[.redis].shared.membershipDidChange(isInCluster: shard.store.isInCluster)
             Blocking.endWaitsThatNeedMajority(on: &shard)
         case .mapChanged(let former): ProxiedSessions.handleMapChange(replacing: former, on: &shard)
-        case .leasesChanged(let tickets): shard[.redis].blocked.woken += tickets
+        case .leasesChanged(let tickets): shard[.redis].parked.wake(tickets)
         case .leasesOvertaken(let groups):
             for number in shard[.redis].roster.connections {
                 guard let session = shard.transport.connection(number).resp else { continue }
@@ -237,7 +246,7 @@ enum RESPConversation: CommandServer {
     }
 
     static func hasLongWrite(since sinceMs: UInt64, on shard: inout Shard) -> Bool {
-        ClusterCommands.hasLongWrite(since: sinceMs, on: &shard)
+        shard[.redis].longCommands.all.contains { $0.isWrite(since: sinceMs) }
     }
 
     // MARK: Memory
@@ -252,13 +261,13 @@ enum RESPConversation: CommandServer {
     }
 
     static func countLeakedResources(on shard: inout Shard) -> [(kind: String, count: Int)] {
-        shard[.redis].scripts.machines = IdleMachines()
+        shard[.redis].scripts.freeIdleMachines()
         return [
-            ("waiting_writers", shard[.redis].coordinator.waitingWriters.count),
-            ("long_commands", shard[.redis].longCommands.longCommands.count),
-            ("followers", shard[.redis].deferredCommands.count),
-            ("blocked_commands", shard[.redis].blocked.waiting.all.count { _ in true }),
-            ("parked_commands", shard[.redis].blocked.parked.count),
+            ("waiting_writers", shard[.redis].coordinator.writers.waitingCount),
+            ("long_commands", shard[.redis].longCommands.all.count),
+            ("followers", shard[.redis].deferredCommands.transactionCount),
+            ("blocked_commands", shard[.redis].waiting.all.count { _ in true }),
+            ("parked_commands", shard[.redis].parked.all.count),
         ]
     }
 }

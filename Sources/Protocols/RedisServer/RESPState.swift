@@ -19,11 +19,13 @@ import Wire
     var sessions = Slab<RESPSession>(countMax: Int(Int32.max))
     var out: RESPWriter
     var argumentRanges = RESPArgumentRanges()
-    var blocked = BlockedClients()
-    var scripts = ShardScripts()
-    var coordinator = CoordinatedTransactions()
-    var longCommands = LongCommandQueue()
-    var deferredCommands: [DeferredCommands] = []
+    /// Clients that wait for elements of this shard's keys.
+    var waiting = WaitingClients()
+    var parked = ParkedCommands()
+    var scripts: ShardScripts
+    var coordinator = Coordinator()
+    var longCommands = LongCommandQueue<LongCommand>()
+    var deferredCommands = DeferredCommands<(message: OwnedMessage, caller: Int)>()
     var spread = SpreadState()
     var commandRate = CommandRate()
     var roster: ClientRoster
@@ -37,6 +39,7 @@ import Wire
 
     init(_ shared: Immortal<SharedRedisState>, for shard: borrowing Shard) {
         sharedState = shared
+        scripts = ShardScripts(shared)
         lookup = shard.transport.commandNames
         out = RESPWriter(capacity: 16 * 1024, countedIn: shard.clientMemory)
         roster = ClientRoster(shardIndex: shard.shardIndex, shardCount: shard.shardCount)
@@ -51,10 +54,6 @@ import Wire
     var scratch: CommandScratch {
         unsafeAddress { unsafe UnsafePointer(scratchMemory) }
         unsafeMutableAddress { unsafe scratchMemory }
-    }
-
-    func metadata(of command: RESPCommand) -> CommandMetadata? {
-        command.rawValue.withBytes { lookup.find($0) }
     }
 }
 

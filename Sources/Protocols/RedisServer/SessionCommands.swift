@@ -159,7 +159,7 @@ struct PendingLogin {
             return shard[.redis].out.writeError(wrongPassword)
         }
         guard let slot = shard.replySlots.reserve(for: .request) else {
-            return shard[.redis].out.writeError(TransactionJournal.busyError)
+            return shard[.redis].out.writeError(RedisError.busy)
         }
         Sessions.flushReplies(connection, on: &shard)
         shard[.redis].sessions[session].beginLogin(self)

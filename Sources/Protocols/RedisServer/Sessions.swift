@@ -67,7 +67,7 @@ enum Sessions {
         shard[.redis].shared.register(client: shard[.redis].sessions[session].id, at: nil)
         stopPushes(to: connection, session, in: &shard.states[.redis], shard.storage.store)
         if let forwarding = shard[.redis].sessions[session].proxy.forwarding {
-            ProxyLinks.stopForwarding(forwarding, on: &shard)
+            forwarding.stop(on: &shard)
         }
         connection.session = .unknown
         shard[.redis].sessions.remove(session)

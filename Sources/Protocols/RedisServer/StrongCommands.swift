@@ -8,22 +8,16 @@ import ShardRuntime
 import Storage
 import Wire
 
-/// Commands on the strong tables of a cluster, and writes to its ordered tables.
-enum StrongCommands {
-    enum StrongUse {
-        case none
-        /// The command names all its keys, so it can run in a draft (see `Draft`).
-        case keys
-        /// The command runs as usual once this node has caught up with the strong log.
-        case readBarrier
-        case unsupported
-    }
+/// What a command needs on the strong tables of a cluster, or to write to its ordered tables.
+enum StrongUse {
+    case none
+    /// The command names all its keys, so it can run in a draft (see `Draft`).
+    case keys
+    /// The command runs as usual once this node has caught up with the strong log.
+    case readBarrier
+    case unsupported
 
-    static var notOnStrongTables: StaticString {
-        "ERR strong and ordered tables do not support this: blocking, flushing, SORT patterns and moves between databases need eventual tables"
-    }
-
-    static func consensusRequirement(
+    static func of(
         _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         on shard: inout Shard
     ) -> StrongUse {
@@ -38,23 +32,23 @@ enum StrongCommands {
             if let target = Execution.targetTable(metadata, arguments, context: context, on: shard),
                 shard.store.isStrong(target)
             {
-                return requirementInDraft(metadata, arguments, context: context, on: shard)
+                return inDraft(metadata, arguments, context: context, on: shard)
             }
         default: break
         }
         let needsConsensus =
             switch shard.store.consistency(of: context.table) {
             case .strong: true
-            case .ordered: mayWrite(metadata)
+            case .ordered: metadata.mayWrite
             case .eventual, .inherited:
-                writesLog(metadata, arguments) && shard.store.logsNeedMajority(in: context.table)
+                metadata.writesLog(arguments) && shard.store.logsNeedMajority(in: context.table)
             }
         return needsConsensus
-            ? requirementInDraft(metadata, arguments, context: context, on: shard) : .none
+            ? inDraft(metadata, arguments, context: context, on: shard) : .none
     }
 
     /// What a command needs if its table needs consensus.
-    static func requirementInDraft(
+    static func inDraft(
         _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         on shard: borrowing Shard
     ) -> StrongUse {
@@ -77,33 +71,38 @@ enum StrongCommands {
         default: metadata.hasKeys && !metadata.flags.contains(.pubsub) ? .keys : .none
         }
     }
+}
 
+extension CommandMetadata {
     /// Whether a command makes a log at its first key, if that holds nothing.
-    static func makesLog(_ metadata: CommandMetadata, _ arguments: RESPArguments) -> Bool {
-        switch metadata.command {
+    func makesLog(_ arguments: RESPArguments) -> Bool {
+        switch command {
         case .xadd: arguments.count > 2 && !arguments[2].equalsOption("nomkstream")
         case .xgroup:
-            arguments.count > 5
-                && (5..<arguments.count).contains {
-                    arguments[$0].equalsOption("mkstream")
-                }
+            (5..<max(5, arguments.count)).contains { arguments[$0].equalsOption("mkstream") }
         case .restore: arguments.count > 3 && Call.isStream(payload: arguments[3])
         default: false
         }
     }
 
-    private static func writesLog(_ metadata: CommandMetadata, _ arguments: RESPArguments) -> Bool {
-        switch metadata.command {
+    fileprivate func writesLog(_ arguments: RESPArguments) -> Bool {
+        switch command {
         case .xadd, .xtrim, .xdel, .xsetid, .xgroup, .xreadgroup, .xack, .xclaim, .xautoclaim: true
-        default: makesLog(metadata, arguments)
+        default: makesLog(arguments)
         }
     }
 
     /// PFCOUNT stores the count in the value.
-    static func mayWrite(_ metadata: CommandMetadata) -> Bool {
-        metadata.flags.contains(.write) || metadata.command == .pfcount
-            || metadata.command == .debug
-            || metadata.command.mayWriteByScript
+    fileprivate var mayWrite: Bool {
+        flags.contains(.write) || command == .pfcount || command == .debug
+            || command.mayWriteByScript
+    }
+}
+
+/// Commands on the strong tables of a cluster, and writes to its ordered tables.
+enum StrongCommands {
+    static var notOnStrongTables: StaticString {
+        "ERR strong and ordered tables do not support this: blocking, flushing, SORT patterns and moves between databases need eventual tables"
     }
 
     /// Handles a command that may use a strong table. nil: the command runs as usual, without
@@ -121,23 +120,32 @@ enum StrongCommands {
                 ?? awaitOrderedWrites(of: connection, on: &shard)
         }
         let readsLocally =
-            shard[.redis].sessions[session].readsLocally && !mayWrite(metadata)
+            shard[.redis].sessions[session].readsLocally && !metadata.mayWrite
             && !metadata.command.runsScript
         let use =
             readsLocally
-            ? .none : consensusRequirement(metadata, arguments, context: context, on: &shard)
+            ? .none : StrongUse.of(metadata, arguments, context: context, on: &shard)
         switch use {
         case .none: return awaitOrderedWrites(of: connection, on: &shard)
-        case .unsupported: return refuseCommand(notOnStrongTables, on: &shard)
+        case .unsupported: return shard[.redis].out.refuse(notOnStrongTables)
         case .readBarrier:
             guard let barrierResult else {
                 return awaitReadBarrier(connection, session, on: &shard)
             }
-            return barrierResult ? .proceed : refuseCommand(.noMajority, on: &shard)
+            return barrierResult ? .proceed : shard[.redis].out.refuse(because: .noMajority)
         case .keys:
-            if metadata.mayBlock(arguments) { return refuseCommand(notOnStrongTables, on: &shard) }
-            return proposeCommand(
-                metadata, arguments, for: connection, context: context, on: &shard)
+            if metadata.mayBlock(arguments) { return shard[.redis].out.refuse(notOnStrongTables) }
+            guard shard.replySlots.hasFreeSlots(.request) else {
+                return shard[.redis].waitForReplySlot(connection)
+            }
+            if metadata.command.runsScript,
+                !shard[.redis].validateScript(metadata.command, arguments)
+            {
+                return .handled
+            }
+            let queue = CommandQueue(metadata, context: context, arguments: arguments)
+            return StrongProposal(queue: queue, watched: nil, context: context)
+                .propose(for: connection, on: &shard)
         }
     }
 
@@ -151,34 +159,14 @@ enum StrongCommands {
         return nil
     }
 
-    private static func proposeCommand(
-        _ metadata: CommandMetadata, _ arguments: RESPArguments, for connection: Connection,
-        context: RESPContext, on shard: inout Shard
-    ) -> HookVerdict {
-        guard shard.replySlots.hasFreeSlots(.request) else {
-            return waitForReplySlot(connection, on: &shard)
-        }
-        let state = unsafe shard.stateAddress(of: .redis)
-        if metadata.command.runsScript,
-            unsafe !Scripting.validateScriptCommand(
-                metadata, arguments, into: &state.pointee.out, on: &shard)
-        {
-            return .handled
-        }
-        var queue = CommandQueue()
-        queue.append(metadata, context: context, arguments: arguments)
-        return propose(queue, watched: nil, for: connection, context: context, on: &shard)
-    }
-
     private static func admitExec(
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
         on shard: inout Shard
     ) -> HookVerdict? {
-        guard var queue = shard[.redis].sessions[session].multi.queue,
-            !shard[.redis].sessions[session].multi.isBroken
-        else { return nil }
-        queue.assignContexts(startingWith: shard[.redis].sessions[session].context, on: &shard)
-        let watched = shard[.redis].sessions[session].multi.watched
+        let context = shard[.redis].sessions[session].context
+        var multi = shard[.redis].sessions[session].multi
+        guard let queue = multi.prepareExec(startingWith: context, on: &shard) else { return nil }
+        let watched = multi.watched
         var tables = Set(watched.map(\.table))
         var needsConsensus = tables.contains { shard.store.isStrong($0) }
         var fitsDraft = true
@@ -188,33 +176,31 @@ enum StrongCommands {
                 let (metadata, context) = (entry.metadata, entry.context)
                 // Only a new log takes the other commands of an eventual table along.
                 let isPlain =
-                    writesLog(metadata, arguments) && !makesLog(metadata, arguments)
+                    metadata.writesLog(arguments) && !metadata.makesLog(arguments)
                     && !shard.store.writesNeedMajority(in: context.table)
                 if !isPlain,
-                    consensusRequirement(metadata, arguments, context: context, on: &shard) != .none
+                    StrongUse.of(metadata, arguments, context: context, on: &shard) != .none
                 {
                     needsConsensus = true
                 }
-                if requirementInDraft(metadata, arguments, context: context, on: shard) != .keys {
+                if StrongUse.inDraft(metadata, arguments, context: context, on: shard) != .keys {
                     fitsDraft = false
                 }
             }
         }
         guard needsConsensus else { return nil }
         guard shard.replySlots.hasFreeSlots(.request) else {
-            return waitForReplySlot(connection, on: &shard)
+            return shard[.redis].waitForReplySlot(connection)
         }
         shard[.redis].sessions[session].multi.discard()
         shard.metrics.countCommand(metadata)
-        guard fitsDraft, tables.isSubset(of: [shard[.redis].sessions[session].context.table]) else {
-            return refuseCommand(
-                "EXECABORT A transaction on a strong or ordered table takes only commands on keys of that table",
-                on: &shard)
+        guard fitsDraft, tables.isSubset(of: [context.table]) else {
+            return shard[.redis].out.refuse(
+                "EXECABORT A transaction on a strong or ordered table takes only commands on keys of that table"
+            )
         }
-        return propose(
-            queue, watched: watched, for: connection,
-            context: shard[.redis].sessions[session].context,
-            on: &shard)
+        return StrongProposal(queue: queue, watched: watched, context: context)
+            .propose(for: connection, on: &shard)
     }
 
     /// Waits until this node has caught up with the strong log. The command stays in the input, and
@@ -234,149 +220,9 @@ enum StrongCommands {
                 shard[.redis].sessions[session].readBarrier.finish(isCaughtUp: isCaughtUp)
             }
         }
-        guard isWaiting else { return refuseCommand(TransactionJournal.busyError, on: &shard) }
+        guard isWaiting else { return shard[.redis].out.refuse(RedisError.busy) }
         shard.pauseForCluster(connection, until: wait)
         return .waits
-    }
-
-    /// Proposes a command or a transaction to the cluster. `watched` is nil for a single command.
-    private static func propose(
-        _ queue: CommandQueue, watched: [WatchedKey]?, for connection: Connection,
-        context: RESPContext, on shard: inout Shard
-    ) -> HookVerdict {
-        guard let reservation = shard.replySlots.reserve(for: .clusterRequest) else {
-            return refuseCommand(TransactionJournal.busyError, on: &shard)
-        }
-        guard shard.hasMemoryToCopy(bytes: queue.bytes, for: shard.tenant(of: connection)) else {
-            return refuseCommand(RedisError.outOfClientMemory, on: &shard)
-        }
-        var names = (watched ?? []).map { RecordName(table: $0.table, key: $0.key) }
-        var newLog: RecordName?
-        for (index, entry) in queue.entries.enumerated() {
-            queue.withArguments(at: index) { arguments in
-                for index in entry.metadata.keyIndices(in: arguments)
-                where arguments[index].count <= Key.bytesMax && names.count <= strongKeysMax {
-                    names.append(.init(table: context.table, key: Array(arguments[index])))
-                    if newLog == nil, makesLog(entry.metadata, arguments) { newLog = names.last }
-                }
-            }
-        }
-        guard names.count <= strongKeysMax else { return refuseCommand(.tooLarge, on: &shard) }
-        let slots = names.map { name in
-            let offset = shard.store.tables[name.table].slotOffset
-            return Slot.forKey(name.key.bytes, offset: offset)
-        }
-        guard slots.allSatisfy({ $0 == slots[0] }) else {
-            return refuseCommand(SpreadKeys.crossSlot, on: &shard)
-        }
-        Sessions.flushReplies(connection, on: &shard)
-        guard connection.state == .open else { return .handled }
-        for entry in queue.entries { shard.metrics.countCommand(entry.metadata) }
-        let ticket = CommandMail.reserveReplyTicket(for: connection, in: reservation, on: &shard)
-        let request = makeStrongRequest(
-            queue, watched: watched, names: names, context: context, ticket: ticket, on: &shard)
-        request.newLog = newLog
-        request.mayDeleteFirst =
-            names.count { $0 == newLog } > 1 || queue.entries.first?.metadata.command == .restore
-        let isStrong = shard.store.isStrong(context.table)
-        if !isStrong { connection.flags.insert(.hasOrderedWrite) }
-        let target = Slot.shard(ofGroup: Slot.group(of: slots.first ?? 0), shards: shard.shardCount)
-        let tenant = shard.tenant(of: connection)
-        // The client's earlier reads of an ordered table may still wait for their turn.
-        shard.proposeStrongRequest(
-            request, bytes: queue.bytes, for: tenant, on: target,
-            behindMailOf: isStrong ? nil : tenant)
-        return .handled
-    }
-
-    private static func makeStrongRequest(
-        _ queue: CommandQueue, watched: [WatchedKey]?, names: [RecordName],
-        context: RESPContext, ticket: UInt64, on shard: inout Shard
-    ) -> StrongRequest {
-        let caller = shard.shardIndex
-        let request = StrongRequest(
-            names, writes: queue.entries.contains { mayWrite($0.metadata) },
-            growthBytes: queue.entries.contains {
-                $0.metadata.flags.contains(.denyoom) && !$0.metadata.command.runsScript
-            } ? queue.bytes + shard.store.keyspace.bytesWithheld(from: context.caller) : 0,
-            run: { shard in
-                var messages: [StrongScripts.DraftedMessage] = []
-                let reply = runInDraft(
-                    queue, watched: watched, context: context, messages: &messages, on: &shard)
-                return { [messages] in
-                    for message in messages {
-                        PubSub.publishToCluster(message, through: $0.peers.exchange)
-                    }
-                    postReply(reply, to: caller, ticket: ticket, on: &$0)
-                }
-            },
-            fail: { shard, failure in
-                var error = Self.errorReply(for: failure)
-                if case .outOfMemory = failure {
-                    let advice = shard.store.memoryAdvice(for: context.caller)
-                    error = RedisError.encodedOutOfMemory(advice: advice)
-                }
-                postReply(LongText(Array(error.utf8)), to: caller, ticket: ticket, on: &shard)
-            })
-        request.author = shard.author(of: context.caller)
-        return request
-    }
-
-    /// The limits for one strong request, which must run within one turn.
-    private static var strongKeysMax: Int { 4096 }
-    private static var strongEffortUsMax: Int { 20_000 }
-
-    private static func fitsOneTurn(_ queue: CommandQueue, on shard: inout Shard) -> Bool {
-        var sum = 0
-        for (index, entry) in queue.entries.enumerated() where sum <= strongEffortUsMax {
-            sum += queue.withArguments(at: index) {
-                Execution.estimateEffortUs(entry.metadata, $0, context: entry.context, on: shard)
-            }
-        }
-        return sum <= strongEffortUsMax
-    }
-
-    private static func runInDraft(
-        _ queue: CommandQueue, watched: [WatchedKey]?, context: RESPContext,
-        messages: inout [StrongScripts.DraftedMessage], on shard: inout Shard
-    ) -> LongText {
-        var out = RESPWriter(capacity: 256, countedIn: shard.clientMemory)
-        out.version = context.version
-        for one in watched ?? [] {
-            let stamp = shard.store.watchStamp(
-                of: one.key.bytes, in: one.table, for: context.caller)
-            if stamp == one.stamp { continue }
-            out.writeNullArray()
-            return LongText(unsafe Array(out.written))
-        }
-        guard queue.entries.count == 1 || fitsOneTurn(queue, on: &shard) else {
-            out.writeError(
-                "EXECABORT This transaction is too much work for a strong or ordered table: split it"
-            )
-            return LongText(unsafe Array(out.written))
-        }
-        if watched != nil { out.beginArray(queue.entries.count) }
-        // The reply waits until the engines have stored the write, not for this shard's journal.
-        let revealed = shard.store.commitPoint.revealed
-        var steps = 0
-        for (index, entry) in queue.entries.enumerated() {
-            let start = out.count
-            queue.withArguments(at: index) { arguments in
-                guard entry.metadata.command.runsScript else {
-                    return executeInDraft(
-                        entry.metadata, arguments, context: context, into: &out, on: &shard)
-                }
-                let reply = StrongScripts.runScriptInDraft(
-                    entry, arguments: arguments, messages: &messages, steps: &steps, on: &shard)
-                out.writeRaw(reply)
-            }
-            if out.count - start > ReplyMemory.inlineBytesMax {
-                LongReplies.accountForLongReply(
-                    entry.metadata, from: start, in: &out, for: context.caller, &shard.store)
-            }
-        }
-        shard.store.commitPoint.reveal(upTo: revealed)
-        return LongText(unsafe Array(out.written), LongReplies.referencedParts(of: out))
     }
 
     /// Keeps `executeWholeCommand` from being inlined twice, for commands and for scripts.
@@ -394,19 +240,151 @@ enum StrongCommands {
                 metadata, from: start, in: &out, for: context.caller, &shard.store)
         }
     }
+}
 
-    private static func postReply(
-        _ reply: LongText, to caller: Int, ticket: UInt64, on shard: inout Shard
-    ) {
-        CommandMail.postReply(
-            reply.text.bytes, parts: reply.parts, revealing: 0, to: caller, ticket: ticket,
-            on: &shard)
+/// A command or a transaction that runs in a draft, and whose records the cluster must agree on.
+private struct StrongProposal {
+    /// The limits for one strong request, which must run within one turn.
+    private static var keysMax: Int { 4096 }
+    private static var effortUsMax: Int { 20_000 }
+
+    let queue: CommandQueue
+    /// nil for a single command.
+    let watched: [WatchedKey]?
+    let context: RESPContext
+
+    func propose(for connection: Connection, on shard: inout Shard) -> HookVerdict {
+        guard let reservation = shard.replySlots.reserve(for: .clusterRequest) else {
+            return shard[.redis].out.refuse(RedisError.busy)
+        }
+        guard shard.hasMemoryToCopy(bytes: queue.bytes, for: shard.tenant(of: connection)) else {
+            return shard[.redis].out.refuse(RedisError.outOfClientMemory)
+        }
+        var names = (watched ?? []).map { RecordName(table: $0.table, key: $0.key) }
+        var newLog: RecordName?
+        for (index, entry) in queue.entries.enumerated() {
+            queue.withArguments(at: index) { arguments in
+                for index in entry.metadata.keyIndices(in: arguments)
+                where arguments[index].count <= Key.bytesMax && names.count <= Self.keysMax {
+                    names.append(.init(table: context.table, key: Array(arguments[index])))
+                    if newLog == nil, entry.metadata.makesLog(arguments) { newLog = names.last }
+                }
+            }
+        }
+        guard names.count <= Self.keysMax else {
+            return shard[.redis].out.refuse(because: .tooLarge)
+        }
+        let slots = names.map { name in
+            let offset = shard.store.tables[name.table].slotOffset
+            return Slot.forKey(name.key.bytes, offset: offset)
+        }
+        guard slots.allSatisfy({ $0 == slots[0] }) else {
+            return shard[.redis].out.refuse(RedisError.crossSlot)
+        }
+        Sessions.flushReplies(connection, on: &shard)
+        guard connection.state == .open else { return .handled }
+        for entry in queue.entries { shard.metrics.countCommand(entry.metadata) }
+        let ticket = CommandMail.reserveReplyTicket(for: connection, in: reservation, on: &shard)
+        let request = makeRequest(for: names, ticket: ticket, on: &shard)
+        request.newLog = newLog
+        request.mayDeleteFirst =
+            names.count { $0 == newLog } > 1 || queue.entries.first?.metadata.command == .restore
+        let isStrong = shard.store.isStrong(context.table)
+        if !isStrong { connection.flags.insert(.hasOrderedWrite) }
+        let target = Slot.shard(ofGroup: Slot.group(of: slots.first ?? 0), shards: shard.shardCount)
+        let tenant = shard.tenant(of: connection)
+        // The client's earlier reads of an ordered table may still wait for their turn.
+        shard.proposeStrongRequest(
+            request, bytes: queue.bytes, for: tenant, on: target,
+            behindMailOf: isStrong ? nil : tenant)
+        return .handled
     }
 
-    // MARK: Errors
+    private func makeRequest(for names: [RecordName], ticket: UInt64, on shard: inout Shard)
+        -> StrongRequest
+    {
+        let caller = shard.shardIndex
+        let request = StrongRequest(
+            names, writes: queue.entries.contains { $0.metadata.mayWrite },
+            growthBytes: queue.entries.contains {
+                $0.metadata.flags.contains(.denyoom) && !$0.metadata.command.runsScript
+            } ? queue.bytes + shard.store.keyspace.bytesWithheld(from: context.caller) : 0,
+            run: { shard in
+                var scripts = StrongScripts()
+                let reply = runInDraft(scripts: &scripts, on: &shard)
+                return { [messages = scripts.messages] in
+                    for message in messages {
+                        PubSub.publishToCluster(message, through: $0.peers.exchange)
+                    }
+                    CommandMail.postReply(
+                        reply.text.bytes, parts: reply.parts, revealing: 0, to: caller,
+                        ticket: ticket, on: &$0)
+                }
+            },
+            fail: { [context] shard, failure in
+                var error = failure.reply
+                if case .outOfMemory = failure {
+                    let advice = shard.store.memoryAdvice(for: context.caller)
+                    error = RedisError.encodedOutOfMemory(advice: advice)
+                }
+                let reply = Array(error.utf8)
+                CommandMail.postReply(
+                    reply.bytes, revealing: 0, to: caller, ticket: ticket, on: &shard)
+            })
+        request.author = shard.author(of: context.caller)
+        return request
+    }
 
-    private static func errorReply(for failure: StrongRequest.Failure) -> String {
-        switch failure {
+    private func fitsOneTurn(on shard: borrowing Shard) -> Bool {
+        var sum = 0
+        for (index, entry) in queue.entries.enumerated() where sum <= Self.effortUsMax {
+            sum += queue.withArguments(at: index) {
+                Execution.estimateEffortUs(entry.metadata, $0, context: entry.context, on: shard)
+            }
+        }
+        return sum <= Self.effortUsMax
+    }
+
+    private func runInDraft(scripts: inout StrongScripts, on shard: inout Shard) -> LongText {
+        var out = RESPWriter(capacity: 256, countedIn: shard.clientMemory)
+        out.version = context.version
+        if let watched,
+            watched.contains(where: { $0.hasChanged(for: context.caller, in: &shard.store) })
+        {
+            out.writeNullArray()
+            return LongText(unsafe Array(out.written))
+        }
+        guard queue.entries.count == 1 || fitsOneTurn(on: shard) else {
+            out.writeError(
+                "EXECABORT This transaction is too much work for a strong or ordered table: split it"
+            )
+            return LongText(unsafe Array(out.written))
+        }
+        if watched != nil { out.beginArray(queue.entries.count) }
+        // The reply waits until the engines have stored the write, not for this shard's journal.
+        let revealed = shard.store.commitPoint.revealed
+        for (index, entry) in queue.entries.enumerated() {
+            let start = out.count
+            queue.withArguments(at: index) { arguments in
+                guard entry.metadata.command.runsScript else {
+                    return StrongCommands.executeInDraft(
+                        entry.metadata, arguments, context: context, into: &out, on: &shard)
+                }
+                out.writeRaw(scripts.run(entry, arguments, on: &shard))
+            }
+            if out.count - start > ReplyMemory.inlineBytesMax {
+                LongReplies.accountForLongReply(
+                    entry.metadata, from: start, in: &out, for: context.caller, &shard.store)
+            }
+        }
+        shard.store.commitPoint.reveal(upTo: revealed)
+        return LongText(unsafe Array(out.written), LongReplies.referencedParts(of: out))
+    }
+}
+
+extension StrongRequest.Failure {
+    fileprivate var reply: String {
+        switch self {
         case .noMajority: "-CLUSTERDOWN \(Shard.noMajority)\r\n"
         // Client libraries repeat a command after CLUSTERDOWN, which could apply this one twice.
         case .unconfirmed: "-UNCONFIRMED \(Shard.unconfirmed)\r\n"
@@ -422,26 +400,24 @@ enum StrongCommands {
             "-ERR a request on a strong or ordered table names at most 4096 keys and writes at most 14 MiB\r\n"
         }
     }
+}
 
-    private static func refuseCommand(_ failure: StrongRequest.Failure, on shard: inout Shard)
-        -> HookVerdict
-    {
-        shard[.redis].out.writeEncodedError(errorReply(for: failure))
+extension RESPWriter {
+    mutating func refuse(_ error: StaticString) -> HookVerdict {
+        writeError(error)
         return .handled
     }
 
-    static func refuseCommand(_ error: StaticString, on shard: inout Shard) -> HookVerdict {
-        shard[.redis].out.writeError(error)
+    fileprivate mutating func refuse(because failure: StrongRequest.Failure) -> HookVerdict {
+        writeEncodedError(failure.reply)
         return .handled
     }
+}
 
-    /// Waits for a free reply slot. A command that was copied out of the input cannot be retried,
-    /// so it is refused.
-    private static func waitForReplySlot(_ connection: Connection, on shard: inout Shard)
-        -> HookVerdict
-    {
-        shard[.redis].sessions.mustSend(connection)
-            ? refuseCommand(TransactionJournal.busyError, on: &shard) : .waits
+extension RESPState {
+    /// A command that was copied out of the input cannot be retried, so it is refused.
+    fileprivate mutating func waitForReplySlot(_ connection: Connection) -> HookVerdict {
+        sessions.mustSend(connection) ? out.refuse(RedisError.busy) : .waits
     }
 }
 

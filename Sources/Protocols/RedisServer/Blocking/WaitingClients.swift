@@ -1,44 +1,61 @@
 import Buffers
-import Keyspace
+package import Keyspace
+
+package struct WaitingKey: Hashable {
+    let table: TableNumber
+    let name: [UInt8]
+
+    package init(table: TableNumber, name: [UInt8]) {
+        self.table = table
+        self.name = name
+    }
+
+    package func hash(into hasher: inout Hasher) {
+        hasher.combine(table)
+        unsafe name.withUnsafeBytes { unsafe hasher.combine(bytes: $0) }
+    }
+}
+
+package struct WaitingClient {
+    /// The client's shard, and the ticket of the pending reply there.
+    let caller: Int
+    package let ticket: UInt64
+    let keys: [WaitingKey]
+    /// The kind of value that the client waits for.
+    let kind: ValueKind
+    /// XREADGROUP: the consumer group.
+    let group: [UInt8]?
+    /// The deadline; 0: none. If the keys are on several shards, the client's shard tracks the
+    /// timeout.
+    let untilMs: UInt64
+    /// The command, if all its keys are on this shard; nil: the client's shard retries it.
+    let command: CommandQueue?
+    /// The client memory for `command` and `keys`.
+    let held: HeldBytes?
+    /// The client's shard has been woken and has not answered yet.
+    fileprivate(set) var isWoken = false
+
+    var onlyReads: Bool { kind == .log && group == nil }
+}
+
+extension WaitingClient {
+    /// A client whose command is kept on its own shard.
+    package init(
+        caller: Int, ticket: UInt64, keys: [WaitingKey], kind: ValueKind, group: [UInt8]? = nil,
+        untilMs: UInt64 = 0
+    ) {
+        self.init(
+            caller: caller, ticket: ticket, keys: keys, kind: kind, group: group, untilMs: untilMs,
+            command: nil, held: nil)
+    }
+}
 
 /// Clients blocked in BLPOP, BZPOPMIN and similar commands, kept on the shard of their keys.
 ///
 /// A waiting client needs no thread, timer or message. Each key has a queue of clients in arrival
 /// order. A change to such a key is recorded, and its queue is served once the command that made
 /// the change is done.
-struct WaitingClients {
-    struct WaitingKey: Hashable {
-        var table: TableNumber
-        var name: [UInt8]
-
-        func hash(into hasher: inout Hasher) {
-            hasher.combine(table)
-            unsafe name.withUnsafeBytes { unsafe hasher.combine(bytes: $0) }
-        }
-    }
-
-    struct Client {
-        /// The client's shard, and the ticket of the pending reply there.
-        let caller: Int
-        let ticket: UInt64
-        let keys: [WaitingKey]
-        /// The kind of value that the client waits for.
-        let kind: ValueKind
-        /// The deadline; 0: none. If the keys are on several shards, the client's shard tracks the
-        /// timeout.
-        let untilMs: UInt64
-        /// The command, if all its keys are on this shard; nil: the client's shard retries it.
-        let command: CommandQueue?
-        /// The client memory for `command` and `keys`.
-        var held: HeldBytes? = nil
-        /// XREADGROUP: the consumer group.
-        var group: [UInt8]? = nil
-        /// The client's shard has been woken and has not answered yet.
-        var isWoken = false
-
-        var onlyReads: Bool { kind == .log && group == nil }
-    }
-
+package struct WaitingClients {
     /// The memory for a key besides its name: its queue, and the arrays and table slots around it.
     static let keyBytes = 256
     /// A blocked command that takes no more memory than this is never refused.
@@ -46,13 +63,13 @@ struct WaitingClients {
     /// A client with more keys leaves its queues in a later turn, because thousands of clients may
     /// leave at once. A turn takes about `purgedKeysPerTurn` keys out.
     private static let fewKeysMax = 16
-    static let purgedKeysPerTurn = 1024
+    private static let purgedKeysPerTurn = 1024
 
-    private var clients: [UInt64: Client] = [:]
+    private var clients: [UInt64: WaitingClient] = [:]
     /// The clients' IDs for each key. They ascend, so a binary search finds one.
     private var queues: [WaitingKey: [UInt64]] = [:]
     /// Clients that are gone, and whose IDs are still in `queues`.
-    private var departed: [(id: UInt64, client: Client)] = []
+    private var departed: [(id: UInt64, client: WaitingClient)] = []
     private var ids: [ReplyAddress: UInt64] = [:]
     private var nextID: UInt64 = 0
     /// Deadlines, the latest first, so that expired ones are removed from the end.
@@ -61,22 +78,25 @@ struct WaitingClients {
     private var changed: [WaitingKey] = []
     /// Changed keys for which a turn had no time.
     private var postponed: [WaitingKey] = []
+    /// A loop is serving the changed keys. The commands that it runs must not start another.
+    private var isServing = false
 
     private struct ReplyAddress: Hashable {
-        var caller: Int
-        var ticket: UInt64
+        let caller: Int
+        let ticket: UInt64
     }
 
-    var isEmpty: Bool { clients.isEmpty }
-    var all: some Sequence<Client> { clients.values }
-    var hasChanged: Bool { !changed.isEmpty }
-    var hasPostponed: Bool { !postponed.isEmpty }
-    var hasDeparted: Bool { !departed.isEmpty }
+    package init() {}
 
-    subscript(id: UInt64) -> Client? { clients[id] }
+    var isEmpty: Bool { clients.isEmpty }
+    var all: some Sequence<WaitingClient> { clients.values }
+    var hasChanged: Bool { !changed.isEmpty }
+    var hasWorkForNextTurn: Bool { !postponed.isEmpty || !departed.isEmpty }
+
+    package subscript(id: UInt64) -> WaitingClient? { clients[id] }
 
     /// Adds a client. A client that was woken but got no element keeps its position in the queue.
-    mutating func add(_ client: Client) {
+    package mutating func add(_ client: WaitingClient) {
         let address = ReplyAddress(caller: client.caller, ticket: client.ticket)
         if let id = ids[address] {
             clients[id]?.isWoken = false
@@ -97,13 +117,13 @@ struct WaitingClients {
     }
 
     @discardableResult
-    mutating func remove(caller: Int, ticket: UInt64) -> Client? {
+    package mutating func remove(caller: Int, ticket: UInt64) -> WaitingClient? {
         guard let id = ids[ReplyAddress(caller: caller, ticket: ticket)] else { return nil }
         return remove(id: id)
     }
 
     @discardableResult
-    mutating func remove(id: UInt64) -> Client? {
+    mutating func remove(id: UInt64) -> WaitingClient? {
         guard let client = clients.removeValue(forKey: id) else { return nil }
         ids[ReplyAddress(caller: client.caller, ticket: client.ticket)] = nil
         if client.untilMs > 0 {
@@ -118,7 +138,7 @@ struct WaitingClients {
     }
 
     /// Takes clients that are gone out of their queues, until about `keyCount` keys are done.
-    mutating func purgeDepartedClients(keysMax keyCount: Int) {
+    private mutating func purgeDepartedClients(keysMax keyCount: Int) {
         var left = keyCount
         while left > 0, let (id, client) = departed.popLast() {
             removeFromQueues(id: id, client: client)
@@ -126,7 +146,7 @@ struct WaitingClients {
         }
     }
 
-    private mutating func removeFromQueues(id: UInt64, client: Client) {
+    private mutating func removeFromQueues(id: UInt64, client: WaitingClient) {
         for key in client.keys {
             guard let index = queues.index(forKey: key) else { continue }
             Self.remove(id: id, from: &queues.values[index])
@@ -148,32 +168,57 @@ struct WaitingClients {
         if queue.capacity > 8 * (queue.count + 1) { queue = queue.map { $0 } }
     }
 
-    mutating func markWoken(id: UInt64) { clients[id]?.isWoken = true }
+    /// False: the client's shard was woken before, and has not answered yet.
+    package mutating func wake(id: UInt64) -> Bool {
+        guard clients[id]?.isWoken == false else { return false }
+        clients[id]?.isWoken = true
+        return true
+    }
 
     // MARK: Keys
 
     /// Records that a key has changed.
-    mutating func markChanged(_ key: WaitingKey) {
+    package mutating func markChanged(_ key: WaitingKey) {
         guard queues[key] != nil, changed.last != key else { return }
         changed.append(key)
     }
 
     mutating func markAllChanged() { changed = Array(queues.keys) }
 
-    mutating func popChangedKey() -> WaitingKey? { changed.isEmpty ? nil : changed.removeFirst() }
+    package mutating func popChangedKey() -> WaitingKey? {
+        changed.isEmpty ? nil : changed.removeFirst()
+    }
 
-    /// Sets the changed keys aside until `resumePostponedKeys`.
-    mutating func postponeChangedKeys() { postponed += exchange(&changed, with: []) }
+    /// False: the keys are being served already.
+    mutating func beginServing() -> Bool { !exchange(&isServing, with: true) }
+
+    /// The `skipped` keys could not be served yet, so they stay changed.
+    mutating func endServing(skipped: [WaitingKey]) {
+        for key in skipped { markChanged(key) }
+        isServing = false
+    }
+
+    /// Sets the changed keys aside until the next turn, and behind them one that is half served.
+    package mutating func postponeChangedKeys(and unfinished: WaitingKey) {
+        markChanged(unfinished)
+        postponed += exchange(&changed, with: [])
+    }
+
+    @inline(__always)
+    package mutating func beginTurn() {
+        if !departed.isEmpty { purgeDepartedClients(keysMax: Self.purgedKeysPerTurn) }
+        if !postponed.isEmpty { resumePostponedKeys() }
+    }
 
     /// A key that is postponed in every turn must not pile up.
-    mutating func resumePostponedKeys() {
+    private mutating func resumePostponedKeys() {
         var seen = Set<WaitingKey>()
         for key in exchange(&postponed, with: []) where seen.insert(key).inserted {
             markChanged(key)
         }
     }
 
-    func clientIDs(waitingFor key: WaitingKey) -> [UInt64] { queues[key] ?? [] }
+    package func clientIDs(waitingFor key: WaitingKey) -> [UInt64] { queues[key] ?? [] }
 
     /// Whether all clients of a key only read, as XREAD does.
     func hasOnlyReaders(_ key: WaitingKey) -> Bool {
@@ -185,21 +230,10 @@ struct WaitingClients {
     var nextDeadlineMs: UInt64? { deadlines.last?.ms }
 
     /// Removes and returns the next client that has timed out.
-    mutating func popTimedOutClient(at nowMs: UInt64) -> Client? {
+    package mutating func popTimedOutClient(at nowMs: UInt64) -> WaitingClient? {
         guard let last = deadlines.last, last.ms <= nowMs else { return nil }
         return remove(id: last.id)
     }
-}
-
-/// A blocked command with keys on several shards. The client's shard keeps it, and retries it when
-/// one of those shards sends a wake-up.
-struct ParkedCommand {
-    let queue: CommandQueue
-    let shards: [Int]
-    /// The deadline; 0: none.
-    let untilMs: UInt64
-    /// The client memory for the command, and for its entries in the queues of all shards.
-    let held: HeldBytes?
 }
 
 extension Array {

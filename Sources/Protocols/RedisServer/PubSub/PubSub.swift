@@ -222,11 +222,11 @@ enum PubSub {
     }
 
     /// Combines the replies of all shards to PUBSUB.
-    static func mergePubSubReplies(_ parts: [RESPTransaction.Part], _ arguments: RESPArguments)
+    static func mergePubSubReplies(_ replies: [[UInt8]], _ arguments: RESPArguments)
         -> [UInt8]
     {
         let name = arguments[1]
-        let lists = parts.map { RESPText.splitElements($0.reply) }
+        let lists = replies.map { RESPText.splitElements($0) }
         if name.equalsOption("numpat") { return RESPText.integer(Set(lists.joined()).count) }
         if name.equalsOption("channels") || name.equalsOption("shardchannels") {
             let names = Set(lists.joined())
@@ -241,7 +241,7 @@ enum PubSub {
             }
             return reply
         }
-        return parts.first?.reply ?? []
+        return replies.first ?? []
     }
 
     /// Publishes the message of a strong script here and on the other nodes.

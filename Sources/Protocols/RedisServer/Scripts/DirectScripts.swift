@@ -1,5 +1,4 @@
 import Buffers
-import Journal
 import RedisCommands
 import Safety
 import ShardRuntime
@@ -23,11 +22,10 @@ enum DirectScripts {
     ) -> Bool {
         guard allowsDirectRun(session, arguments, on: &shard) else { return false }
         var context = shard[.redis].sessions[session].context
-        let shards = shard.shardCount
-        let needsAllLocks = !Scripting.locksOnlyDeclaredKeys(
-            metadata, arguments, isAlone: true, on: &shard)
+        let needsAllLocks = !shard[.redis].scripts.locksOnlyDeclaredKeys(
+            metadata.command, arguments, isAlone: true)
         if needsAllLocks
-            ? shards > 1
+            ? shard.shardCount > 1
             : Dispatch.route(of: metadata, arguments: arguments, context: context, on: &shard)
                 != .here
         {
@@ -39,21 +37,20 @@ enum DirectScripts {
         {
             return false
         }
-        let reservedBytes = TransactionEnd.encodedBytes(otherParticipants: shards - 1)
-        guard shard.store.reserveJournalSpace(reservedBytes) else { return false }
+        guard let reservedBytes = shard.store.reserveEndRecord() else { return false }
         context.transaction = shard.store.transactions.nextID()
-        let isAdmin = shard[.redis].sessions[session].mayAdminister(hasAdmin: shard.settings.hasAdmin)
+        let isAdmin = shard[.redis].sessions[session].mayAdminister(
+            hasAdmin: shard.settings.hasAdmin)
         guard
-            case .success(let run) = Scripting.beginScript(
+            case .success(let run) = ScriptRun.begin(
                 metadata.command, arguments, context: context, mayAdminister: isAdmin, on: &shard)
         else {
             shard.store.releaseJournalSpace(reservedBytes)
             return false
         }
         shard.store.transactions.enter(context.transaction)
-        let event = runLocalCommands(
-            of: run, metadata: metadata, arguments: arguments, needsAllLocks: needsAllLocks,
-            on: &shard)
+        let event = run.runLocalCommands(
+            of: metadata, arguments, needsAllLocks: needsAllLocks, on: &shard)
         shard[.redis].out.version = context.version
         if event == .ended, unsafe run.machine.replyBytes.count <= ReplyMemory.copiedBytesMax {
             shard.store.releaseJournalSpace(reservedBytes)
@@ -61,18 +58,17 @@ enum DirectScripts {
             // A write to a strong table is durable only once the end record is synced.
             if shard.store.commitPoint.waitsForDisk { shard.store.holdRepliesUntilSynced() }
             unsafe shard[.redis].out.writeEncodedReply(run.machine.replyBytes.bytes)
-            shard[.redis].scripts.machines.release(run.machine)
+            shard[.redis].scripts.release(run.machine)
             Blocking.serveBlockedClients(on: &shard)
         } else {
-            run.phase = .handedOver(event)
-            var queue = CommandQueue()
-            queue.append(metadata, context: context, arguments: arguments)
+            run.handOver(at: event)
+            let queue = CommandQueue(metadata, context: context, arguments: arguments)
             let lockSet =
                 needsAllLocks
                 ? KeyLocks.LockSet(isAll: true)
-                : CommandLocks.lockSet(metadata, arguments, context: context, on: &shard)
-            continueWithLocks(
-                run, for: connection, queue: queue, lockSet: lockSet, reservedBytes: reservedBytes,
+                : CommandLocks.lockSet(metadata, arguments, context: context, on: shard)
+            run.continueWithLocks(
+                for: connection, queue: queue, lockSet: lockSet, reservedBytes: reservedBytes,
                 on: &shard)
         }
         shard.endShareIfTimeIsUp(connection)
@@ -87,28 +83,28 @@ enum DirectScripts {
         guard arguments.count <= directArgumentsMax,
             arguments.packedBytes <= ReplyMemory.inlineBytesMax,
             shard.replySlots.hasFreeSlots(.request), !shard.store.commitPoint.waitsForDisk,
-            !Scripting.hasOverdueScript(on: &shard),
+            !shard[.redis].scripts.hasOverdueScript,
             !shard.transactions.blocksLongWriters
         else { return false }
         return shard[.redis].sessions[session].tracking == nil
             && !shard[.redis].shared.hooks.contains(.monitors)
     }
+}
 
-    /// Runs a script until it ends, or until the first event that only a transaction can handle.
-    private static func runLocalCommands(
-        of run: ScriptRun, metadata: CommandMetadata, arguments: RESPArguments, needsAllLocks: Bool,
+extension ScriptRun {
+    /// Runs the script until it ends, or until the first event that only a transaction can handle.
+    fileprivate func runLocalCommands(
+        of metadata: CommandMetadata, _ arguments: RESPArguments, needsAllLocks: Bool,
         on shard: inout Shard
     ) -> ScriptMachine.Event {
-        let machine = run.machine
-        let table = run.context.table
-        machine.beginSlice(ns: ScriptLimits.directNs)
-        var event = unsafe machine.start(run.text.bytes)
+        let table = context.table
+        var event = start(sliceNs: ScriptLimits.directNs)
         while event == .callsCommand {
-            switch Scripting.verdictOnScriptCall(run, on: &shard) {
+            switch verdictOnCall(on: &shard) {
             case .reply(let reply): event = machine.resume(reply: reply)
             case .command(let called):
                 let call = unsafe machine.arguments
-                guard isShortAndLocal(called, call, context: run.context, on: &shard) else {
+                guard isShortAndLocal(called, call, on: &shard) else {
                     return event
                 }
                 if !needsAllLocks {
@@ -117,25 +113,24 @@ enum DirectScripts {
                             arguments[$0].equals(call[key])
                         }
                     }
-                    guard isDeclared, run.context.table == table,
+                    guard isDeclared, context.table == table,
                         !called.command.writesUnnamedRecords
                     else { return event }
                 }
-                event = executeAndResume(run, metadata: called, arguments: call, on: &shard)
+                event = executeAndResume(called, call, on: &shard)
             }
         }
         return event
     }
 
-    private static func isShortAndLocal(
-        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
-        on shard: inout Shard
+    private func isShortAndLocal(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
         guard metadata.hasKeys, !metadata.flags.contains(.pubsub) else {
             return metadata.command == .time
         }
         if shard.store.isInCluster,
-            StrongCommands.consensusRequirement(metadata, arguments, context: context, on: &shard)
+            StrongUse.of(metadata, arguments, context: context, on: &shard)
                 != .none
         {
             return false
@@ -151,13 +146,12 @@ enum DirectScripts {
 
     /// Executes the script's command and resumes the script. The script reads the reply in place,
     /// after the client's replies in the output buffer.
-    private static func executeAndResume(
-        _ run: ScriptRun, metadata: CommandMetadata, arguments: RESPArguments, on shard: inout Shard
+    private func executeAndResume(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, on shard: inout Shard
     ) -> ScriptMachine.Event {
         let state = unsafe shard.stateAddress(of: .redis)
-        var context = run.context
-        context.version = run.machine.version
-        if metadata.flags.contains(.write) { run.recordWrite() }
+        let context = callContext
+        if metadata.flags.contains(.write) { recordWrite() }
         let start = shard[.redis].out.count
         defer { shard[.redis].out.rewind(to: start) }
         shard[.redis].out.version = context.version
@@ -165,18 +159,18 @@ enum DirectScripts {
             metadata, arguments, context: context, into: &state.pointee.out, on: &shard)
         let reply = unsafe shard[.redis].out.written.bytes.extracting(droppingFirst: start)
         let parts = LongReplies.referencedParts(of: shard[.redis].out, from: start)
-        if parts.isEmpty { return run.machine.resume(replyBytes: reply) }
+        if parts.isEmpty { return machine.resume(replyBytes: reply) }
         let whole = LongText(Array(reply), parts).flattened(
-            heldBy: shard.makeMemoryReservation(for: run.context.caller),
+            heldBy: shard.makeMemoryReservation(for: context.caller),
             isNeeded: metadata.flags.contains(.write))
         if whole == nil { shard.replyMemory.signalMemoryPressure() }
-        return run.machine.resume(reply: whole ?? RESPTransaction.outOfClientMemory)
+        return machine.resume(reply: whole ?? RESPText.outOfClientMemory)
     }
 
     /// Makes a transaction of a direct run. This must not fail, because the script may have
     /// written. Its keys were free when it began, and no other request has run since.
-    private static func continueWithLocks(
-        _ run: ScriptRun, for connection: Connection, queue: CommandQueue,
+    fileprivate func continueWithLocks(
+        for connection: Connection, queue: CommandQueue,
         lockSet: KeyLocks.LockSet, reservedBytes: Int, on shard: inout Shard
     ) {
         shard.store.transactions.markUncommitted()
@@ -189,22 +183,9 @@ enum DirectScripts {
             ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
         }
         let transaction = RESPTransaction(
-            id: range.transaction, kind: .single, ticket: ticket, queue: queue, watched: [],
-            heldReplies: shard.makeMemoryReservation(for: run.context.caller))
-        transaction.reservedBytes = reservedBytes
-        transaction.isMuted = shard[.redis].sessions.isMuted(connection)
-        transaction.caller = run.context.caller
-        transaction.lockSets = lockSet.isEmpty ? [] : [(shard.shardIndex, lockSet)]
-        transaction.scanned.command = .max
-        transaction.lockedCount = transaction.lockSets.count
-        transaction.lockedSinceMs = shard.turn.nowMs
-        transaction.script = run
-        transaction.hasBegunWriting = run.hasWritten
-        if range.last > 0 { transaction.recordLastPosition(range.last, of: shard.shardIndex) }
-        transaction.isLong = true
-        Coordinator.register(transaction, on: &shard)
-        CostEstimate.registerWriter(transaction, on: &shard)
-        ClusterCommands.pinLease(for: transaction, on: &shard)
-        Coordinator.continueTransaction(transaction, on: &shard)
+            .single, id: range.transaction, of: context.caller, queue: queue, ticket: ticket,
+            isMuted: shard[.redis].sessions.isMuted(connection), reservedBytes: reservedBytes,
+            heldReplies: shard.makeMemoryReservation(for: context.caller))
+        transaction.takeOver(self, holding: lockSet, last: range.last, on: &shard)
     }
 }

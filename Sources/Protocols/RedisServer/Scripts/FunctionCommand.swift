@@ -1,3 +1,4 @@
+import Buffers
 import Journal
 import Keyspace
 import Machine
@@ -14,12 +15,13 @@ enum FunctionCommand {
         _ arguments: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
     ) {
         guard let row = out.requireSubcommand(of: .function, arguments) else { return }
+        let shared = shard[.redis].scripts.shared
         switch row.name {
         case "flush" where arguments.count > 3, "restore" where arguments.count > 4:
             let text = "ERR unknown subcommand or wrong number of arguments for '\(row.name)'."
             out.writeError("", text + " Try FUNCTION HELP.")
-        case "load" where shard[.redis].shared.isOverMemoryMax(shard.nodeState.metrics),
-            "restore" where shard[.redis].shared.isOverMemoryMax(shard.nodeState.metrics):
+        case "load" where shared.value.isOverMemoryMax(shard.nodeState.metrics),
+            "restore" where shared.value.isOverMemoryMax(shard.nodeState.metrics):
             out.writeError(
                 RedisError.message(for: .outOfMemory, isInCluster: shard.store.isInCluster))
         case "load":
@@ -31,46 +33,43 @@ enum FunctionCommand {
                 Array(arguments[arguments.count - 1]), countedIn: shard.clientMemory)
             {
             case .success(let library):
-                guard
-                    changeLibraries(into: &out, on: &shard, { $0.add(library, replaces: replaces) })
-                else {
-                    return
+                let isDone = shared.value.scripts.changeLibraries(in: &shard.store, into: &out) {
+                    $0.add(library, replaces: replaces)
                 }
-                out.writeBulk(library.name)
+                if isDone { out.writeBulk(library.name) }
             case .failure(let error): out.writeError("", error.text)
             }
         case "list":
-            shard[.redis].shared.scripts.libraries.withLock { $0 }.writeList(arguments, into: &out)
+            shared.value.scripts.libraries.withLock { $0 }.writeList(arguments, into: &out)
         case "delete":
             let name = Array(arguments[2])
-            let isDone = changeLibraries(into: &out, on: &shard) {
+            let isDone = shared.value.scripts.changeLibraries(in: &shard.store, into: &out) {
                 $0.remove(name) ? nil : "ERR Library not found"
             }
             if isDone { out.writeOK() }
         case "flush":
-            guard
-                arguments.count == 2
-                    || arguments.count == 3
-                        && (arguments[2].equalsOption("sync") || arguments[2].equalsOption("async"))
-            else { return out.writeError("ERR FUNCTION FLUSH only supports SYNC|ASYNC option") }
+            guard arguments.isFlush(withModeAt: 2) else {
+                return out.writeError("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")
+            }
             let isDone =
-                libraryTexts(on: shard).isEmpty
-                || changeLibraries(into: &out, on: &shard) {
+                shared.value.scripts.libraryTexts.isEmpty
+                || shared.value.scripts.changeLibraries(in: &shard.store, into: &out) {
                     $0.removeAll()
                     return nil
                 }
             guard isDone else { return }
-            shard[.redis].shared.scripts.generation.add(1, ordering: .relaxed)
+            shared.value.scripts.generation.add(1, ordering: .relaxed)
             out.writeOK()
         case "dump":
-            out.writeBulk(RDBPayload.encode(libraries: libraryTexts(on: shard)))
-        case "restore": restoreLibraries(arguments, into: &out, on: &shard)
-        case "kill": ScriptCommand.killScript(isFunction: true, into: &out, on: &shard)
+            out.writeBulk(RDBPayload.encode(libraries: shared.value.scripts.libraryTexts))
+        case "restore":
+            shared.value.scripts.restoreLibraries(arguments, in: &shard.store, into: &out)
+        case "kill": shard[.redis].scripts.killScript(isFunction: true, into: &out)
         case "stats":
-            let all = shard[.redis].shared.scripts.libraries.withLock { $0.all }
+            let all = shared.value.scripts.libraries.withLock { $0.all }
             out.beginMap(2)
             out.writeBulk("running_script")
-            writeRunningFunction(into: &out, on: shard)
+            shared.value.scripts.writeRunningFunction(at: shard.turn.nowMs, into: &out)
             out.writeBulk("engines")
             out.beginMap(1)
             out.writeBulk("LUA")
@@ -83,10 +82,25 @@ enum FunctionCommand {
         }
     }
 
+    /// Whether a subcommand of FUNCTION changes the libraries. Those run on `librariesShard`.
+    static func changesLibraries(_ arguments: RESPArguments) -> Bool {
+        let name = arguments[1]
+        return name.equalsOption("load") || name.equalsOption("delete")
+            || name.equalsOption("flush")
+            || name.equalsOption("restore")
+    }
+
+    /// The shard that has the record of all libraries.
+    static func librariesShard(in store: inout Store) -> Int {
+        let name = StoredSetting.functionsName
+        return store.shard(of: name.bytes, in: ReservedTable.settings)
+    }
+}
+
+extension Scripts {
     /// The function that has run for the longest time.
-    private static func writeRunningFunction(into out: inout RESPWriter, on shard: borrowing Shard)
-    {
-        let oldest = shard[.redis].shared.scripts.runningFunctions.withLock { all in
+    fileprivate func writeRunningFunction(at nowMs: UInt64, into out: inout RESPWriter) {
+        let oldest = runningFunctions.withLock { all in
             all.values.min { $0.startedMs < $1.startedMs }
         }
         guard let oldest else { return out.writeNull() }
@@ -97,72 +111,53 @@ enum FunctionCommand {
         out.beginArray(oldest.arguments.count)
         for argument in oldest.arguments { out.writeBulk(argument) }
         out.writeBulk("duration_ms")
-        out.writeInteger(max(0, Int(shard.turn.nowMs) - Int(oldest.startedMs)))
+        out.writeInteger(max(0, Int(nowMs) - Int(oldest.startedMs)))
     }
 
-    // MARK: Loading
-
-    static func libraryTexts(on shard: borrowing Shard) -> [[UInt8]] {
-        shard[.redis].shared.scripts.libraries.withLock { $0.texts }
-    }
-
-    /// Whether a subcommand of FUNCTION changes the libraries. Those run on `librariesShard`.
-    static func changesLibraries(_ arguments: RESPArguments) -> Bool {
-        let name = arguments[1]
-        return name.equalsOption("load") || name.equalsOption("delete")
-            || name.equalsOption("flush")
-            || name.equalsOption("restore")
-    }
-
-    /// The shard that has the record of all libraries.
-    static func librariesShard(on shard: inout Shard) -> Int {
-        let name = StoredSetting.functionsName
-        return shard.store.shard(of: name.bytes, in: ReservedTable.settings)
-    }
+    var libraryTexts: [[UInt8]] { libraries.withLock { $0.texts } }
 
     /// Changes a copy of the libraries, journals it, and then activates it. `body` returns an error
     /// to refuse the change. False: the error has been written.
-    private static func changeLibraries(
-        into out: inout RESPWriter, on shard: inout Shard,
+    fileprivate func changeLibraries(
+        in store: inout Store, into out: inout RESPWriter,
         _ body: (inout FunctionLibraries) -> String?
     ) -> Bool {
-        var next = shard[.redis].shared.scripts.libraries.withLock { $0 }
+        var next = libraries.withLock { $0 }
         if let refusal = body(&next) {
             out.writeError("", refusal)
             return false
         }
         // Journal the record outside any transaction, because other clients can call the function
         // at once.
-        let range = shard.store.transactions.enter(0)
-        defer { shard.store.transactions.leave(for: range) }
+        let range = store.transactions.enter(0)
+        defer { store.transactions.leave(for: range) }
         let isStored = unsafe StoredSetting.functionsName.withUnsafeBytes { name in
             unsafe RDBPayload.encode(libraries: next.texts).withUnsafeBytes { bytes in
                 let key = unsafe Key(
-                    ReservedTable.settings, name, hasher: shard.store.keyspace.hasher)
-                let reach = unsafe shard.store.writeAccess(to: ReservedTable.settings, for: .admin)
+                    ReservedTable.settings, name, hasher: store.keyspace.hasher)
+                let reach = unsafe store.writeAccess(to: ReservedTable.settings, for: .admin)
                     .writableOwners(
                         at: name.bytes)
-                let reply = unsafe shard.store.execute(
+                let reply = unsafe store.execute(
                     Command(
                         .put, key, by: Caller.admin.author, writableOwners: reach,
                         value: Value(.bytes, bytes)
                     ))
                 guard reply.status == .created || reply.status == .updated else {
                     out.writeError(
-                        RedisError.message(for: reply.status, isInCluster: shard.store.isInCluster))
+                        RedisError.message(for: reply.status, isInCluster: store.isInCluster))
                     return false
                 }
-                shard.store.commitPoint.reveal(upTo: reply.position)
+                store.commitPoint.reveal(upTo: reply.position)
                 return true
             }
         }
-        let libraries = next
-        if isStored { shard[.redis].shared.scripts.libraries.withLock { $0 = libraries } }
+        if isStored { libraries.withLock { [next] in $0 = next } }
         return isStored
     }
 
-    private static func restoreLibraries(
-        _ arguments: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
+    fileprivate func restoreLibraries(
+        _ arguments: RESPArguments, in store: inout Store, into out: inout RESPWriter
     ) {
         guard let texts = try? RDBPayload.decodeLibraries(arguments[2]) else {
             return out.writeError("ERR DUMP payload version or checksum are wrong")
@@ -179,12 +174,12 @@ enum FunctionCommand {
         }
         var read: [FunctionLibrary] = []
         for text in texts {
-            switch FunctionLibrary.load(text, countedIn: shard.clientMemory) {
+            switch FunctionLibrary.load(text, countedIn: store.replyMemory.client) {
             case .success(let library): read.append(library)
             case .failure(let error): return out.writeError("", error.text)
             }
         }
-        let isDone = changeLibraries(into: &out, on: &shard) { all in
+        let isDone = changeLibraries(in: &store, into: &out) { all in
             if isFlushing { all.removeAll() }
             for library in read {
                 if let refusal = all.add(library, replaces: isReplacing) {

@@ -8,7 +8,7 @@ import Wire
 /// Scripts on the strong and ordered tables of a cluster. A script runs to its end in the draft: a scratch
 /// keyspace with copies of its declared keys. It runs again if another node's proposal is stored
 /// first.
-enum StrongScripts {
+struct StrongScripts {
     /// The most steps in a request's scripts, which block their shard. Each command or time slice
     /// is one step.
     private static var strongStepsMax: Int { 256 }
@@ -16,42 +16,43 @@ enum StrongScripts {
 
     /// A script's PUBLISH. It is sent once the cluster has committed the script's writes.
     struct DraftedMessage {
-        var channel: [UInt8]
-        var text: [UInt8]
-        var isSharded: Bool
+        let channel: [UInt8]
+        let text: [UInt8]
+        let isSharded: Bool
     }
 
-    /// Returns the script's reply. All scripts of a request share the count in `steps`.
-    static func runScriptInDraft(
-        _ entry: CommandQueue.Entry, arguments: RESPArguments, messages: inout [DraftedMessage],
-        steps: inout Int, on shard: inout Shard
-    ) -> [UInt8] {
-        guard steps < strongStepsMax else { return failDraft(.tooSlow, on: &shard) }
+    /// What all scripts of one request have published, and the steps that they have taken.
+    private(set) var messages: [DraftedMessage] = []
+    private var steps = 0
+
+    /// Returns the script's reply.
+    mutating func run(
+        _ entry: CommandQueue.Entry, _ arguments: RESPArguments, on shard: inout Shard
+    )
+        -> [UInt8]
+    {
+        guard steps < Self.strongStepsMax else { return failDraft(.tooSlow, on: &shard) }
         let run: ScriptRun
-        switch Scripting.beginScript(
+        switch ScriptRun.begin(
             entry.metadata.command, arguments, context: entry.context, mayAdminister: false,
             on: &shard)
         {
         case .success(let begun): run = begun
         case .failure(let error): return RESPText.error(error.text)
         }
-        var keys: Set<[UInt8]> = []
-        for index in entry.metadata.keyIndices(in: arguments) {
-            keys.insert(Array(arguments[index]))
-        }
-        run.machine.beginSlice()
-        var event = unsafe run.machine.start(run.text.bytes)
-        while steps < strongStepsMax || event == .ended {
+        let keys = Set(entry.metadata.keyIndices(in: arguments).map { Array(arguments[$0]) })
+        var event = run.start()
+        while steps < Self.strongStepsMax || event == .ended {
             steps += 1
             switch event {
             case .callsCommand:
                 let reply =
-                    switch Scripting.verdictOnScriptCall(run, on: &shard) {
+                    switch run.verdictOnCall(on: &shard) {
                     case .reply(let reply): reply
                     case .command(let metadata):
-                        Self.runScriptCallInDraft(
+                        runCall(
                             metadata, of: run, declaredKeys: keys, in: entry.context.table,
-                            messages: &messages, steps: &steps, on: &shard)
+                            on: &shard)
                     }
                 run.machine.beginSlice()
                 event = run.machine.resume(reply: reply)
@@ -60,7 +61,7 @@ enum StrongScripts {
                 event = run.machine.resume()
             case .outOfClientMemory: return failDraft(.outOfMemory, on: &shard)
             case .ended:
-                shard[.redis].scripts.machines.release(run.machine)
+                shard[.redis].scripts.release(run.machine)
                 return run.machine.reply
             }
         }
@@ -68,21 +69,19 @@ enum StrongScripts {
     }
 
     /// Undoes the request's writes. The client gets the failure instead of the returned reply.
-    private static func failDraft(_ failure: StrongRequest.Failure, on shard: inout Shard)
+    private func failDraft(_ failure: StrongRequest.Failure, on shard: inout Shard)
         -> [UInt8]
     {
         shard.currentDraft?.failure = failure
         return RESPText.error("ERR the request has failed")
     }
 
-    private static func runScriptCallInDraft(
+    private mutating func runCall(
         _ metadata: CommandMetadata, of run: ScriptRun, declaredKeys keys: Set<[UInt8]>,
-        in table: TableNumber, messages: inout [DraftedMessage], steps: inout Int,
-        on shard: inout Shard
+        in table: TableNumber, on shard: inout Shard
     ) -> [UInt8] {
         let arguments = unsafe run.machine.arguments
-        var context = run.context
-        context.version = run.machine.version
+        let context = run.callContext
         switch metadata.command {
         case .publish where TopicChannels.isTopicChannel(arguments[1]):
             return RESPText.error(
@@ -91,7 +90,7 @@ enum StrongScripts {
             let bytes = messages.reduce(arguments[2].count) {
                 $0 + $1.channel.count + $1.text.count + MemoryLayout<DraftedMessage>.stride
             }
-            guard bytes <= strongMessageBytesMax else {
+            guard bytes <= Self.strongMessageBytesMax else {
                 return RESPText.error(
                     "ERR a request on a strong or ordered table may publish at most 1 MiB")
             }
@@ -103,12 +102,12 @@ enum StrongScripts {
         case .time, .ping, .echo: break
         default:
             guard context.table == table,
-                StrongCommands.requirementInDraft(metadata, arguments, context: context, on: shard)
+                StrongUse.inDraft(metadata, arguments, context: context, on: shard)
                     == .keys,
                 metadata.keyIndices(in: arguments).allSatisfy({
                     keys.contains(Array(arguments[$0]))
                 })
-            else { return RESPText.error("\(undeclaredStrongKey)") }
+            else { return RESPText.error(RedisError.undeclaredStrongKey) }
             steps +=
                 Execution.estimateEffortUs(metadata, arguments, context: context, on: shard)
                 / Int(ScriptLimits.sliceNs / 1000)
@@ -122,7 +121,9 @@ enum StrongScripts {
             .flattened(heldBy: shard.makeMemoryReservation(for: context.caller), isNeeded: false)
             ?? failDraft(.outOfMemory, on: &shard)
     }
+}
 
+extension RedisError {
     static var undeclaredStrongKey: StaticString {
         "ERR scripts on strong and ordered tables may use only declared keys, in the connection's database"
     }

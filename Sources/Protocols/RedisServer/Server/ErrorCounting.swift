@@ -25,7 +25,7 @@ enum ErrorCounting {
         guard RESPText.kind(of: reply) == .error,
             let (code, reason) = RESPText.parseError(Array(reply.prefix(errorBytesMax)))
         else { return }
-        let metadata = command.flatMap { shard[.redis].metadata(of: $0) }
+        let metadata = command.map { shard[.redis].lookup.metadata(of: $0) }
         let isRejected =
             rejections.contains(code) || reason.starts(with: "wrong number of arg".utf8)
         shard.metrics.published.countError(of: metadata, isRejected: isRejected)
@@ -62,7 +62,7 @@ enum ErrorCounting {
                 reply, of: shard[.redis].sessions.lastCommand(of: connection), for: connection,
                 on: &shard)
         }
-        for (entry, reply) in zip(transaction.queue.entries, transaction.replies)
+        for (entry, reply) in zip(transaction.queue.entries, transaction.replies.short)
         where RESPText.kind(of: reply) == .error {
             countError(reply, of: entry.metadata.command, for: connection, on: &shard)
         }

@@ -1,5 +1,6 @@
 import Keyspace
 import Options
+import RedisCommands
 import Safety
 import ShardRuntime
 import Storage
@@ -61,7 +62,7 @@ struct OptionChange {
         guard connection.state == .open else { return true }
         if !mustSend, shard.pauseIfEarlierRepliesPending(connection) { return false }
         guard let slot = shard.replySlots.reserve(for: .clusterRequest) else {
-            shard[.redis].out.writeError(TransactionJournal.busyError)
+            shard[.redis].out.writeError(RedisError.busy)
             return true
         }
         shard.metrics.countCommand(metadata)
@@ -81,7 +82,7 @@ struct OptionChange {
         case .success: "+OK\r\n"
         case .failure(.noMajority): "-CLUSTERDOWN \(Shard.noMajority)\r\n"
         case .failure(.unconfirmed): "-UNCONFIRMED \(Shard.unconfirmed)\r\n"
-        case .failure(.diskFailed): TransactionJournal.diskFailedReply
+        case .failure(.diskFailed): RedisError.diskFailedReply
         case .failure(.refused):
             "-ERR The node could not store the option: see /ready, and try again\r\n"
         }

@@ -19,11 +19,11 @@ enum SaveCommands {
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) {
         guard let slot = shard.replySlots.reserve(for: .request) else {
-            return shard[.redis].out.writeError(TransactionJournal.busyError)
+            return shard[.redis].out.writeError(RedisError.busy)
         }
         guard
             let dump = shard.store.durability.dumper?.requestDump(
-                at: shard.turn.nowMs, libraries: FunctionCommand.libraryTexts(on: shard))
+                at: shard.turn.nowMs, libraries: shard[.redis].shared.scripts.libraryTexts)
         else {
             return shard[.redis].out.writeError(alreadySavingError)
         }

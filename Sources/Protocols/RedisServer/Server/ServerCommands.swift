@@ -45,7 +45,7 @@ enum ServerCommands {
             out.writeInteger(shard.store.durability.dumper?.metrics.lastSaveS ?? startedS)
         case .bgsave, .bgrewriteaof:
             SaveCommands.handleBackgroundSaveCommand(
-                metadata, arguments, libraries: FunctionCommand.libraryTexts(on: shard),
+                metadata, arguments, libraries: shard[.redis].shared.scripts.libraryTexts,
                 isInTransaction: shard[.redis].scratch.isInTransaction, at: shard.turn.nowMs,
                 into: &out, in: &shard.store)
         case .replicaof, .slaveof:

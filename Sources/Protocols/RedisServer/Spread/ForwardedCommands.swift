@@ -1,43 +1,65 @@
-import Buffers
 import Cluster
 import Keyspace
 import RedisCommands
 import Safety
 import ShardRuntime
+import Storage
 import Wire
 
 /// A connection's commands on spread tables that run elsewhere. The connection has a proxied
 /// session on each node that it has used: a session without a socket, with the same user, table and
 /// protocol.
+///
+/// A request that has not run goes to another replica, and so does a read without a reply. A write
+/// never runs twice.
 final class ForwardedCommands {
+    /// A connection keeps this many proxied sessions on a node for tables that it has selected
+    /// before.
+    private static var spareLinksMax: Int { 2 }
+
     let connection: UInt32
     /// The connection has closed.
-    var isClosed = false
-    var links: [ProxyLink] = []
-    var lastSerial: UInt64 = 0
+    private(set) var isClosed = false
+    private(set) var links: [ProxyLink] = []
+    private var lastSerial: UInt64 = 0
     /// How many requests wait for a proxied session's reply.
-    var sentCount = 0
+    private var sentCount = 0
     /// Requests that have not run. They are sent again, in order, once all others are answered.
-    var bounced: [ForwardedRequest] = []
+    private var bounced: [ForwardedRequest] = []
     /// The node that got the last command about each group; 0: none.
-    var lastNodes = [Origin](repeating: 0, count: Slot.groups)
+    private var lastNodes = [Origin](repeating: 0, count: Slot.groups)
     /// The groups that the connection has written since it last changed their node.
-    var written: GroupSet = []
+    private var written: GroupSet = []
     /// The most that the next WAIT may answer, because of writes on other nodes.
-    var receiptsMax: Int? = nil
+    private var receiptsMax: Int? = nil
 
     init(connection: UInt32) { self.connection = connection }
 
     var isIdle: Bool { sentCount == 0 && bounced.isEmpty }
+    var acceptsRequests: Bool {
+        bounced.isEmpty && links.allSatisfy { $0.flow?.hasCapacity != false }
+    }
+    /// The flow to the proxied session that is blocked, if any.
+    var blockedFlow: Flow? { links.first { $0.isBlocked }?.flow }
 
-    func nextSerial() -> UInt64 {
+    private func nextSerial() -> UInt64 {
         lastSerial += 1
         return lastSerial
     }
 
+    // MARK: The order of commands
+
     /// Whether the group's next command could miss the connection's own writes on that node.
     func mayMissWrites(in group: Int, on node: Origin) -> Bool {
         written.has(group) && lastNodes[group] != node
+    }
+
+    /// Whether a command on that node could run before an earlier one about its group. `me` is
+    /// this node.
+    func mayOvertake(in group: Int, on node: Origin, me: Origin, hasPendingReplies: Bool) -> Bool {
+        let last = lastNodes[group]
+        guard last != 0, last != node else { return false }
+        return !isIdle || (last == me && hasPendingReplies)
     }
 
     func recordCommand(group: Int, on node: Origin, writes: Bool) {
@@ -45,196 +67,210 @@ final class ForwardedCommands {
         if writes { written.insert(group: group) }
         lastNodes[group] = node
     }
-}
 
-/// What a proxied session shares with its client's session.
-struct ProxiedSessionSettings: Equatable {
-    enum Tracking { case off, on, withoutOwnWrites }
-
-    let table: TableNumber
-    let caller: Caller
-    /// The replica ends the session when this key is deleted. 0: the client has used none.
-    let apiKey: UInt64
-    let version: UInt8
-    let readsLocally: Bool
-    let tracking: Tracking
-}
-
-/// The client's end of the flow to one proxied session.
-final class ProxyLink {
-    struct Sent {
-        let request: ForwardedRequest
-        /// How many replies come before the one for the client, and how many are left in all.
-        var before: Int
-        var left: Int
-        var reply: [UInt8] = []
-        var isBounced = false
+    /// Leaves the client's command in the input until the forwarded ones are answered.
+    func waitUntilIdle(on shard: inout Shard) -> HookVerdict {
+        shard.pauseForCluster(shard.transport.connection(connection), until: .forwardedCommands)
+        // Then it waits for another shard or for capacity, which do not report here.
+        if isIdle { shard.scheduleRetry { self.resumeConnectionIfIdle(on: &$0) } }
+        return .waits
     }
 
-    let node: Origin
-    let settings: ProxiedSessionSettings
-    /// Stands for the stamps of the keys that the proxied session watches. No record has such a
-    /// stamp.
-    var watchMark: UInt64
-    var flow: Flow?
-    var sent: ArraySlice<Sent> = []
-    var replies = ReplySplitter()
-    /// The client memory for a reply that has arrived in part.
-    var held: HeldBytes?
-    /// Commands that go ahead of the next request.
-    var preface: [[UInt8]] = []
-    /// The proxied session has taken writes that no WAIT has confirmed.
-    var hasWritten = false
-
-    init(on node: Origin, _ settings: ProxiedSessionSettings, serial: UInt64) {
-        self.node = node
-        self.settings = settings
-        watchMark = .max - serial
-    }
-}
-
-/// One or more commands for a proxied session, of which one has a reply that is needed.
-final class ForwardedRequest {
-    var bytes: [UInt8] = []
-    fileprivate(set) var count = 0
-    /// How many commands follow the one whose reply is needed.
-    var trailing = 0
-    /// Any replica of this group may run the request. nil: it is for one node, and `finish` gets
-    /// `ProxyControl.notRunReply` if it has no reply from there.
-    var group: Int?
-    var writes = false
-    var blocks = false
-    /// An EXEC that depends on the keys which its proxied session watches.
-    var isWatched = false
-    /// The proxied session's node must first have the writes of all others.
-    var catchesUp = false
-    var serial: UInt64 = 0
-    var lastBounceMs: UInt64 = 0
-    /// Set once the request has bounced, with the settings of the proxied session that bounced it.
-    var retry: Retry?
-    var settings: ProxiedSessionSettings?
-    var held: HeldBytes?
-    var streamRead: ForwardedStreamRead?
-    var finish: (inout Shard, [UInt8]) -> Void = { _, _ in }
-
-    func add(encoded command: [UInt8]) {
-        bytes += command
-        count += 1
+    private func resumeConnectionIfIdle(on shard: inout Shard) {
+        guard isIdle, !isClosed else { return }
+        shard.endClusterWait(ofConnection: connection, wait: .forwardedCommands)
     }
 
-    /// Adds a command whose arguments follow.
-    func beginCommand(argumentCount: Int) { add(encoded: RESPText.arrayHead(count: argumentCount)) }
+    // MARK: WAIT
 
-    func add(argument: RawSpan) {
-        bytes += "$\(argument.count)\r\n".utf8
-        bytes.append(bytes: argument)
-        bytes += [0x0D, 0x0A]
-    }
-
-    func add(_ arguments: RESPArguments, from first: Int = 0) {
-        if first == 0 { beginCommand(argumentCount: arguments.count) }
-        for index in first..<arguments.count { add(argument: arguments[index]) }
-    }
-}
-
-/// An XREAD that blocks at the end of a stream. The next replica would take `$` for a later end,
-/// and skip the entries in between. So the first one is asked for the end, ahead of the command.
-struct ForwardedStreamRead {
-    /// The command takes up to this many times its size.
-    static let memoryFactor = 16
-
-    private var arguments: [[UInt8]]
-    private let keys: Range<Int>
-    /// The indices of the keys whose ends were asked for in this attempt.
-    private var queriedKeys: [Int] = []
-
-    /// nil: the command names all its ids.
-    init?(_ arguments: RESPArguments) {
-        let keys = StreamReadIndices(arguments).keys
-        guard keys.contains(where: { Self.isRelativeID(arguments[$0 + keys.count]) })
-        else {
-            return nil
-        }
-        self.keys = keys
-        self.arguments = (0..<arguments.count).map { Array(arguments[$0]) }
-    }
-
-    private static func isRelativeID(_ id: RawSpan) -> Bool {
-        id.equals("$") || id.equals("+")
-    }
-
-    mutating func encodeWithIDQueries(into request: ForwardedRequest) {
-        queriedKeys = keys.filter { key in
-            let id = arguments[key + keys.count]
-            return Self.isRelativeID(id.bytes)
-        }
-        request.bytes = []
-        request.count = 0
-        let name = Array("xrevrange".utf8)
-        let range = ["+", "-", "count", "1"].map { Array($0.utf8) }
-        for command in queriedKeys.map({ [name, arguments[$0]] + range }) + [arguments] {
-            request.beginCommand(argumentCount: command.count)
-            for argument in command { request.add(argument: argument.bytes) }
-        }
-    }
-
-    /// Takes the reply to one XREVRANGE. `before` counts back from the command's own reply.
-    mutating func resolveID(from reply: [UInt8], repliesBefore before: Int) {
-        guard before > 0, before <= queriedKeys.count else { return }
-        let index = queriedKeys[queriedKeys.count - before] + keys.count
-        guard RESPText.kind(of: reply) == .other else { return }
-        // The entry's head comes first, and then its id. With `+` that entry is the answer itself.
-        let elements = RESPText.splitElements(Array(reply.prefix(64)))
-        if elements.isEmpty {
-            arguments[index] = Array("0-0".utf8)
-        } else if elements.count > 1, arguments[index].elementsEqual("$".utf8),
-            let id = RESPText.parseBulk(elements[1])
-        {
-            arguments[index] = id
-        }
-    }
-}
-
-/// The control messages between a node and its proxied sessions. They stay in order with the
-/// client's commands and replies, and can't be confused with them: a client's ECHO is never
-/// forwarded by itself, and no reply of RESP begins with `@`.
-enum ProxyControl {
-    /// The kind of a reply from a proxied session. The bytes of the reply decide it.
-    enum Reply {
-        case result, invalidation, farewell
-        /// `notRunReply`, or the error of a command whose group has left since it was admitted.
-        case notRun
-
-        private static let groupHasLeft = Array(Shard.notHereReply.utf8)
-
-        init(_ bytes: [UInt8]) {
-            switch bytes {
-            case ProxyControl.farewell: self = .farewell
-            case ProxyControl.notRunReply, Self.groupHasLeft: self = .notRun
-            default: self = RESPText.kind(of: bytes) == .push ? .invalidation : .result
+    /// Asks the proxied sessions that have written. Then WAIT is parsed again and runs here, and
+    /// its reply is the lowest of all. nil: WAIT runs now.
+    func forwardWait(_ arguments: RESPArguments, on shard: inout Shard) -> HookVerdict? {
+        let writers = links.filter(\.hasWritten)
+        guard !writers.isEmpty, receiptsMax == nil,
+            let wanted = RESPNumber.parseInteger(arguments[1]),
+            RESPNumber.parseInteger(arguments[2]) ?? -1 >= 0,
+            !shard[.redis].sessions.isMuted(shard.transport.connection(connection))
+        else { return nil }
+        var commands = EncodedCommands()
+        commands.add(arguments, at: 0..<arguments.count)
+        for link in writers {
+            let request = ForwardedRequest(commands) { [self] _, reply in
+                let count = Int(RESPText.parseInteger(reply) ?? 0)
+                if count >= wanted, wanted > 0 { link.confirmWrites() }
+                receiptsMax = min(count, receiptsMax ?? count)
             }
+            forward(request, to: link, on: &shard)
+        }
+        return waitUntilIdle(on: &shard)
+    }
+
+    /// The most that this WAIT may answer.
+    func takeReceiptsMax() -> Int? { receiptsMax.take() }
+
+    // MARK: Sending
+
+    /// The connection's proxied session on a node. A new one lives on the shard that `target`
+    /// stands for.
+    func link(
+        to node: Origin, settings: ProxiedSessionSettings, shard target: Int, on shard: inout Shard
+    ) -> ProxyLink {
+        if let known = links.first(where: { $0.node == node && $0.settings == settings }) {
+            return known
+        }
+        let spare = links.filter { $0.node == node && $0.isIdle }
+        for (index, old) in spare.reversed().enumerated()
+        where index >= Self.spareLinksMax || old.settings.caller != settings.caller {
+            drop(old, mayHaveRun: false, on: &shard)
+        }
+        let link = ProxyLink(on: node, settings, serial: nextSerial())
+        let handshake = settings.encodeHandshake(
+            for: shard.transport.connection(connection), on: &shard)
+        // On the client's own shard, a proxied session's commands keep their order with those run
+        // directly.
+        let flow = shard.openFlow(
+            to: node, shard: node == shard.store.pendingChanges.origin ? shard.shardIndex : target,
+            kind: .redis, first: handshake
+        ) { shard, _, event in
+            self.handle(event, from: link, on: &shard)
+        }
+        link.didOpen(flow)
+        links.append(link)
+        return link
+    }
+
+    func forward(_ request: ForwardedRequest, to link: ProxyLink, on shard: inout Shard) {
+        request.beginAttempt(serial: nextSerial())
+        if let group = request.group {
+            if mayMissWrites(in: group, on: link.node) { request.requireCatchUp() }
+            recordCommand(group: group, on: link.node, writes: request.writes)
+        }
+        sentCount += 1
+        link.send(request, on: &shard)
+    }
+
+    // MARK: Receiving
+
+    private func handle(_ event: FlowEvent, from link: ProxyLink, on shard: inout Shard) {
+        switch event {
+        case .writable: break
+        case .ended(let end): drop(link, mayHaveRun: end != .refused, on: &shard)
+        case .message(let bytes, _):
+            link.receive(bytes)
+            while let reply = link.nextReply() { handleReply(reply, from: link, on: &shard) }
+            link.chargePartialReply(to: &shard.replyMemory)
+            if link.flow?.isPaused == false { applyBackpressure(to: link, on: &shard) }
         }
     }
 
-    /// In place of a reply: the command has not run. Nor will later ones about its group, which
-    /// would overtake it, until `resume`.
-    static let notRunReply = Array("@elsewhere\r\n".utf8)
-    /// The proxied session runs nothing that it has not answered.
-    static let farewell = Array("@farewell\r\n".utf8)
-    static let resume = encodeCommand("echo", "resume")
-    /// The proxied session waits until its node has every write that another has acknowledged.
-    static let catchUp = encodeCommand("echo", "catch-up")
-    /// The tag of the message that ends a blocked command. It has the error, or nothing.
-    static let unblockTag: UInt8 = 1
-
-    /// Bounces unless the proxied session's node is the first living replica of exactly these
-    /// groups.
-    static func expectPrimaryCommand(_ groups: GroupSet) -> [UInt8] {
-        encodeCommand("echo", "\(groups.rawValue)")
+    /// Reads no more replies while the client's output is full.
+    private func applyBackpressure(to link: ProxyLink, on shard: inout Shard) {
+        guard let flow = link.flow else { return }
+        let client = shard.transport.connection(connection)
+        guard client.isSending, client.blockCount >= ShardSettings.outputBlocksMax else {
+            if flow.isPaused { shard.resumeFlow(flow) }
+            return
+        }
+        shard.pauseFlow(flow)
+        shard.scheduleRetry { self.applyBackpressure(to: link, on: &$0) }
     }
 
-    static func encodeCommand(_ arguments: String...) -> [UInt8] {
-        RESPText.arrayHead(count: arguments.count)
-            + arguments.map { "$\($0.utf8.count)\r\n\($0)\r\n" }.joined().utf8
+    private func handleReply(_ reply: [UInt8], from link: ProxyLink, on shard: inout Shard) {
+        let kind = ProxyControl.Reply(reply)
+        if kind == .invalidation {
+            return Tracking.forwardInvalidation(
+                reply, to: shard.transport.connection(connection), on: &shard)
+        }
+        if kind == .farewell { return drop(link, mayHaveRun: false, on: &shard) }
+        switch link.match(reply, hasRun: kind == .result) {
+        case .unexpected: return drop(link, mayHaveRun: true, on: &shard)
+        case .incomplete: return
+        case .bounced(let request): retryOrFail(request, from: link, mayHaveRun: false, on: &shard)
+        case .answered(let request, let result): request.finish(&shard, result)
+        }
+        didReceiveReplies(count: 1, on: &shard)
     }
+
+    /// Called when the connection has closed.
+    func stop(on shard: inout Shard) {
+        isClosed = true
+        let all = links
+        for link in all { drop(link, mayHaveRun: true, on: &shard) }
+    }
+
+    /// Ends a proxied session, and retries or fails all that it has not answered.
+    private func drop(_ link: ProxyLink, mayHaveRun: Bool, on shard: inout Shard) {
+        let (flow, unanswered) = link.close()
+        if let flow { shard.closeFlow(flow) }
+        links.removeAll { $0 === link }
+        // Nobody can confirm the proxied session's writes any more, nor tell when what it has read
+        // changes.
+        if link.hasWritten { receiptsMax = 0 }
+        if link.settings.tracking != .off, !isClosed {
+            Tracking.forwardInvalidation(
+                nil, to: shard.transport.connection(connection), on: &shard)
+        }
+        for request in unanswered {
+            retryOrFail(request, from: link, mayHaveRun: mayHaveRun, on: &shard)
+        }
+        if !unanswered.isEmpty { didReceiveReplies(count: unanswered.count, on: &shard) }
+    }
+
+    // MARK: Sending again
+
+    private func retryOrFail(
+        _ request: ForwardedRequest, from link: ProxyLink, mayHaveRun: Bool, on shard: inout Shard
+    ) {
+        let verdict = request.recordFailure(
+            with: link.settings, mayHaveRun: mayHaveRun, at: shard.turn.nowMs)
+        if verdict == .unconfirmed {
+            // Client libraries repeat a command after CLUSTERDOWN and TRYAGAIN, but not after this.
+            let error =
+                "UNCONFIRMED The key's node stopped responding: the write may still take effect"
+            return request.finish(&shard, RESPText.error(error))
+        }
+        guard request.group != nil else { return request.finish(&shard, ProxyControl.notRunReply) }
+        // A WATCH may go to another proxied session now, so an EXEC must not rely on this one.
+        link.forgetWatches(serial: nextSerial())
+        if request.isWatched {
+            return request.finish(&shard, RESPText.nullArray(version: link.settings.version))
+        }
+        guard verdict == .again else {
+            return request.finish(&shard, RESPText.error(RedisError.noReplica))
+        }
+        bounced.append(request)
+    }
+
+    private func didReceiveReplies(count: Int, on shard: inout Shard) {
+        sentCount -= count
+        guard sentCount == 0 else { return }
+        guard let retry = bounced.first?.failure?.retry else {
+            return resumeConnectionIfIdle(on: &shard)
+        }
+        shard.after(ms: retry.pauseMs) { self.resendBouncedRequests(on: &$0) }
+    }
+
+    private func resendBouncedRequests(on shard: inout Shard) {
+        let requests = exchange(&bounced, with: []).sorted { $0.serial < $1.serial }
+        for request in requests {
+            guard let group = request.group, let (retry, settings, _) = request.failure,
+                let node = shard.chooseReplica(ofGroup: group, attempts: retry.attempts)
+            else {
+                request.finish(&shard, RESPText.error(RedisError.replicasDown))
+                continue
+            }
+            if isClosed {
+                request.finish(&shard, RESPText.error(RedisError.noReplica))
+                continue
+            }
+            let next = link(to: node, settings: settings, shard: group, on: &shard)
+            forward(request, to: next, on: &shard)
+        }
+        resumeConnectionIfIdle(on: &shard)
+    }
+}
+
+extension RedisError {
+    static var noReplica: StaticString { "TRYAGAIN No replica of this key accepts the command" }
+    static var replicasDown: StaticString { "CLUSTERDOWN No replica of this key is alive" }
 }

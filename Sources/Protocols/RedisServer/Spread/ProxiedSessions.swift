@@ -1,5 +1,5 @@
-import Keyspace
 import Cluster
+import Keyspace
 import RedisCommands
 import Replication
 import Safety
@@ -8,25 +8,49 @@ import Storage
 import Synchronization
 import Wire
 
-/// The replica's side: a proxied session runs the commands of a client of another node, as any
-/// session does.
-enum ProxiedSessions {
-    static func encodeHandshake(
-        _ settings: ProxiedSessionSettings, of connection: Connection, on shard: inout Shard
-    ) -> [UInt8] {
+/// What a proxied session shares with its client's session.
+struct ProxiedSessionSettings: Equatable {
+    enum Tracking { case off, on, withoutOwnWrites }
+
+    let table: TableNumber
+    let caller: Caller
+    /// The replica ends the session when this key is deleted. 0: the client has used none.
+    let apiKey: UInt64
+    let version: UInt8
+    let readsLocally: Bool
+    let tracking: Tracking
+
+    init(of session: borrowing RESPSession) {
+        table = session.context.table
+        caller = session.context.caller
+        apiKey = session.login.apiKey
+        version = session.context.version
+        readsLocally = session.readsLocally
+        if let options = session.tracking?.options, options.mode != .broadcast {
+            tracking = options.hasNoLoop ? .withoutOwnWrites : .on
+        } else {
+            tracking = .off
+        }
+    }
+
+    func encodeHandshake(for connection: Connection, on shard: inout Shard) -> [UInt8] {
         var packer = Packer()
         // A revocation closes the connection, so its login is as good as one of this step.
-        shard.packAuthor(settings.caller, into: &packer)
-        shard.store.packTable(settings.table, into: &packer)
-        packer.put(settings.apiKey)
-        packer.put(settings.version)
-        packer.put(settings.readsLocally)
-        packer.put(settings.tracking != .off)
+        shard.packAuthor(caller, into: &packer)
+        shard.store.packTable(table, into: &packer)
+        packer.put(apiKey)
+        packer.put(version)
+        packer.put(readsLocally)
+        packer.put(tracking != .off)
         packer.put(connection.resp.map { shard[.redis].sessions[$0].isTrusted } ?? false)
         packer.put(connection.resp.map { shard[.redis].sessions[$0].info.address } ?? "")
         return packer.bytes
     }
+}
 
+/// The replica's side: a proxied session runs the commands of a client of another node, as any
+/// session does.
+enum ProxiedSessions {
     static func acceptProxiedSession(_ flow: Flow, handshake first: [UInt8], on shard: inout Shard)
     {
         var from = Unpacker(first)
@@ -60,7 +84,7 @@ enum ProxiedSessions {
     /// Bounces a command about a group that this node does not serve. nil: the command runs.
     static func bounceIfGroupNotServed(
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
-        arguments: RESPArguments, use: SpreadKeys.SpreadUse, on shard: inout Shard
+        arguments: RESPArguments, use: SpreadUse, on shard: inout Shard
     ) -> HookVerdict? {
         if metadata.command == .echo {
             return handleControlCommand(connection, session, arguments: arguments, on: &shard)
@@ -77,8 +101,7 @@ enum ProxiedSessions {
         if shard[.redis].sessions[session].proxy.bounces(
             metadata.command, about: groups, served: served)
         {
-            return SpreadCommands.replyAndDiscardTransaction(
-                session, ProxyControl.notRunReply, on: &shard)
+            return shard[.redis].answer(session, with: ProxyControl.notRunReply)
         }
         return WholeTables.runOnPrimaryGroups(
             connection, session, metadata: metadata, arguments: arguments, on: &shard)
@@ -89,50 +112,39 @@ enum ProxiedSessions {
         on shard: inout Shard
     ) -> HookVerdict {
         if arguments[1].equalsOption("catch-up") {
-            guard
-                let sendReply = ProxyLinks.reserveReplyHandler(connection, pauses: true, on: &shard)
-            else {
-                return .handled
-            }
+            guard let reply = ForwardedReply.reserve(for: connection, pauses: true, on: &shard)
+            else { return .handled }
             let id = shard[.redis].sessions[session].id
-            catchUpWithPeers(on: &shard) { shard, hasAll in
+            shard[.redis].spread.add { shard, hasAll in
                 if !hasAll,
                     let session = shard[.redis].sessions.session(of: connection, withClientID: id)
                 {
                     shard[.redis].sessions[session].proxy.refuseAllGroups()
                 }
-                sendReply(&shard, RESPText.ok)
+                reply.send(RESPText.ok, on: &shard)
             }
+            catchUpWithPeers(on: &shard)
             return .handled
         }
         guard let groups = UInt128(String(decoding: arguments[1])) else {
             shard[.redis].sessions[session].proxy.acceptAllGroups()
-            return SpreadCommands.replyAndDiscardTransaction(session, RESPText.ok, on: &shard)
+            return shard[.redis].answer(session, with: RESPText.ok)
         }
         if shard.store.mapView?.primaryGroups.rawValue == groups {
-            return SpreadCommands.replyAndDiscardTransaction(session, RESPText.ok, on: &shard)
+            return shard[.redis].answer(session, with: RESPText.ok)
         }
         shard[.redis].sessions[session].proxy.refuseAllGroups()
-        return SpreadCommands.replyAndDiscardTransaction(
-            session, ProxyControl.notRunReply, on: &shard)
+        return shard[.redis].answer(session, with: ProxyControl.notRunReply)
     }
 
-    /// Calls `step` once this node has every write that a living member has acknowledged. After a
-    /// move many proxied sessions ask at once, so they share the queries.
-    private static func catchUpWithPeers(
-        on shard: inout Shard, _ step: @escaping (inout Shard, Bool) -> Void
-    ) {
-        shard[.redis].spread.catchUps.append(step)
-        if shard[.redis].spread.catchUps.count == 1 { requestAllWrites(on: &shard) }
-    }
-
-    private static func requestAllWrites(on shard: inout Shard) {
-        let count = shard[.redis].spread.catchUps.count
+    /// Tells the waiting sessions once this node has every write that a living member has
+    /// acknowledged.
+    private static func catchUpWithPeers(on shard: inout Shard) {
+        guard let waiting = shard[.redis].spread.beginQuery() else { return }
         shard.queryPeers(.allWrites) { shard, result in
-            let steps = shard[.redis].spread.catchUps.prefix(count)
-            for step in steps { step(&shard, result != nil) }
-            shard[.redis].spread.catchUps.removeFirst(count)
-            if !shard[.redis].spread.catchUps.isEmpty { requestAllWrites(on: &shard) }
+            for catchUp in waiting { catchUp(&shard, result != nil) }
+            shard[.redis].spread.endQuery()
+            catchUpWithPeers(on: &shard)
         }
     }
 
@@ -153,26 +165,14 @@ enum ProxiedSessions {
             || old?.map.exceptions != mapView.map.exceptions
         {
             InvalidatedKeys.everything.notifyTrackers(on: &shard)
-            for client in shard[.redis].blocked.waiting.all {
-                unblockIfKeyMoved(client, on: &shard)
+            for client in shard[.redis].waiting.all {
+                client.unblockIfKeyMoved(on: &shard)
             }
         }
         let changed = GroupSet { old?.firstReplica(of: $0) != mapView.firstReplica(of: $0) }
-        if !changed.isEmpty { Redirects.recordNewPrimaries(of: changed, on: &shard) }
-    }
-
-    /// Ends the wait of a client whose key this node no longer serves. A proxied session's command
-    /// is then sent to the new replica.
-    static func unblockIfKeyMoved(_ client: WaitingClients.Client, on shard: inout Shard) {
-        let hasMoved = client.keys.contains { key in
-            shard.store.location(of: key.name.bytes, in: key.table)
-                != .here
-        }
-        guard hasMoved else { return }
-        let ticket = client.ticket
-        shard.runLater(onShard: client.caller) { shard in
-            guard let connection = shard.connection(ofTicket: ticket) else { return }
-            _ = Blocking.unblockClient(connection, error: Shard.notHereReply, on: &shard)
-        }
+        guard !changed.isEmpty else { return }
+        let nowMs = shard.turn.nowMs
+        shard[.redis].spread.recordNewPrimaries(of: changed, at: nowMs)
+        if Redirects.isEnabled(on: shard) { ClusterCommand.publishTopology(on: &shard) }
     }
 }

@@ -10,10 +10,6 @@ import Wire
 /// `--resp-cluster redirect`: a client of Redis Cluster sends each command to the primary of its
 /// key. This holds only for the table `default`, whose slots these clients can compute.
 enum Redirects {
-    /// For this long after a group has got a new primary, its commands are forwarded. Two nodes
-    /// with different maps would otherwise send a client back and forth.
-    private static var gracePeriodMs: UInt64 { 1000 }
-
     /// Whether the node presents itself as a part of a Redis Cluster.
     static func isEnabled(on shard: borrowing Shard) -> Bool {
         guard let mapView = shard.store.mapView, shard.nodeState.options.redirects else {
@@ -28,19 +24,16 @@ enum Redirects {
 
     /// The error MOVED, if the client has to ask another node.
     static func movedError(
-        for slot: SpreadKeys.TableSlot, session: RESPSessionID, metadata: CommandMetadata,
+        for slot: TableSlot, session: RESPSessionID, metadata: CommandMetadata,
         on shard: inout Shard
     ) -> [UInt8]? {
         guard metadata.command != .publish, usesRedirects(for: slot.table, on: &shard),
             let mapView = shard.store.mapView,
             let primary = mapView.firstReplica(of: slot.group), primary != mapView.me
         else { return nil }
-        let recentlyMoved = shard[.redis].spread.recentlyMoved
-        if shard.turn.nowMs < recentlyMoved.untilMs, recentlyMoved.groups.has(slot.group) {
-            return nil
-        }
+        if shard[.redis].spread.hasJustMoved(group: slot.group, at: shard.turn.nowMs) { return nil }
         if shard[.redis].sessions[session].readsLocally, mapView.served.has(slot.group),
-            !SpreadCommands.mayWrite(session, metadata, on: shard)
+            !shard[.redis].sessions[session].multi.mayWrite(metadata)
         {
             return nil
         }
@@ -51,31 +44,6 @@ enum Redirects {
         return RESPText.error("MOVED \(slot.slot) \(address.host):\(address.port)")
     }
 
-    /// Redis redirects a command when it is queued, and EXEC then fails.
-    static func redirectQueuedCommand(
-        _ session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
-        on shard: inout Shard
-    ) -> HookVerdict? {
-        guard isEnabled(on: shard), !shard[.redis].sessions[session].isProxied,
-            metadata.command != .watch,
-            case .slot(let slot) = SpreadKeys.slotScope(
-                metadata, arguments, context: shard[.redis].sessions[session].context, on: &shard),
-            let moved = movedError(for: slot, session: session, metadata: metadata, on: &shard)
-        else { return nil }
-        shard[.redis].sessions[session].multi.fail()
-        shard[.redis].out.writeEncodedReply(moved.bytes)
-        return .handled
-    }
-
-    static func recordNewPrimaries(of groups: GroupSet, on shard: inout Shard) {
-        let before = shard[.redis].spread.recentlyMoved
-        shard[.redis].spread.recentlyMoved = (
-            shard.turn.nowMs < before.untilMs ? before.groups.union(groups) : groups,
-            shard.turn.nowMs + gracePeriodMs
-        )
-        if isEnabled(on: shard) { ClusterCommand.publishTopology(on: &shard) }
-    }
-
     /// The nodes as CLUSTER SLOTS, SHARDS and NODES show them. Only primaries are named,
     /// because clients expect a node to be either a master or a replica.
     static func masters(on shard: inout Shard) -> [Master] {
@@ -84,9 +52,8 @@ enum Redirects {
             return [Master(nodeInfo.nodeID, nodeInfo.address, slots: [0...Slot.count - 1])]
         }
         return shard.clusterNodes.map { node in
-            var master = Master(node.nodeID, node.address, slots: [])
-            master.isMe = node.isMe
-            master.isAlive = node.isAlive
+            var master = Master(
+                node.nodeID, node.address, slots: [], isMe: node.isMe, isAlive: node.isAlive)
             for group in 0..<Slot.groups
             where mapView.firstReplica(of: group) ?? mapView.map.groups[group].primary
                 == node.origin
@@ -102,14 +69,19 @@ enum Redirects {
 struct Master {
     let id: String
     let address: ClusterAddress
-    var slots: [ClosedRange<Int>]
-    var isMe = true
-    var isAlive = true
+    private(set) var slots: [ClosedRange<Int>]
+    let isMe: Bool
+    let isAlive: Bool
 
-    init(_ nodeID: String, _ address: String, slots: [ClosedRange<Int>]) {
+    init(
+        _ nodeID: String, _ address: String, slots: [ClosedRange<Int>], isMe: Bool = true,
+        isAlive: Bool = true
+    ) {
         id = Shard.redisClusterID(of: nodeID)
         self.address = ClusterAddress(address)
         self.slots = slots
+        self.isMe = isMe
+        self.isAlive = isAlive
     }
 
     /// Its line in CLUSTER NODES.

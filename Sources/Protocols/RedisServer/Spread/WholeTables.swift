@@ -8,144 +8,126 @@ import ShardRuntime
 import Storage
 import Wire
 
-/// Commands that cover all groups: KEYS, SCAN, DBSIZE, RANDOMKEY, the flushes and the saves. Each
-/// node answers for the groups of which it is the first living replica.
-enum WholeTables {
-    /// A SCAN goes on to the next node while it has fewer keys, because programs expect all keys of
-    /// a small database at once.
-    private static var scannedKeysMin: Int { 1024 }
-    private static var tableWalksMax: Int { 64 }
-
-    /// A command that is on its way to the nodes.
-    private struct FanOut {
-        let command: RESPCommand
-        let arguments: [[UInt8]]
-        let settings: ProxiedSessionSettings
-        let forwarding: ForwardedCommands
-        var retry: Retry
-        let sendReply: ProxyLinks.ReplyHandler
-    }
-
-    static func runOnAllGroups(
-        _ connection: Connection, _ session: RESPSessionID, forwarding: ForwardedCommands,
-        metadata: CommandMetadata, arguments: RESPArguments, on shard: inout Shard
+extension ForwardedCommands {
+    /// Runs a command that covers all groups: KEYS, SCAN, DBSIZE, RANDOMKEY, the flushes and the
+    /// saves. Each node answers for the groups of which it is the first living replica.
+    func runOnAllGroups(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, of connection: Connection,
+        _ session: RESPSessionID, on shard: inout Shard
     ) -> HookVerdict? {
-        let settings = ProxyLinks.settings(of: session, on: shard)
+        let settings = ProxiedSessionSettings(of: shard[.redis].sessions[session])
         // A cluster client asks every node itself.
         if metadata.command != .flushall, Redirects.usesRedirects(for: settings.table, on: &shard) {
-            return runOnPrimaryGroups(
+            return WholeTables.runOnPrimaryGroups(
                 connection, session, metadata: metadata, arguments: arguments, on: &shard)
         }
         // No valid command has more arguments, and each node gets a copy.
         guard arguments.count <= 8, arguments.packedBytes <= 4 * Key.bytesMax else {
-            return StrongCommands.refuseCommand(RedisError.syntax, on: &shard)
+            return shard[.redis].out.refuse(RedisError.syntax)
         }
         // The connection's earlier writes may still be on their way to other shards.
-        guard connection.pendingCount == 0 else {
-            return ProxyLinks.waitForForwardedCommands(connection, forwarding, on: &shard)
-        }
-        guard let sendReply = ProxyLinks.reserveReplyHandler(connection, pauses: true, on: &shard)
-        else {
+        guard connection.pendingCount == 0 else { return waitUntilIdle(on: &shard) }
+        guard let reply = ForwardedReply.reserve(for: connection, pauses: true, on: &shard) else {
             return .handled
         }
-        queryAllNodes(
-            FanOut(
-                command: metadata.command,
-                arguments: (0..<arguments.count).map { Array(arguments[$0]) },
-                settings: settings, forwarding: forwarding,
-                retry: Retry(at: shard.turn.nowMs, timeoutMs: ProxyLinks.retryMsMax),
-                sendReply: sendReply), on: &shard)
+        let query = WholeTableQuery(
+            command: metadata.command,
+            arguments: (0..<arguments.count).map { Array(arguments[$0]) },
+            settings: settings, forwarding: self, reply: reply,
+            retry: Retry(at: shard.turn.nowMs, timeoutMs: ForwardedRequest.retryMsMax))
+        query.askAllNodes(on: &shard)
         return .handled
     }
+}
 
-    private static func queryAllNodes(_ fanOut: FanOut, on shard: inout Shard) {
-        guard let mapView = shard.store.mapView, !fanOut.forwarding.isClosed else {
-            return fanOut.sendReply(&shard, RESPText.error(ProxyLinks.noReplicaError))
+/// A command that is on its way to all nodes.
+private struct WholeTableQuery {
+    /// A SCAN goes on to the next node while it has fewer keys, because programs expect all keys of
+    /// a small database at once.
+    private static var scannedKeysMin: Int { 1024 }
+
+    let command: RESPCommand
+    let arguments: [[UInt8]]
+    let settings: ProxiedSessionSettings
+    let forwarding: ForwardedCommands
+    let reply: ForwardedReply
+    private(set) var retry: Retry
+
+    func askAllNodes(on shard: inout Shard) {
+        guard let mapView = shard.store.mapView, !forwarding.isClosed else {
+            return reply.send(RESPText.error(RedisError.noReplica), on: &shard)
         }
         let primaries = (0..<Slot.groups).compactMap(mapView.firstReplica)
         guard primaries.count == Slot.groups else {
-            return fanOut.sendReply(
-                &shard, RESPText.error("CLUSTERDOWN Some keys have no live replica"))
+            return reply.send(
+                RESPText.error("CLUSTERDOWN Some keys have no live replica"), on: &shard)
         }
-        if fanOut.command == .scan {
-            let cursorText = fanOut.arguments[1]
-            let cursor = SpreadCursor(cursorText.bytes, primaries: primaries)
-            guard let cursor else {
-                return fanOut.sendReply(&shard, RESPText.error("ERR invalid cursor"))
+        if command == .scan {
+            let cursorText = arguments[1]
+            guard let cursor = SpreadCursor(cursorText.bytes, primaries: primaries) else {
+                return reply.send(RESPText.error("ERR invalid cursor"), on: &shard)
             }
-            return scanAcrossNodes(
-                fanOut, from: cursor, primaries: primaries, found: [], on: &shard)
+            return scan(from: cursor, primaries: primaries, found: [], on: &shard)
         }
         let nodes = Set(primaries)
-        let collect = SpreadCommands.makeReplyCollector(
-            of: nodes.count, for: Tenant(fanOut.settings.caller), on: shard
-        ) {
-            shard, replies in
-            if !failOrRetryIfNeeded(fanOut, replies, on: &shard) {
-                fanOut.sendReply(&shard, mergeReplies(replies, for: fanOut))
-            }
-        }
+        let collector = ReplyCollector(
+            count: nodes.count, for: Tenant(settings.caller), countedIn: shard.clientMemory)
         for (index, node) in nodes.enumerated() {
-            queryNode(
-                node, arguments: fanOut.arguments, for: fanOut, primaries: primaries, on: &shard
-            ) { collect(&$0, index, $1) }
+            ask(node, arguments, primaries: primaries, on: &shard) { shard, result in
+                guard let all = collector.add(result, at: index, in: shard.replyMemory) else {
+                    return
+                }
+                if !failOrRetryIfNeeded(all, on: &shard) { reply.send(merge(all), on: &shard) }
+            }
         }
     }
 
-    private static func queryNode(
-        _ node: Origin, arguments: [[UInt8]], for fanOut: FanOut, primaries: [Origin],
-        on shard: inout Shard, then finish: @escaping ProxyLinks.ReplyHandler
+    private func ask(
+        _ node: Origin, _ arguments: [[UInt8]], primaries: [Origin], on shard: inout Shard,
+        then finish: @escaping (inout Shard, [UInt8]) -> Void
     ) {
-        let request = ForwardedRequest()
-        let forwarding = fanOut.forwarding
         let groups = GroupSet { primaries[$0] == node }
-        request.finish = finish
-        request.writes = fanOut.command == .flushdb || fanOut.command == .flushall
+        let writes = command == .flushdb || command == .flushall
+        var commands = EncodedCommands()
+        commands.add(encoded: ProxyControl.expectPrimaryCommand(groups))
+        commands.add(arguments)
+        // The map may change while the node goes through its keys.
+        let checksAgain = !writes && command != .bgsave
+        if checksAgain { commands.add(encoded: ProxyControl.expectPrimaryCommand(groups)) }
+        let request = ForwardedRequest(
+            commands, trailing: checksAgain ? 1 : 0, writes: writes, finish: finish)
         // A flush must also delete what other clients have written on other replicas.
-        request.catchesUp = request.writes
+        if writes { request.requireCatchUp() }
         for group in groups {
-            if forwarding.mayMissWrites(in: group, on: node) { request.catchesUp = true }
-            if request.writes { forwarding.recordCommand(group: group, on: node, writes: true) }
+            if forwarding.mayMissWrites(in: group, on: node) { request.requireCatchUp() }
+            if writes { forwarding.recordCommand(group: group, on: node, writes: true) }
         }
-        request.add(encoded: ProxyControl.expectPrimaryCommand(groups))
-        request.beginCommand(argumentCount: arguments.count)
-        for argument in arguments { request.add(argument: argument.bytes) }
-        if !request.writes, fanOut.command != .bgsave {
-            // The map may change while the node goes through its keys.
-            request.add(encoded: ProxyControl.expectPrimaryCommand(groups))
-            request.trailing = 1
-        }
-        let link = ProxyLinks.findOrOpenLink(
-            at: node, settings: fanOut.settings, forwarding: forwarding,
-            shard: Int(forwarding.connection), on: &shard)
-        ProxyLinks.forward(request, to: link, forwarding: forwarding, on: &shard)
+        let link = forwarding.link(
+            to: node, settings: settings, shard: Int(forwarding.connection), on: &shard)
+        forwarding.forward(request, to: link, on: &shard)
     }
 
     /// Handles an error, and asks again if a node had another map or gave no reply.
-    private static func failOrRetryIfNeeded(
-        _ fanOut: FanOut, _ replies: [[UInt8]], on shard: inout Shard
-    )
-        -> Bool
-    {
-        if let error = SpreadCommands.firstError(in: replies) {
-            fanOut.sendReply(&shard, error)
+    private func failOrRetryIfNeeded(_ replies: [[UInt8]], on shard: inout Shard) -> Bool {
+        if let error = ReplyCollector.firstError(in: replies) {
+            reply.send(error, on: &shard)
             return true
         }
         guard replies.contains(where: { ProxyControl.Reply($0) == .notRun }) else { return false }
-        var next = fanOut
+        var next = self
         if next.retry.recordFailure(isWrite: false, mayHaveRun: false, at: shard.turn.nowMs)
             == .again
         {
-            shard.after(ms: next.retry.pauseMs) { [next] in queryAllNodes(next, on: &$0) }
+            shard.after(ms: next.retry.pauseMs) { [next] in next.askAllNodes(on: &$0) }
         } else {
-            fanOut.sendReply(&shard, RESPText.error(ProxyLinks.noReplicaError))
+            reply.send(RESPText.error(RedisError.noReplica), on: &shard)
         }
         return true
     }
 
-    private static func mergeReplies(_ replies: [[UInt8]], for fanOut: FanOut) -> [UInt8] {
-        switch fanOut.command {
-        case .dbsize: return SpreadCommands.sum(of: replies)
+    private func merge(_ replies: [[UInt8]]) -> [UInt8] {
+        switch command {
+        case .dbsize: return RESPText.sum(of: replies)
         case .randomkey:
             return replies.filter { RESPText.parseBulk($0) != nil }.randomElement() ?? replies[0]
         case .keys:
@@ -156,33 +138,31 @@ enum WholeTables {
         }
     }
 
-    private static func scanAcrossNodes(
-        _ fanOut: FanOut, from cursor: SpreadCursor, primaries: [Origin], found: [[UInt8]],
-        on shard: inout Shard
+    private func scan(
+        from cursor: SpreadCursor, primaries: [Origin], found: [[UInt8]], on shard: inout Shard
     ) {
-        var arguments = fanOut.arguments
+        var arguments = arguments
         arguments[1] = Array("\(cursor.inner)".utf8)
-        queryNode(cursor.node, arguments: arguments, for: fanOut, primaries: primaries, on: &shard)
-        { shard, reply in
-            if failOrRetryIfNeeded(fanOut, [reply], on: &shard) { return }
+        ask(cursor.node, arguments, primaries: primaries, on: &shard) { shard, result in
+            if failOrRetryIfNeeded([result], on: &shard) { return }
             // The elements are the cursor, the head of the key array, and the keys.
-            let elements = RESPText.splitElements(reply)
+            let elements = RESPText.splitElements(result)
             let found = found + elements.dropFirst(2)
             var next = cursor
             next.advance(
                 to: RESPText.parseBulkNumber(elements.first ?? []) ?? 0, primaries: primaries)
-            if next.node > cursor.node, found.count < scannedKeysMin, !fanOut.forwarding.isClosed {
-                return scanAcrossNodes(
-                    fanOut, from: next, primaries: primaries, found: found, on: &shard)
+            if next.node > cursor.node, found.count < Self.scannedKeysMin, !forwarding.isClosed {
+                return scan(from: next, primaries: primaries, found: found, on: &shard)
             }
             let text = "\(next.number)"
             let head = Array("*2\r\n$\(text.utf8.count)\r\n\(text)\r\n*\(found.count)\r\n".utf8)
-            fanOut.sendReply(&shard, found.reduce(into: head) { $0 += $1 })
+            reply.send(found.reduce(into: head) { $0 += $1 }, on: &shard)
         }
     }
+}
 
-    // MARK: One node's part
-
+/// One node's part of a command that covers all groups.
+enum WholeTables {
     /// DBSIZE and FLUSHDB go through the records, because a table's count includes groups that
     /// other nodes lead. nil: the command runs as usual.
     static func runOnPrimaryGroups(
@@ -199,37 +179,33 @@ enum WholeTables {
         {
             return verdict
         }
-        let hasOption =
-            arguments.count == 2
-            && (arguments[1].equalsOption("async") || arguments[1].equalsOption("sync"))
-        guard arguments.count == 1 || hasOption else {
-            return StrongCommands.refuseCommand(RedisError.syntax, on: &shard)
+        guard arguments.isFlush(withModeAt: 1) else {
+            return shard[.redis].out.refuse(RedisError.syntax)
         }
         let everyKey = RawSpan()
         guard
             unsafe shard.store.readAccess(to: context.table, for: context.caller).mayList(
                 prefix: everyKey)
         else {
-            return StrongCommands.refuseCommand(RedisError.noPermission, on: &shard)
+            return shard[.redis].out.refuse(RedisError.noPermission)
         }
-        // A walk goes on after its client has left, so connections do not bound their number.
-        guard shard[.redis].spread.tableWalks < tableWalksMax else {
-            return StrongCommands.refuseCommand(TransactionJournal.busyError, on: &shard)
+        guard shard[.redis].spread.mayBeginTableWalk else {
+            return shard[.redis].out.refuse(RedisError.busy)
         }
-        guard let sendReply = ProxyLinks.reserveReplyHandler(connection, pauses: true, on: &shard)
-        else {
+        guard let reply = ForwardedReply.reserve(for: connection, pauses: true, on: &shard) else {
             return .handled
         }
         shard.metrics.countCommand(metadata)
-        shard[.redis].spread.tableWalks += 1
+        shard[.redis].spread.beginTableWalk()
         let finish = { (shard: inout Shard, parts: [PrefixResult]) in
-            shard[.redis].spread.tableWalks -= 1
+            shard[.redis].spread.endTableWalk()
             let tally = PrefixResult(joining: parts)
             if let failure = tally.failure {
-                return sendReply(&shard, RESPText.error("ERR \(failure.message)"))
+                return reply.send(RESPText.error("ERR \(failure.message)"), on: &shard)
             }
-            sendReply(
-                &shard, metadata.command == .dbsize ? RESPText.integer(tally.count) : RESPText.ok)
+            reply.send(
+                metadata.command == .dbsize ? RESPText.integer(tally.count) : RESPText.ok,
+                on: &shard)
         }
         let walk = PrefixWalk(context.table)
         let node = Credential(caller: .admin)

@@ -1,7 +1,9 @@
 import Buffers
 import Keyspace
+import Pools
 import RedisCommands
 import ShardRuntime
+import Storage
 import Wire
 
 /// The commands of a transaction. Short ones are packed into blocks; a long one keeps the buffer
@@ -39,6 +41,27 @@ struct CommandQueue {
     init(_ metadata: CommandMetadata, context: RESPContext, arguments: RESPArguments) {
         self.init()
         append(metadata, context: context, arguments: arguments)
+    }
+
+    /// A queue of one command for several shards. `arrived` is the command's own buffer, if it has
+    /// one. nil: client memory is full.
+    static func counting(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
+        arrived: ArrivingCommand?, in memory: inout ReplyMemory
+    ) -> CommandQueue? {
+        let adopted = KeyBatches.needsBatches(metadata, arguments) ? arrived : nil
+        // A long command is copied for each shard that takes part, so its memory is counted.
+        guard adopted != nil || arguments.packedBytes > ReplyMemory.inlineBytesMax else {
+            return CommandQueue(metadata, context: context, arguments: arguments)
+        }
+        var queue = Self(heldBy: HeldBytes(countedIn: memory.client, for: Tenant(context.caller)))
+        guard let adopted else {
+            memory.dropUnusedTexts(for: 2 * arguments.packedBytes)
+            return queue.append(metadata, context: context, arguments: arguments) ? queue : nil
+        }
+        memory.dropUnusedTexts(for: memoryCost(of: adopted))
+        return unsafe queue.appendWithoutCopying(metadata, context: context, command: adopted)
+            ? queue : nil
     }
 
     private(set) var bytes = 0
@@ -104,7 +127,9 @@ struct CommandQueue {
             entries[index].context = context
             guard entries[index].metadata.command == .select else { continue }
             let selected = withArguments(at: index) {
-                Databases.table(selectedBy: $0[1], context: context, shared: shard[.redis].sharedState, in: &shard.store)
+                Databases.table(
+                    selectedBy: $0[1], context: context, shared: shard[.redis].sharedState,
+                    in: &shard.store)
             }
             if case .table(let table) = selected { context.table = table }
         }
@@ -151,11 +176,5 @@ struct CommandQueue {
     /// Passes the arguments of a queued command to `body`. They are valid only during the call.
     func withArguments<Result>(at entryIndex: Int, _ body: (RESPArguments) -> Result) -> Result {
         storedArguments(at: entryIndex).withArguments(body)
-    }
-}
-
-extension CommandQueue.Entry {
-    init(_ metadata: CommandMetadata, _ context: RESPContext) {
-        self.init(metadata: metadata, context: context, location: .adopted(index: 0))
     }
 }

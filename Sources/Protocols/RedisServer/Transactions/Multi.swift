@@ -12,26 +12,24 @@ enum Multi {
         _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
         arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
-        switch metadata.command {
-        case .multi:
-            if shard[.redis].sessions[session].multi.isOpen {
-                shard[.redis].out.writeError("ERR MULTI calls can not be nested")
-                return true
-            }
-            shard[.redis].sessions[session].multi.begin(
-                heldBy: Sessions.makeMemoryReservation(for: connection, on: &shard))
+        switch (metadata.command, shard[.redis].sessions[session].multi.isOpen) {
+        case (.multi, true): shard[.redis].out.writeError("ERR MULTI calls can not be nested")
+        case (.discard, false): shard[.redis].out.writeError("ERR DISCARD without MULTI")
+        case (.exec, false): shard[.redis].out.writeError("ERR EXEC without MULTI")
+        case (.watch, true): shard[.redis].out.writeError("ERR WATCH inside MULTI is not allowed")
+        case (.multi, _):
+            let held = Sessions.makeMemoryReservation(for: connection, on: &shard)
+            shard[.redis].sessions[session].multi.begin(heldBy: held)
             shard[.redis].out.writeOK()
-        case .discard:
-            guard shard[.redis].sessions[session].multi.isOpen else {
-                shard[.redis].out.writeError("ERR DISCARD without MULTI")
-                return true
-            }
+        case (.discard, _):
             shard[.redis].sessions[session].multi.discard()
             shard[.redis].out.writeOK()
-        case .unwatch:
+        case (.unwatch, _):
             shard[.redis].sessions[session].multi.unwatch()
             shard[.redis].out.writeOK()
-        case .watch: return watchKeys(connection, session, arguments: arguments, on: &shard)
+        case (.watch, _):
+            return watchKeys(
+                connection, session, metadata: metadata, arguments: arguments, on: &shard)
         default: return handleExec(connection, session, on: &shard)
         }
         return true
@@ -51,34 +49,23 @@ enum Multi {
         case .runsNow: return false
         case .queued: shard[.redis].out.writeSimpleString("QUEUED")
         case .refused(let error): shard[.redis].out.writeError(error)
-        case .outOfMemory:
-            writeOutOfMemoryError(shard[.redis].sessions[session].multi.queue?.held, on: &shard)
         }
         return true
     }
 
-    private static func writeOutOfMemoryError(_ held: HeldBytes?, on shard: inout Shard) {
-        if held?.isOverShare == true {
-            return shard[.redis].out.writeError(
-                "OOM The open transactions of this user hold their share of --client-memory")
-        }
-        shard.replyMemory.signalMemoryPressure()
-        shard[.redis].out.writeError(RedisError.outOfClientMemory)
-    }
-
-    // MARK: WATCH
-
     private static func watchKeys(
-        _ connection: Connection, _ session: RESPSessionID, arguments: RESPArguments,
-        on shard: inout Shard
+        _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
+        arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
-        if shard[.redis].sessions[session].multi.isOpen {
-            shard[.redis].out.writeError("ERR WATCH inside MULTI is not allowed")
-            return true
-        }
         let context = shard[.redis].sessions[session].context
-        guard reserveWatchMemory(connection, session, arguments: arguments, on: &shard) else {
-            writeOutOfMemoryError(shard[.redis].sessions[session].multi.watchedBytes, on: &shard)
+        let tenant = shard.tenant(of: connection)
+        guard
+            shard.states[.redis].sessions[session].multi.reserveMemory(
+                toWatch: arguments, for: tenant, in: &shard.storage.store.replyMemory)
+        else {
+            let held = shard[.redis].sessions[session].multi.watchedBytes
+            let error = MultiState.reportOutOfMemory(of: held, to: shard.replyMemory)
+            shard[.redis].out.writeError(error)
             return true
         }
         var isLocal = !shard.hasLocks
@@ -88,17 +75,13 @@ enum Multi {
             }
         }
         guard isLocal else {
-            let metadata = shard[.redis].lookup.find(arguments[0])
-            guard let metadata else { return true }
-            var queue = CommandQueue()
-            queue.append(metadata, context: context, arguments: arguments)
+            let queue = CommandQueue(metadata, context: context, arguments: arguments)
             return Coordinator.beginTransaction(
-                for: connection, kind: .watch, queue: queue, watched: [], on: &shard)
+                .watch, for: connection, session, queue: queue, on: &shard)
         }
         var watched: [WatchedKey] = []
-        for index in 1..<arguments.count {
+        for index in 1..<arguments.count where arguments[index].count <= Key.bytesMax {
             let key = arguments[index]
-            guard key.count <= Key.bytesMax else { continue }
             guard
                 let stamp = shard.store.watchStamp(of: key, in: context.table, for: context.caller)
             else {
@@ -112,119 +95,90 @@ enum Multi {
         return true
     }
 
-    /// Reserves client memory for more watched keys. False: client memory is full. A name that is
-    /// too long for a key can never exist or change, so nothing is stored for it.
-    static func reserveWatchMemory(
-        _ connection: Connection, _ session: RESPSessionID, arguments: RESPArguments,
-        on shard: inout Shard
-    ) -> Bool {
-        let tenant = shard.tenant(of: connection)
-        return shard.states[.redis].sessions[session].multi.reserveMemory(
-            toWatch: arguments, for: tenant, in: &shard.storage.store.replyMemory)
-    }
-
-    // MARK: EXEC
-
     private static func handleExec(
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) -> Bool {
-        let state = unsafe shard.stateAddress(of: .redis)
-        guard var queue = shard[.redis].sessions[session].multi.queue else {
-            shard[.redis].out.writeError("ERR EXEC without MULTI")
-            return true
-        }
-        let taken = shard[.redis].sessions[session].multi.take()
-        let watched = taken.watched
-        if taken.isBroken {
+        let context = shard[.redis].sessions[session].context
+        var multi = shard[.redis].sessions[session].multi.take()
+        guard let queue = multi.prepareExec(startingWith: context, on: &shard) else {
             shard[.redis].out.writeError(
                 "EXECABORT Transaction discarded because of previous errors.")
             return true
         }
-        queue.assignContexts(startingWith: shard[.redis].sessions[session].context, on: &shard)
-        // A script needs a coordinated transaction, because it waits for the replies to its
-        // commands.
-        var isLocal =
-            !queue.runsScripts && !LongCommands.isLong(queue, on: &shard)
-            && (!shard.hasLocks || areKeysUnlocked(queue, watched: watched, on: &shard))
-        if isLocal, shard.shardCount > 1 {
-            for index in queue.entries.indices {
-                let entry = queue.entries[index]
-                let isHere = queue.withArguments(at: index) { arguments in
-                    Dispatch.route(
-                        of: entry.metadata, arguments: arguments, context: entry.context, on: &shard
-                    ) == .here
-                }
-                if !isHere { isLocal = false }
-            }
-            for one in watched where shardNumber(of: one, on: &shard) != shard.shardIndex {
-                isLocal = false
-            }
-        }
-        guard isLocal else {
-            if Coordinator.beginTransaction(
-                for: connection, kind: .exec, queue: queue, watched: watched, on: &shard)
-            {
-                return true
-            }
+        let watched = multi.watched
+        guard queue.canRunAtOnce(watched: watched, on: &shard) else {
+            let hasBegun = Coordinator.beginTransaction(
+                .exec, for: connection, session, queue: queue, watched: watched, on: &shard)
             // The node is too busy. EXEC is tried again next turn.
-            shard[.redis].sessions[session].multi.restore(taken)
-            return false
+            if !hasBegun { shard[.redis].sessions[session].multi.restore(multi) }
+            return hasBegun
         }
-        for one in watched {
-            let stamp = shard.store.watchStamp(
-                of: one.key.bytes, in: one.table,
-                for: shard[.redis].sessions[session].context.caller)
-            if stamp != one.stamp {
-                shard[.redis].out.version = shard[.redis].sessions[session].context.version
-                shard[.redis].out.writeNullArray()
-                return true
-            }
+        shard[.redis].out.version = context.version
+        if watched.contains(where: { $0.hasChanged(for: context.caller, in: &shard.store) }) {
+            shard[.redis].out.writeNullArray()
+            return true
         }
-        shard[.redis].out.version = shard[.redis].sessions[session].context.version
-        shard[.redis].out.beginArray(queue.entries.count)
-        shard[.redis].scratch.isInTransaction = true
-        defer { shard[.redis].scratch.isInTransaction = false }
-        let writes = queue.writes
-        if writes { shard.store.beginAtomicWrites() }
-        for index in queue.entries.indices {
-            let metadata = queue.entries[index].metadata
-            queue.withArguments(at: index) { arguments in
-                switch metadata.command {
-                case .select, .client, .hello, .acl:
-                    SessionCommands.handleSessionCommand(
-                        connection, session, metadata: metadata, arguments: arguments, on: &shard)
-                case .unwatch: shard[.redis].out.writeOK()
-                default:
-                    shard[.redis].out.version = shard[.redis].sessions[session].context.version
-                    unsafe Execution.execute(
-                        metadata, arguments, context: shard[.redis].sessions[session].context,
-                        into: &state.pointee.out, on: &shard)
-                }
-            }
-            if !shard[.redis].out.isPlain {
-                ErrorCounting.countWrittenError(connection, of: metadata.command, on: &shard)
-            }
-        }
-        if writes { shard.store.endAtomicWrites() }
-        shard[.redis].scratch.isInTransaction = false
+        queue.runAtOnce(for: connection, session, on: &shard)
         Blocking.serveBlockedClients(on: &shard)
         return true
     }
+}
 
-    /// Whether none of a transaction's keys is locked or waited for.
-    private static func areKeysUnlocked(
-        _ queue: CommandQueue, watched: [WatchedKey], on shard: inout Shard
-    ) -> Bool {
+/// An EXEC on this shard alone runs in one go, without locks and messages.
+extension CommandQueue {
+    /// From this effort on, the commands together are too long for one turn.
+    private static var longEffortUs: Int { 2000 }
+
+    fileprivate func canRunAtOnce(watched: [WatchedKey], on shard: inout Shard) -> Bool {
+        // A script needs a coordinated transaction, because it waits for the replies to its
+        // commands.
+        guard !runsScripts, !isLong(on: &shard),
+            !shard.hasLocks || areKeysUnlocked(watched: watched, on: &shard)
+        else { return false }
+        guard shard.shardCount > 1 else { return true }
+        for index in entries.indices {
+            let entry = entries[index]
+            let route = withArguments(at: index) {
+                Dispatch.route(
+                    of: entry.metadata, arguments: $0, context: entry.context, on: &shard)
+            }
+            if route != .here { return false }
+        }
+        return watched.allSatisfy { $0.shard(in: &shard.store) == shard.shardIndex }
+    }
+
+    private func isLong(on shard: inout Shard) -> Bool {
+        var effort = 0
+        for index in entries.indices {
+            let (metadata, context) = (entries[index].metadata, entries[index].context)
+            let one = withArguments(at: index) {
+                Execution.estimateEffortUs(metadata, $0, context: context, on: shard)
+            }
+            effort += one
+            let isCostly = metadata.flags.contains(.costly)
+            if context.caller.isOrdinaryUser {
+                // Only a coordinated transaction gets a cost estimate, and reads the clock between
+                // commands.
+                if isCostly || !metadata.hasKeys || shard.store.isJournalBehind { return true }
+                let stored = withArguments(at: index) {
+                    Execution.makeInspectionCall(metadata, $0, context: context, on: shard)
+                        .storedSourceSize()
+                }
+                effort += (stored.bytes + bytes) / 4096
+            }
+            if effort > Self.longEffortUs || (isCostly && one > Call.longEffortUs) { return true }
+        }
+        return false
+    }
+
+    /// Whether none of the keys is locked or waited for.
+    private func areKeysUnlocked(watched: [WatchedKey], on shard: inout Shard) -> Bool {
         var lockSet = KeyLocks.LockSet()
-        for index in queue.entries.indices {
-            let entry = queue.entries[index]
-            switch entry.metadata.command {
-            case .flushdb, .flushall: return false
-            default: break
+        for (index, entry) in entries.enumerated() {
+            let one = withArguments(at: index) {
+                CommandLocks.lockSet(entry.metadata, $0, context: entry.context, on: shard)
             }
-            let one = queue.withArguments(at: index) {
-                CommandLocks.lockSet(entry.metadata, $0, context: entry.context, on: &shard)
-            }
+            if one.isAll { return false }
             for hash in one.keys.all { lockSet.keys.insert(hash) }
         }
         for one in watched {
@@ -233,7 +187,34 @@ enum Multi {
         return lockSet.isEmpty || !shard.transactions.locks.mustWait(for: lockSet)
     }
 
-    static func shardNumber(of watched: WatchedKey, on shard: inout Shard) -> Int {
-        shard.store.shard(of: watched.key.bytes, in: watched.table)
+    fileprivate func runAtOnce(
+        for connection: Connection, _ session: RESPSessionID, on shard: inout Shard
+    ) {
+        let state = unsafe shard.stateAddress(of: .redis)
+        shard[.redis].out.beginArray(entries.count)
+        shard[.redis].scratch.isInTransaction = true
+        let isAtomic = writes
+        if isAtomic { shard.store.beginAtomicWrites() }
+        for index in entries.indices {
+            let metadata = entries[index].metadata
+            withArguments(at: index) { arguments in
+                switch metadata.command {
+                case .select, .client, .hello, .acl:
+                    SessionCommands.handleSessionCommand(
+                        connection, session, metadata: metadata, arguments: arguments, on: &shard)
+                case .unwatch: shard[.redis].out.writeOK()
+                default:
+                    let context = shard[.redis].sessions[session].context
+                    shard[.redis].out.version = context.version
+                    unsafe Execution.execute(
+                        metadata, arguments, context: context, into: &state.pointee.out, on: &shard)
+                }
+            }
+            if !shard[.redis].out.isPlain {
+                ErrorCounting.countWrittenError(connection, of: metadata.command, on: &shard)
+            }
+        }
+        if isAtomic { shard.store.endAtomicWrites() }
+        shard[.redis].scratch.isInTransaction = false
     }
 }

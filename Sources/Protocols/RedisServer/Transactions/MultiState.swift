@@ -3,6 +3,7 @@ import Keyspace
 import Pools
 import RedisCommands
 import Safety
+import ShardRuntime
 import Storage
 import Wire
 
@@ -12,6 +13,12 @@ struct WatchedKey {
     let key: [UInt8]
     /// 0: the key did not exist.
     let stamp: UInt64
+
+    func shard(in store: inout Store) -> Int { store.shard(of: key.bytes, in: table) }
+
+    func hasChanged(for caller: Caller, in store: inout Store) -> Bool {
+        store.watchStamp(of: key.bytes, in: table, for: caller) != stamp
+    }
 }
 
 /// What a session has prepared for EXEC: the commands since MULTI, and the watched keys.
@@ -21,7 +28,6 @@ struct MultiState {
         /// The command is not queued, because it ends or concerns the transaction itself.
         case runsNow
         case refused(StaticString)
-        case outOfMemory
     }
 
     /// EXEC looks up all tables that its SELECT commands name in one turn.
@@ -59,6 +65,15 @@ struct MultiState {
     /// Undoes `take`, because EXEC must be tried again.
     mutating func restore(_ taken: MultiState) { self = taken }
 
+    /// The queue, with the context that each command will have. nil: EXEC fails.
+    mutating func prepareExec(startingWith context: RESPContext, on shard: inout Shard)
+        -> CommandQueue?
+    {
+        if isBroken { return nil }
+        queue?.assignContexts(startingWith: context, on: &shard)
+        return queue
+    }
+
     // MARK: Queueing
 
     /// Queues a command of an open transaction. `arrived` is its own buffer, if it has one.
@@ -95,8 +110,18 @@ struct MultiState {
             isQueued = queue?.append(metadata, context: context, arguments: arguments)
         }
         if isQueued == true { return .queued }
-        fail()
-        return .outOfMemory
+        return refuse(Self.reportOutOfMemory(of: queue?.held, to: memory))
+    }
+
+    /// The error for memory that could not grow.
+    static func reportOutOfMemory(of held: HeldBytes?, to memory: borrowing ReplyMemory)
+        -> StaticString
+    {
+        if held?.isOverShare == true {
+            return "OOM The open transactions of this user hold their share of --client-memory"
+        }
+        memory.signalMemoryPressure()
+        return RedisError.outOfClientMemory
     }
 
     private mutating func refuse(_ error: StaticString) -> Verdict {

@@ -1,226 +1,174 @@
 import RedisCommands
 import Safety
-import ShardRuntime
 import Storage
 import Wire
 
-/// Commands on collections that are on different shards. One shard lends another a copy of a
-/// record. The transaction locks all keys, so the copy stays current until the transaction ends.
-enum RemoteKeys {
+/// The steps of commands that move or combine values on different shards. The transaction locks all
+/// keys, so a copy of a record stays current until the transaction ends.
+extension CommandParts {
+    // MARK: Lent records
+
     /// Unions, intersections and the like: the sources are sent as blocks to the shard of the first
     /// key, which runs the whole command.
-    static func continueWithLentRecords(
-        _ queued: QueuedCommand, in transaction: RESPTransaction, on shard: inout Shard
-    ) -> Bool {
-        let keys = queued.metadata.keyIndices(in: queued.arguments)
-        guard let first = keys.first else { return true }
-        let home = shard.store.shard(of: queued.arguments[first], in: queued.context.table)
-        switch transaction.step {
+    func nextStep(ofLending command: QueuedCommand, in store: inout Store) -> Step {
+        guard let first = command.keys.first else { return .reply([]) }
+        let home = command.shard(ofKey: first, in: &store)
+        switch step {
         case 0:
-            var parts: [RESPTransaction.Part] = []
+            // A key that is named again is lent once.
             var seen = Set<[UInt8]>()
-            for index in keys {
-                let target = shard.store.shard(
-                    of: queued.arguments[index], in: queued.context.table)
-                // A key that is named again is lent once.
-                if target == home || !seen.insert(Array(queued.arguments[index])).inserted {
-                    continue
-                }
-                if let part = parts.firstIndex(where: { $0.shard == target }) {
-                    parts[part].argumentIndices.append(index)
-                } else {
-                    parts.append(RESPTransaction.Part(shard: target, argumentIndices: [index]))
-                }
+            let lent = command.keys.filter {
+                command.shard(ofKey: $0, in: &store) != home
+                    && seen.insert(Array(command.arguments[$0])).inserted
             }
-            transaction.parts = parts
-            transaction.step = 1
-            var stepContext = queued.context
-            stepContext.step = .lend
-            for part in parts.indices {
-                let names = parts[part].argumentIndices.map { Array(queued.arguments[$0]) }
-                CommandParts.sendPart(
-                    transaction, part: part, metadata: queued.metadata, context: stepContext,
-                    arguments: [Array("lend".utf8)] + names, on: &shard)
+            let requests = command.groupByShard(lent, in: &store).map {
+                command.part(
+                    on: $0.shard, step: .lend, head: [Array("lend".utf8)], indices: $0.keys)
             }
-            return false
+            return .send(requests)
         case 1:
-            if let refusal = CommandParts.firstError(in: transaction) {
-                return CommandParts.completeCommand(transaction, at: queued.index, reply: refusal)
-            }
-            // `LentRecords` reads this layout.
-            var all = [Array("borrow".utf8), Array("\(queued.arguments.count)".utf8)]
-            for index in 0..<queued.arguments.count { all.append(Array(queued.arguments[index])) }
-            for part in transaction.parts {
-                let blocks = RESPText.splitElements(part.reply)
-                for (index, block) in zip(part.argumentIndices, blocks) {
-                    all.append(Array(queued.arguments[index]))
-                    all.append(RESPText.parseBulk(block) ?? [])
-                }
-            }
-            transaction.parts = [RESPTransaction.Part(shard: home, argumentIndices: [])]
-            transaction.step = 2
-            var stepContext = queued.context
-            stepContext.step = .borrow
-            CommandParts.sendPart(
-                transaction, part: 0, metadata: queued.metadata, context: stepContext,
-                arguments: all, on: &shard)
-            return false
-        default:
-            let reply = transaction.parts[0].reply
-            return CommandParts.completeCommand(transaction, at: queued.index, reply: reply)
+            if let firstError { return .reply(firstError) }
+            let keys = sent.map { command.copyArguments($0.indices) }
+            return borrow(keys, from: replies, for: command, on: home)
+        default: return .reply(replies[0])
         }
     }
 
-    /// Runs a command that arrives together with its lent source records.
-    static func executeWithLentRecords(
-        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
-        into out: inout RESPWriter, on shard: inout Shard
-    ) {
-        let command = LentRecords.command(in: arguments)
-        shard[.redis].scratch.lent = LentRecords(arguments)
-        var whole = context
-        whole.step = .whole
-        if !Execution.refuseIfTooCostly(metadata, command, context: whole, into: &out, on: &shard) {
-            Execution.executeWholeCommand(metadata, command, context: whole, into: &out, on: &shard)
+    /// Sends a command to `home`, with the records that each reply has lent for its keys.
+    func borrow(
+        _ keys: [[[UInt8]]], from replies: [[UInt8]], for command: QueuedCommand, on home: Int
+    ) -> Step {
+        // `LentRecords` reads this layout.
+        let count = command.arguments.count
+        var all = [Array("borrow".utf8), Array("\(count)".utf8)] + command.copyArguments(0..<count)
+        for (names, reply) in zip(keys, replies) {
+            for (name, block) in zip(names, RESPText.splitElements(reply)) {
+                all.append(name)
+                all.append(RESPText.parseBulk(block) ?? [])
+            }
         }
-        shard[.redis].scratch.lent = nil
-    }
-
-    /// Whether a command with lent records must run in slices.
-    static func isLongWithLentRecords(
-        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
-        on shard: inout Shard
-    ) -> Bool {
-        guard metadata.slices == .members else { return false }
-        let command = LentRecords.command(in: arguments)
-        shard[.redis].scratch.lent = LentRecords(arguments)
-        defer { shard[.redis].scratch.lent = nil }
-        return LongCommands.isLong(metadata, command, context: context, on: &shard)
+        return .send([command.part(on: home, step: .borrow, head: all)])
     }
 
     // MARK: One key after another
 
     /// LMPOP and ZMPOP: asks the shard of each key in turn until one returns elements. The blocking
     /// forms do the same as long as a key has elements.
-    static func continueMultiKeyPop(
-        _ queued: QueuedCommand, in transaction: RESPTransaction, on shard: inout Shard
-    ) -> Bool {
-        let keys = queued.metadata.keyIndices(in: queued.arguments)
-        guard let first = keys.first else { return true }
-        let step = transaction.step
-        let next = keys.dropping(before: first + step).first
-        if step > 0 {
-            let reply = transaction.parts[0].reply
-            let isNothing = RESPText.kind(of: reply) == .null
-            if !isNothing {
-                return CommandParts.completeCommand(transaction, at: queued.index, reply: reply)
-            }
-            if next == nil {
-                return Blocking.blockAcrossShards(
-                    queued, in: transaction, keys: Array(keys), emptyReply: reply, on: &shard)
-            }
+    func nextStep(ofPop command: QueuedCommand, in store: inout Store) -> Step {
+        let keys = command.keys
+        guard let first = keys.first else { return .reply([]) }
+        if step > 0, RESPText.kind(of: replies[0]) != .null { return .reply(replies[0]) }
+        guard let key = keys.dropping(before: first + step).first else {
+            return .block(keys: Array(keys), emptyReply: replies[0])
         }
-        let index = next ?? first
-        var one = [Array(queued.arguments[0])]
-        if queued.metadata.countAt > 0 {
-            // Build the command for one key, with the same arguments before and after the keys.
-            for position in 1..<Int(queued.metadata.countAt) {
-                one.append(Array(queued.arguments[position]))
-            }
-            one.append(Array("1".utf8))
-            one.append(Array(queued.arguments[index]))
-            let end = keys.last + 1
-            for position in end..<max(end, queued.arguments.count) {
-                one.append(Array(queued.arguments[position]))
-            }
-        } else {
-            one += [
-                Array(queued.arguments[index]), Array(queued.arguments[queued.arguments.count - 1]),
-            ]
+        let target = command.shard(ofKey: key, in: &store)
+        let count = command.arguments.count
+        guard command.metadata.countAt > 0 else {
+            return .send([command.part(on: target, indices: [0, key, count - 1])])
         }
-        let target = shard.store.shard(of: queued.arguments[index], in: queued.context.table)
-        transaction.parts = [RESPTransaction.Part(shard: target, argumentIndices: [])]
-        transaction.step = step + 1
-        CommandParts.sendPart(
-            transaction, part: 0, metadata: queued.metadata, context: queued.context,
-            arguments: one, on: &shard)
-        return false
+        // The command for one key has the same arguments before and after the keys.
+        let head = command.copyArguments(0..<Int(command.metadata.countAt)) + [Array("1".utf8)]
+        let end = keys.last + 1
+        return .send([
+            command.part(on: target, head: head, indices: [key] + (end..<max(end, count)))
+        ])
     }
 
-    // MARK: SMOVE
+    // MARK: Moves
 
-    static func continueSetMove(
-        _ queued: QueuedCommand, in transaction: RESPTransaction, on shard: inout Shard
-    ) -> Bool {
-        let source = Array(queued.arguments[1])
-        let target = Array(queued.arguments[2])
-        let member = Array(queued.arguments[3])
-        let shards = [
-            shard.store.shard(of: queued.arguments[1], in: queued.context.table),
-            shard.store.shard(of: queued.arguments[2], in: queued.context.table),
-        ]
-        guard let count = shard[.redis].metadata(of: .scard),
-            let isMember = shard[.redis].metadata(of: .sismember),
-            let add = shard[.redis].metadata(of: .sadd),
-            let remove = shard[.redis].metadata(of: .srem)
-        else { return true }
-        let none = RESPText.integer(0)
-        switch transaction.step {
+    /// COPY, RENAME and MOVE.
+    func nextStep(ofCopy command: QueuedCommand, _ options: CopyOptions, in store: inout Store)
+        -> Step
+    {
+        let name = command.metadata.command
+        let deletesSource = name != .copy
+        switch step {
         case 0:
-            transaction.parts = [0, 0, 1, 0, 1].map {
-                RESPTransaction.Part(shard: shards[$0], argumentIndices: [])
-            }
-            transaction.step = 1
-            var checked = queued.context
-            checked.step = .check
-            let name = Array("smove".utf8)
-            CommandParts.sendPart(
-                transaction, part: 0, metadata: count, context: queued.context,
-                arguments: [name, source], on: &shard)
-            CommandParts.sendPart(
-                transaction, part: 1, metadata: isMember, context: queued.context,
-                arguments: [name, source, member], on: &shard)
-            CommandParts.sendPart(
-                transaction, part: 2, metadata: count, context: queued.context,
-                arguments: [name, target], on: &shard)
-            CommandParts.sendPart(
-                transaction, part: 3, metadata: remove, context: checked,
-                arguments: [name, source], on: &shard)
-            CommandParts.sendPart(
-                transaction, part: 4, metadata: add, context: checked, arguments: [name, target],
-                on: &shard)
-            return false
+            let verb = deletesSource ? "rename" : "copy"
+            return .send([command.part(verb, step: .dump, key: 1, in: &store)])
         case 1:
-            let counts = transaction.parts.map { RESPText.parseInteger($0.reply) }
-            // If the source does not exist, Redis does not check the target.
-            if counts[0] == 0 {
-                return CommandParts.completeCommand(transaction, at: queued.index, reply: none)
+            if let firstError { return .reply(firstError) }
+            guard let block = RESPText.parseBulk(replies[0]) else {
+                let isRename = deletesSource && name != .move
+                return .reply(isRename ? RESPText.error("ERR no such key") : RESPText.integer(0))
             }
-            if let refusal = CommandParts.firstError(in: transaction) {
-                return CommandParts.completeCommand(transaction, at: queued.index, reply: refusal)
-            }
-            if counts[1] == 0 {
-                return CommandParts.completeCommand(transaction, at: queued.index, reply: none)
-            }
-            transaction.parts = [RESPTransaction.Part(shard: shards[1], argumentIndices: [])]
-            transaction.step = 2
-            CommandParts.sendPart(
-                transaction, part: 0, metadata: add, context: queued.context,
-                arguments: [Array("sadd".utf8), target, member], on: &shard)
-            return false
+            let target = Array(command.arguments[name == .move ? 1 : 2])
+            var context = command.context
+            context.step = .restore
+            context.table = options.table
+            let replaces = Array((options.replaces ? "1" : "0").utf8)
+            let request = PartRequest(
+                shard: store.shard(of: target.bytes, in: options.table), metadata: command.metadata,
+                context: context, head: [Array("copy".utf8), target, block, replaces], indices: [])
+            return .send([request])
         case 2:
-            if let refusal = CommandParts.firstError(in: transaction) {
-                return CommandParts.completeCommand(transaction, at: queued.index, reply: refusal)
+            guard deletesSource, RESPText.parseInteger(replies[0]) == 1 else {
+                return .reply(replies[0])
             }
-            transaction.parts = [RESPTransaction.Part(shard: shards[0], argumentIndices: [])]
-            transaction.step = 3
-            CommandParts.sendPart(
-                transaction, part: 0, metadata: remove, context: queued.context,
-                arguments: [Array("srem".utf8), source, member], on: &shard)
-            return false
-        default:
-            let reply = transaction.parts[0].reply
-            return CommandParts.completeCommand(transaction, at: queued.index, reply: reply)
+            return .send([command.part("del", as: .del, key: 1, in: &store)])
+        default: return .reply(firstError ?? (name == .rename ? RESPText.ok : RESPText.integer(1)))
+        }
+    }
+
+    func nextStep(
+        ofListMove command: QueuedCommand, fromFront: Bool, toFront: Bool, in store: inout Store
+    ) -> Step {
+        let pop: RESPCommand = fromFront ? .lpop : .rpop
+        switch step {
+        case 0:
+            // Read the element, check that the target is a list, and check that the source may be
+            // changed.
+            let position = Array((fromFront ? "0" : "-1").utf8)
+            return .send([
+                command.part("lindex", as: .lindex, key: 1, position, in: &store),
+                command.part("llen", as: .llen, key: 2, in: &store),
+                command.part("pop", as: pop, step: .check, key: 1, in: &store),
+            ])
+        case 1:
+            let reply = replies[0]
+            guard let element = RESPText.parseBulk(reply) else {
+                let isEmpty = RESPText.kind(of: reply) == .null
+                return isEmpty ? .block(keys: [1], emptyReply: reply) : .reply(reply)
+            }
+            if let firstError { return .reply(firstError) }
+            let push: RESPCommand = toFront ? .lpush : .rpush
+            return .send(
+                [command.part("push", as: push, key: 2, element, in: &store)], saving: reply)
+        case 2:
+            if let firstError { return .reply(firstError) }
+            return .send([command.part("pop", as: pop, key: 1, in: &store)])
+        case 3:
+            guard let firstError else { return .reply(savedReply) }
+            // The element could not be removed from the source, for lack of memory: remove it from
+            // the target again.
+            let undo: RESPCommand = toFront ? .lpop : .rpop
+            return .send([command.part("pop", as: undo, key: 2, in: &store)], saving: firstError)
+        default: return .reply(savedReply)
+        }
+    }
+
+    func nextStep(ofSetMove command: QueuedCommand, in store: inout Store) -> Step {
+        let member = Array(command.arguments[3])
+        switch step {
+        case 0:
+            return .send([
+                command.part("smove", as: .scard, key: 1, in: &store),
+                command.part("smove", as: .sismember, key: 1, member, in: &store),
+                command.part("smove", as: .scard, key: 2, in: &store),
+                command.part("smove", as: .srem, step: .check, key: 1, in: &store),
+                command.part("smove", as: .sadd, step: .check, key: 2, in: &store),
+            ])
+        case 1:
+            let counts = replies.map { RESPText.parseInteger($0) }
+            // If the source does not exist, Redis does not check the target.
+            if counts[0] == 0 { return .reply(RESPText.integer(0)) }
+            if let firstError { return .reply(firstError) }
+            if counts[1] == 0 { return .reply(RESPText.integer(0)) }
+            return .send([command.part("sadd", as: .sadd, key: 2, member, in: &store)])
+        case 2:
+            if let firstError { return .reply(firstError) }
+            return .send([command.part("srem", as: .srem, key: 1, member, in: &store)])
+        default: return .reply(replies[0])
         }
     }
 }

@@ -6,37 +6,31 @@ import ShardRuntime
 import Storage
 import Wire
 
-/// Finds out what a command or a transaction needs of the spread tables. The answer is the same on
-/// every node, so a program that works on a replica works on all.
-enum SpreadKeys {
-    struct TableSlot: Equatable {
-        let table: TableNumber
-        let slot: UInt16
+struct TableSlot: Equatable {
+    let table: TableNumber
+    let slot: UInt16
 
-        var group: Int { Slot.group(of: slot) }
+    init(of key: RawSpan, in table: TableNumber, _ store: borrowing Store) {
+        self.table = table
+        slot =
+            key.count <= Key.bytesMax ? Slot.forKey(key, offset: store.tables[table].slotOffset) : 0
     }
 
-    enum SpreadUse {
-        case none
-        case slot(TableSlot)
-        /// Keys of several slots, in a command that may be split.
-        case slots
-        /// All groups.
-        case everything
-        case refused(StaticString)
-    }
+    var group: Int { Slot.group(of: slot) }
+}
 
-    static var crossSlot: StaticString { "CROSSSLOT Keys in request don't hash to the same slot" }
+/// What a command or a transaction needs of the spread tables. The answer is the same on every
+/// node, so a program that works on a replica works on all.
+enum SpreadUse {
+    case none
+    case slot(TableSlot)
+    /// Keys of several slots, in a command that may be split.
+    case slots
+    /// All groups.
+    case everything
+    case refused(StaticString)
 
-    static func tableSlot(of key: RawSpan, in table: TableNumber, on shard: inout Shard)
-        -> TableSlot
-    {
-        guard key.count <= Key.bytesMax else { return TableSlot(table: table, slot: 0) }
-        let slot = Slot.forKey(key, offset: shard.store.tables[table].slotOffset)
-        return TableSlot(table: table, slot: slot)
-    }
-
-    static func slotScope(
+    static func of(
         _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         on shard: inout Shard
     ) -> SpreadUse {
@@ -50,7 +44,7 @@ enum SpreadKeys {
                 target != table
             else { break }
             return shard.store.isSpread(target) || shard.store.isSpread(table)
-                ? .refused(crossSlot) : .none
+                ? .refused(RedisError.crossSlot) : .none
         default: break
         }
         guard !metadata.flags.contains(.pubsub), shard.store.isSpread(table) else { return .none }
@@ -64,7 +58,7 @@ enum SpreadKeys {
                 && (metadata.command == .object || arguments[1].equalsOption("usage")
                     || arguments[1].equalsOption("object")
                     || arguments[1].equalsOption("digest-value"))
-            return hasKey ? .slot(tableSlot(of: arguments[2], in: table, on: &shard)) : .none
+            return hasKey ? .slot(TableSlot(of: arguments[2], in: table, shard.store)) : .none
         case .sort, .sortRO:
             if CrossShardSort.sortsByOtherKeys(arguments) {
                 return .refused("ERR SORT takes no patterns in BY and GET on a spread table")
@@ -73,86 +67,91 @@ enum SpreadKeys {
         }
         var found: TableSlot?
         for index in metadata.keyIndices(in: arguments) {
-            let one = tableSlot(of: arguments[index], in: table, on: &shard)
+            let one = TableSlot(of: arguments[index], in: table, shard.store)
             if let found, found != one {
                 let splits = metadata.acrossShards == .split && metadata.command != .msetnx
-                return splits ? .slots : .refused(crossSlot)
+                return splits ? .slots : .refused(RedisError.crossSlot)
             }
             found = one
         }
         return found.map(SpreadUse.slot) ?? .none
     }
 
-    /// Like `slotScope`, for a command that a client has sent by itself.
-    static func slotScope(
-        _ session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
+    /// The same for a command that a client has sent by itself.
+    static func of(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, sentBy session: RESPSessionID,
         on shard: inout Shard
     ) -> SpreadUse {
-        if metadata.command == .exec { return slotScope(ofTransaction: session, on: &shard) }
         let context = shard[.redis].sessions[session].context
+        if metadata.command == .exec {
+            var multi = shard[.redis].sessions[session].multi
+            let queue = multi.prepareExec(startingWith: context, on: &shard)
+            return queue?.spreadUse(watched: multi.watched, on: &shard) ?? .none
+        }
         // Only a replica knows the owner of the topic's record.
         guard metadata.command == .publish, let path = TopicChannels.topic(ofChannel: arguments[1])
         else {
-            return slotScope(metadata, arguments, context: context, on: &shard)
+            return of(metadata, arguments, context: context, on: &shard)
         }
         let table = shard.store.resolveTable(path.table.bytes, for: context.caller, writes: true)
         guard let table, shard.store.isSpread(table) else { return .none }
-        return .slot(tableSlot(of: path.key.bytes, in: table, on: &shard))
+        return .slot(TableSlot(of: path.key.bytes, in: table, shard.store))
     }
 
-    private static func slotScope(ofTransaction session: RESPSessionID, on shard: inout Shard)
-        -> SpreadUse
-    {
-        guard var queue = shard[.redis].sessions[session].multi.queue,
-            !shard[.redis].sessions[session].multi.isBroken
-        else { return .none }
-        queue.assignContexts(startingWith: shard[.redis].sessions[session].context, on: &shard)
+    /// Whether a script may run the command. It has the slot of its declared keys, and no other.
+    func staysIn(_ declared: TableSlot?, _ metadata: CommandMetadata) -> Bool {
+        switch self {
+        case .none: declared == nil || !metadata.usesRecords
+        case .slot(let slot): slot == declared
+        case .slots, .everything, .refused: false
+        }
+    }
+}
+
+extension CommandQueue {
+    fileprivate func spreadUse(watched: [WatchedKey], on shard: inout Shard) -> SpreadUse {
         var slots = [TableSlot]()
         var hasOthers = false
         var changesSession = false
-        for one in shard[.redis].sessions[session].multi.watched {
+        for one in watched {
             guard shard.store.isSpread(one.table) else {
                 hasOthers = true
                 continue
             }
-            slots.append(tableSlot(of: one.key.bytes, in: one.table, on: &shard))
+            slots.append(TableSlot(of: one.key.bytes, in: one.table, shard.store))
         }
-        for (index, entry) in queue.entries.enumerated() {
-            switch queue.withArguments(
-                at: index, { slotScope(entry.metadata, $0, context: entry.context, on: &shard) })
+        for (index, entry) in entries.enumerated() {
+            switch withArguments(
+                at: index, { SpreadUse.of(entry.metadata, $0, context: entry.context, on: &shard) })
             {
             case .slot(let slot): slots.append(slot)
-            case .slots: return .refused(crossSlot)
+            case .slots: return .refused(RedisError.crossSlot)
             case .refused(let reason): return .refused(reason)
             case .everything:
                 return .refused("EXECABORT A transaction cannot cover a whole spread table")
             case .none:
-                if usesRecords(entry.metadata) { hasOthers = true }
+                if entry.metadata.usesRecords { hasOthers = true }
                 if [.select, .client, .hello, .acl].contains(entry.metadata.command) {
                     changesSession = true
                 }
             }
         }
         guard let slot = slots.first else { return .none }
-        if hasOthers || slots.contains(where: { $0 != slot }) { return .refused(crossSlot) }
+        if hasOthers || slots.contains(where: { $0 != slot }) {
+            return .refused(RedisError.crossSlot)
+        }
         guard changesSession else { return .slot(slot) }
         return .refused(
             "EXECABORT A transaction on a spread table takes no SELECT, CLIENT, HELLO or ACL")
     }
+}
 
-    private static func usesRecords(_ metadata: CommandMetadata) -> Bool {
-        !metadata.flags.isDisjoint(with: [.write, .readonly]) && !metadata.flags.contains(.pubsub)
+extension CommandMetadata {
+    fileprivate var usesRecords: Bool {
+        !flags.isDisjoint(with: [.write, .readonly]) && !flags.contains(.pubsub)
     }
+}
 
-    /// Whether a script may run a command. It has the slot of its declared keys, and no other.
-    @inline(never)
-    static func staysInSlot(
-        _ run: ScriptRun, metadata: CommandMetadata, arguments: RESPArguments, on shard: inout Shard
-    ) -> Bool {
-        switch slotScope(metadata, arguments, context: run.context, on: &shard) {
-        case .none: run.slot == nil || !usesRecords(metadata)
-        case .slot(let slot): slot == run.slot
-        case .slots, .everything, .refused: false
-        }
-    }
+extension RedisError {
+    static var crossSlot: StaticString { "CROSSSLOT Keys in request don't hash to the same slot" }
 }
