@@ -1,9 +1,7 @@
 import HTTPAPI
 import Keyspace
 import Monitoring
-import Safety
 import ShardRuntime
-import Storage
 
 /// What decides the bytes that a stream gets for a topic's events. Streams with the same layout and
 /// the same offset share a `TopicQueue.Batch`.
@@ -99,25 +97,13 @@ struct BatchReader {
             else { return false }
         }
         shard.metrics.counters.eventsPushed &+= UInt64(batch.events.count)
-        shard[.subscribers][stream].didGetEvent(atMs: wallMs)
-        shard[.subscribers].markReceivedIfNew(
+        shard[.subscribers].markReceived(
             queue.events[batch.events.upperBound - 1].frame, by: stream)
-        if let log, let offset = batch.logAfter {
-            shard[.subscribers][stream].logs?.move(at: log.index, to: .after(offset))
+        shard.states[.subscribers].write(to: stream, via: &shard.transport) {
+            $1.didGetEvent(atMs: wallMs)
+            if let log, let end = batch.logAfter { $1.logs?.move(at: log.index, to: .after(end)) }
+            $0.enqueue(batch.frame, range: batch.bytes, to: &$1)
         }
-        shard.states[.subscribers].enqueue(
-            batch.frame, range: batch.bytes, to: stream, via: &shard.transport)
         return true
-    }
-}
-
-extension Subscribers {
-    /// Queues bytes that other streams get too.
-    @inline(__always)
-    mutating func enqueue(
-        _ frame: Frame, range: Range<Int>? = nil, to stream: SubscriberID,
-        via transport: inout Transport
-    ) {
-        output.enqueue(frame, range: range, to: &streams[stream], via: &transport)
     }
 }

@@ -1,8 +1,6 @@
 package import Buffers
 package import Cluster
 import Keyspace
-import Safety
-import ShardRuntime
 
 /// Whether a subscription is live, and what it requests.
 package struct SubscriptionState {
@@ -59,6 +57,8 @@ package final class CatchUp {
 
     /// What to ask for next.
     package enum Step {
+        /// The subscription's own key. That needs no `CatchUp`.
+        case key
         case staleKey([UInt8])
         case part(shard: Int, Part)
     }

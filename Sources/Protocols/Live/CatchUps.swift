@@ -1,6 +1,4 @@
 import Accounts
-import Buffers
-import Cluster
 import HTTPAPI
 import Keyspace
 public import Safety
@@ -16,21 +14,6 @@ import Wire
 /// The subscriptions of a slow client stop being live, and become live again in the same way: when
 /// its socket has drained, the newest state of its stale keys is requested.
 public enum CatchUps {
-    /// A request on its way to the shard of its topic.
-    struct Request {
-        let head: Message.CatchUpRequest
-        let key: [UInt8]
-        /// The key after which a list continues.
-        let after: [UInt8]
-        let target: Int
-
-        func send(on shard: inout Shard) {
-            let request = PageRequest(head, key: key, after: after, from: shard.shardIndex)
-            guard target != shard.shardIndex else { return request.answer(on: &shard) }
-            request.withMessage { shard.postMessageCopy($0, to: target) }
-        }
-    }
-
     /// Requests a stream's catch-up data, as far as its buffer has space for the pages.
     public static func sendRequests(for stream: SubscriberID, on shard: inout Shard) {
         guard shard[.subscribers].isOpen(stream, in: shard.transport) else { return }
@@ -42,11 +25,8 @@ public enum CatchUps {
         guard shard[.subscribers][stream].catchUpCount > 0 else { return }
         for subscription in shard[.subscribers].streams.subscriptions(of: stream) {
             guard shard[.subscribers].mayRequest(for: subscription) else { return }
-            while let request = shard.states[.subscribers].nextRequest(
-                for: subscription, in: &shard.storage.store, via: shard.transport,
-                atMs: shard.turn.wallMs)
-            {
-                request.send(on: &shard)
+            while let request = shard[.subscribers].nextRequest(for: subscription) {
+                request.send(for: subscription, on: &shard)
             }
         }
     }
@@ -69,6 +49,60 @@ public enum CatchUps {
 
 // MARK: Requests
 
+extension CatchUps {
+    /// What a subscription asks of a shard of its topic.
+    struct Request {
+        /// No catch-up request has this serial.
+        static let ownerCheckSerial: UInt32 = 0
+        /// Asks a key's shard whether its record belongs to another user, which ends the stream. The
+        /// subscription goes on meanwhile, because each event is checked by itself.
+        static var ownerCheck: Self {
+            Self(serial: ownerCheckSerial, missing: .fromNow, step: .key)
+        }
+
+        let serial: UInt32
+        let missing: SubscriptionState.Missing
+        let step: CatchUp.Step
+
+        func send(for subscription: SubscriptionID, on shard: inout Shard) {
+            let stream = shard[.subscribers][shard[.subscribers][subscription].stream]
+            var topic = shard[.subscribers].topic(of: subscription)
+            var isKeyUnderPrefix = false
+            var part: (shard: Int, progress: CatchUp.Part)? = nil
+            switch step {
+            case .key: break
+            case .staleKey(let key):
+                topic = Topic(topic.table, isKey: true, key, hasher: shard.store.keyspace.hasher)
+                isKeyUnderPrefix = true
+            case .part(let shard, let progress): part = (shard, progress)
+            }
+            var log: Message.CatchUpRequest.LogRequest? = nil
+            var payer = (tenant: stream.tenant, endsAtMs: Int64.max)
+            if serial != Self.ownerCheckSerial {
+                log = stream.logRequest(
+                    for: topic, missing: missing, isKeyUnderPrefix: isKeyUnderPrefix,
+                    idBytes: shard[.subscribers].output.idBytesMax(logCount: stream.logsInID),
+                    in: &shard.store)
+                let connection = shard.transport.connection(stream.connection)
+                payer = (shard.tenant(of: connection), stream.credential.endsAtMs)
+            }
+            let after = part?.progress.after ?? []
+            let head = Message.CatchUpRequest(
+                connection: stream.connection, stream: stream.serial, subscription: subscription,
+                serial: serial, missing: missing,
+                caller: stream.credential.caller(atMs: shard.turn.wallMs), isKey: topic.isKey,
+                isKeyUnderPrefix: isKeyUnderPrefix, table: topic.table,
+                byteCount: UInt32(topic.key.count), afterCount: UInt32(after.count),
+                hash: topic.hash, seq: part?.progress.seq ?? 0, tenant: payer.tenant, log: log,
+                listPosition: part?.progress.listPosition, endsAtMs: payer.endsAtMs)
+            let request = PageRequest(head, key: topic.key, after: after, from: shard.shardIndex)
+            let target = part?.shard ?? shard.store.shard(of: topic.key.bytes, in: topic.table)
+            guard target != shard.shardIndex else { return request.answer(on: &shard) }
+            request.withMessage { shard.postMessageCopy($0, to: target) }
+        }
+    }
+}
+
 extension Subscribers {
     /// The most catch-up requests in flight for one stream. Their pages have to fit its buffer.
     private static var requestsInFlightMax: Int { 8 }
@@ -76,7 +110,7 @@ extension Subscribers {
     /// Pages may fill half of a stream's buffer. The rest is for changes that happen meanwhile:
     /// if one of them finds no space, a list has to begin again.
     fileprivate func mayRequest(for subscription: SubscriptionID) -> Bool {
-        let stream = streams.topics[subscription].stream
+        let stream = self[subscription].stream
         // Nothing can be sent before the reply's head, so request only the access checks that the
         // head waits for.
         if self[stream].headWaits, !streams.topics.isSingleKey(subscription) { return false }
@@ -88,61 +122,9 @@ extension Subscribers {
     }
 
     /// nil: the subscription has none, or its stream has no space for another page.
-    fileprivate mutating func nextRequest(
-        for subscription: SubscriptionID, in store: inout Store, via transport: borrowing Transport,
-        atMs wallMs: Int64
-    ) -> CatchUps.Request? {
-        guard !streams.topics[subscription].state.isLive, mayRequest(for: subscription),
-            let next = streams.nextRequest(of: subscription)
-        else { return nil }
-        let stream = streams.topics[subscription].stream
-        let subscriber = self[stream]
-        var topic = streams.topics.topic(of: subscription)
-        var isKeyUnderPrefix = false
-        var part: CatchUp.Part? = nil
-        var target: Int? = nil
-        switch next.step {
-        case .staleKey(let key):
-            topic = Topic(topic.table, isKey: true, key, hasher: store.keyspace.hasher)
-            isKeyUnderPrefix = true
-        case .part(let shard, let progress): (target, part) = (shard, progress)
-        case nil: break
-        }
-        let after = part?.after ?? []
-        let log = logRequest(
-            for: topic, missing: next.missing, isKeyUnderPrefix: isKeyUnderPrefix, of: subscriber,
-            in: &store)
-        let head = Message.CatchUpRequest(
-            connection: subscriber.connection, stream: subscriber.serial,
-            subscription: subscription,
-            serial: next.serial, missing: next.missing,
-            caller: subscriber.credential.caller(atMs: wallMs), isKey: topic.isKey,
-            isKeyUnderPrefix: isKeyUnderPrefix, table: topic.table,
-            byteCount: UInt32(topic.key.count), afterCount: UInt32(after.count), hash: topic.hash,
-            seq: part?.seq ?? 0, tenant: presentTenant(of: stream, in: transport), log: log,
-            listPosition: part?.listPosition, endsAtMs: subscriber.credential.endsAtMs)
-        return CatchUps.Request(
-            head: head, key: topic.key, after: after,
-            target: target ?? store.shard(of: topic.key.bytes, in: topic.table))
-    }
-
-    /// Asks a key's shard whether its record belongs to another user, which ends the stream. The
-    /// subscription goes on meanwhile, because each event is checked by itself.
-    mutating func ownerCheck(
-        for subscription: SubscriptionID, in store: inout Store, atMs wallMs: Int64
-    )
-        -> CatchUps.Request
-    {
-        let subscriber = self[streams.topics[subscription].stream]
-        let topic = streams.topics.topic(of: subscription)
-        let head = Message.CatchUpRequest(
-            connection: subscriber.connection, stream: subscriber.serial,
-            subscription: subscription, serial: StreamTable.ownerCheckSerial, missing: .fromNow,
-            caller: subscriber.credential.caller(atMs: wallMs), isKey: true,
-            isKeyUnderPrefix: false, table: topic.table, byteCount: UInt32(topic.key.count),
-            afterCount: 0, hash: topic.hash, seq: 0, tenant: subscriber.tenant, log: nil)
-        let target = store.shard(of: topic.key.bytes, in: topic.table)
-        return CatchUps.Request(head: head, key: topic.key, after: [], target: target)
+    fileprivate mutating func nextRequest(for subscription: SubscriptionID) -> CatchUps.Request? {
+        guard !self[subscription].state.isLive, mayRequest(for: subscription) else { return nil }
+        return streams.nextRequest(of: subscription)
     }
 }
 
@@ -162,12 +144,12 @@ extension EventPage {
             shard.recordForcedClose(
                 of: connection, because: "The node could not get the present state of a topic")
             Streams.endStream(connection, goesAway: true, on: &shard)
-        case .endDenied: Streams.endDeniedStream(connection, stream: stream, on: &shard)
+        case .endDenied: Streams.endDenied(connection, stream: stream, on: &shard)
         case .restart:
-            SlowSubscribers.restartStream(stream, on: &shard)
+            SlowSubscribers.restart(stream, on: &shard)
             CatchUps.continueCatchUp(of: stream, on: &shard)
         case .refuse:
-            let topic = shard[.subscribers].streams.topics.topic(of: head.subscription)
+            let topic = shard[.subscribers].topic(of: head.subscription)
             let reason: ErrorText =
                 "Another user owns this record, and only owners may read this table"
             let refusal = RequestRefusal(
@@ -190,85 +172,70 @@ extension EventPage {
     }
 
     private func send(to stream: SubscriberID, isSingleReplay: Bool, on shard: inout Shard) {
-        if !entries.isEmpty {
-            shard.states[.subscribers][stream].didGetEvent(atMs: shard.turn.wallMs)
+        let topic = shard[.subscribers].topic(of: head.subscription)
+        let wallMs = shard.turn.wallMs
+        let outcome = shard.states[.subscribers].write(to: stream, via: &shard.transport) {
+            if !entries.isEmpty { $1.didGetEvent(atMs: wallMs) }
+            return $0.send(
+                self, of: topic, isSingleReplay: isSingleReplay, to: &$1, in: &shard.storage.store)
         }
-        if !isSingleReplay { shard[.subscribers].advance(stream, to: head.seq, by: head) }
         if let translator = shard.translator(of: head.connection) {
-            return translator.receive(self, for: stream, on: &shard)
-        }
-        let outcome = head.wantsEntries ? sendEntries(to: stream, on: &shard) : .notOfLog
-        if case .ends(let goesAway) = outcome {
-            let connection = shard.transport.connection(head.connection)
-            return Streams.endStream(connection, goesAway: goesAway, on: &shard)
-        }
-        if outcome == .notOfLog {
-            shard.states[.subscribers].sendEvents(
-                of: self, to: stream, isSingleReplay: isSingleReplay, in: &shard.storage.store,
-                via: &shard.transport)
+            translator.receive(self, of: topic, for: stream, on: &shard)
+        } else if case .ends(let goesAway) = outcome {
+            Streams.endStream(
+                shard.transport.connection(head.connection), goesAway: goesAway, on: &shard)
         } else {
-            shard[.subscribers].becomeCurrentIfDone(stream, after: head)
+            CatchUps.continueCatchUp(of: stream, on: &shard)
         }
-        CatchUps.continueCatchUp(of: stream, on: &shard)
     }
 }
 
-extension Subscribers {
-    fileprivate mutating func advance(
-        _ stream: SubscriberID, to seq: UInt64, by page: EventPage.Head
-    ) {
-        streams[stream].advance(to: seq, on: Int(page.from), in: &output.positions)
+extension StreamOutput {
+    enum PageOutcome: Equatable {
+        case goesOn
+        case ends(goesAway: Bool)
     }
 
-    /// True: the page was the last that the stream has waited for.
-    @discardableResult
-    fileprivate mutating func becomeCurrentIfDone(
-        _ stream: SubscriberID, after page: EventPage.Head
-    )
-        -> Bool
-    {
-        guard self[stream].catchUpCount == 0, !self[stream].isCurrent else { return false }
-        advance(stream, to: page.seq, by: page)
-        self[stream].becomeCurrent()
-        return true
-    }
-
-    fileprivate mutating func sendEvents(
-        of page: EventPage, to stream: SubscriberID, isSingleReplay: Bool, in store: inout Store,
-        via transport: inout Transport
-    ) {
-        for (index, entry) in page.entries.enumerated() {
+    /// A translator's stream only advances.
+    fileprivate mutating func send(
+        _ page: EventPage, of topic: Topic, isSingleReplay: Bool, to stream: inout Subscriber,
+        in store: inout Store
+    ) -> PageOutcome {
+        let source = Int(page.head.from)
+        if !isSingleReplay { stream.advance(to: page.head.seq, on: source, in: &positions) }
+        if stream.isTranslated { return .goesOn }
+        let ofLog =
+            page.head.wantsEntries ? sendEntries(page, of: topic, to: &stream, in: &store) : nil
+        if let ofLog, ofLog != .goesOn { return ofLog }
+        for (index, entry) in page.entries.enumerated() where ofLog == nil {
             let isLast = index == page.entries.count - 1
             // With one topic on one shard, the client can resume after any of the missed changes.
-            if isSingleReplay { advance(stream, to: entry.seq, by: page.head) }
-            let withID = isSingleReplay || isLast && self[stream].catchUpCount == 0
+            if isSingleReplay { stream.advance(to: entry.seq, on: source, in: &positions) }
+            let withID = isSingleReplay || isLast && stream.catchUpCount == 0
             if let logHead = LogEventHead(in: entry.text.bytes) {
-                replay(
-                    entry, logHead, to: page.head.subscription, withID: withID, in: &store,
-                    via: &transport)
+                replay(entry, head: logHead, of: topic, withID: withID, to: &stream, in: &store)
             } else if let long = entry.long {
-                output.sendLongEvent(
-                    long, withID: withID, to: &streams[stream], replies: &store.replyMemory,
-                    via: &transport)
+                sendLongEvent(long, withID: withID, to: &stream, in: &store)
             } else if isLast, !withID {
-                output.sendUnterminatedEvent(
-                    entry.text.bytes, to: &streams[stream], replies: &store.replyMemory,
-                    via: &transport)
+                sendOpenEvent(entry.text.bytes, to: &stream, in: &store)
             } else {
-                output.sendEvent(
-                    entry.text.bytes, withID: withID, to: &streams[stream],
-                    replies: &store.replyMemory, via: &transport)
+                sendEvent(entry.text.bytes, withID: withID, to: &stream, in: &store)
             }
         }
-        guard becomeCurrentIfDone(stream, after: page.head) else { return }
+        guard stream.catchUpCount == 0, !stream.isCurrent else { return .goesOn }
+        stream.advance(to: page.head.seq, on: source, in: &positions)
+        stream.becomeCurrent()
+        guard ofLog == nil else { return .goesOn }
         // Some clients deliver an id without data as an empty message. So a bare id is sent only if
         // the client needs it to resume, or if it ends the previous message.
-        let isAwaited = self[stream].skipsInitial || self[stream].output.isUnterminated
-        if isAwaited, page.entries.isEmpty || isSingleReplay {
-            output.sendID(to: &streams[stream], via: &transport)
+        if stream.skipsInitial || stream.output.isUnterminated,
+            page.entries.isEmpty || isSingleReplay
+        {
+            sendID(to: &stream)
         } else if page.entries.isEmpty {
             // Until it learns that nothing more comes, a client shows records that are gone.
-            sendHeartbeat(to: stream, in: &store, via: &transport)
+            sendHeartbeat(to: &stream, in: &store)
         }
+        return .goesOn
     }
 }

@@ -1,5 +1,4 @@
 import Accounts
-import Buffers
 import Keyspace
 import Monitoring
 import Safety
@@ -17,7 +16,7 @@ extension TopicQueue.Event {
         if frame.logHead != nil {
             return deliverEntry(to: subscription, isWithheld: isWithheld, on: &shard)
         }
-        let stream = shard[.subscribers].streams.topics[subscription].stream
+        let stream = shard[.subscribers][subscription].stream
         let interest = shard.states[.subscribers].admit(
             self, to: subscription, of: stream, in: &shard.storage.store, via: shard.transport,
             atMs: shard.turn.wallMs)
@@ -41,20 +40,24 @@ extension TopicQueue.Event {
             switch shard[.subscribers][stream].logs?.prepare(forPlainEvent: frame) {
             case .send, nil: break
             case .ignore: return
-            case .markStale: return frame.markKeyStale(for: subscription, on: &shard)
+            case .markStale: return frame.markStale(for: subscription, on: &shard)
             }
         }
         shard.metrics.counters.eventsPushed &+= 1
         if isTranslated { return translate(for: subscription, of: stream, on: &shard) }
-        shard.states[.subscribers].push(
-            frame, after: skipped, to: stream, in: &shard.storage.store, via: &shard.transport,
-            atMs: shard.turn.wallMs)
+        let wallMs = shard.turn.wallMs
+        shard.states[.subscribers].write(to: stream, via: &shard.transport) {
+            if skipped > 0 { $0.sendLagged(skipped: skipped, to: &$1) }
+            $1.didGetEvent(atMs: wallMs)
+            $0.push(frame, to: &$1, in: &shard.storage.store)
+        }
     }
 }
 
 extension Subscribers {
-    /// Whether the stream is open, and its client may see the event.
-    @inline(__always)
+    /// Whether the stream is open, and its client may see the event. It changes nothing, but only a
+    /// mutating method can be lent the store beside it.
+    @inline(always)
     mutating func mayReceive(
         _ frame: EventFrame, stream: SubscriberID, in store: inout Store,
         via transport: borrowing Transport, atMs wallMs: Int64
@@ -72,7 +75,7 @@ extension Subscribers {
     /// False if the stream has already received the event through another topic. Otherwise marks
     /// the event as received.
     @discardableResult @inline(__always)
-    mutating func markReceivedIfNew(_ frame: EventFrame, by stream: SubscriberID) -> Bool {
+    mutating func markReceived(_ frame: EventFrame, by stream: SubscriberID) -> Bool {
         streams[stream].advance(to: frame.change.seq, on: frame.shard, in: &output.positions)
     }
 
@@ -86,7 +89,7 @@ extension Subscribers {
         guard mayReceive(frame, stream: stream, in: &store, via: transport, atMs: wallMs) else {
             return .unwanted
         }
-        let state = streams.topics[subscription].state
+        let state = self[subscription].state
         if !state.isLive {
             if frame.change.isMessage, state.missing != .stale {
                 return admitDuringCatchUp(message: event, to: subscription, of: stream)
@@ -94,7 +97,7 @@ extension Subscribers {
             let interest = streams.interest(of: subscription, in: event, store: &store)
             guard interest == .wanted else { return interest }
         }
-        return markReceivedIfNew(frame, by: stream) ? .wanted : .unwanted
+        return markReceived(frame, by: stream) ? .wanted : .unwanted
     }
 
     /// Whether a message is sent to a subscription that still gets its first records or a replay.
@@ -112,24 +115,11 @@ extension Subscribers {
             // The replay of a single topic has ids, which must not pass the changes still to come.
             mayAdvance = self[stream].subscriptionCount > 1
         }
-        if mayAdvance, !markReceivedIfNew(frame, by: stream) { return .unwanted }
+        if mayAdvance, !markReceived(frame, by: stream) { return .unwanted }
         // Pages are requested when the buffer drains, so a flood must not keep it full.
         if self[stream].skipped == 0 { return .wanted }
         self[stream].skip(message.changeCount)
         return .skipped
-    }
-
-    /// `skipped` earlier events of the key were conflated into this one.
-    @inline(__always)
-    fileprivate mutating func push(
-        _ frame: EventFrame, after skipped: UInt32, to stream: SubscriberID, in store: inout Store,
-        via transport: inout Transport, atMs wallMs: Int64
-    ) {
-        if skipped > 0 {
-            output.sendLagged(skipped: skipped, to: &streams[stream], via: &transport)
-        }
-        self[stream].didGetEvent(atMs: wallMs)
-        output.push(frame, to: &streams[stream], replies: &store.replyMemory, via: &transport)
     }
 }
 

@@ -1,5 +1,5 @@
-import Keyspace
-import Safety
+package import Keyspace
+package import Safety
 import ShardRuntime
 import Storage
 import Wire
@@ -10,8 +10,7 @@ import Wire
 /// chunk head │ lagged · id line │ data: {…}⏎⏎ │ chunk end
 ///                               ▲ dataStart
 /// ```
-final class EventFrame {
-
+package final class EventFrame {
     /// The memory of this object and its key, besides the key's bytes.
     private static let ownBytes = 272
     private static let spareKeyBytesMax = 48
@@ -38,7 +37,7 @@ final class EventFrame {
 
     deinit { unsafe pool.unsafeValue.countEvent(bytes: -(Self.ownBytes + key.capacity)) }
 
-    static func make(
+    package static func make(
         _ change: RecentChanges.Entry, key: RawSpan, text: RawSpan, from shard: Int, origin: UInt64,
         in pool: Immortal<FramePool>
     ) -> EventFrame {

@@ -1,10 +1,8 @@
-import Buffers
 import Keyspace
 import Machine
 import Monitoring
 import Safety
 import ShardRuntime
-import Storage
 
 /// Delivers events to this shard's subscribers, in a bounded share of each turn.
 ///
@@ -69,7 +67,10 @@ enum FanOut {
                 guard sends > 0 else { return shard[.subscribers].arrivals.putBack(item) }
                 let isSmall = page.count + Int(page.head.runBytes) <= smallPageBytesMax
                 var cost = isSmall ? 1 : pageSends
-                if page.head.sourceChange == nil {
+                if let change = page.head.sourceChange {
+                    let isDone = change.restartStreams(budget: &sends, on: &shard)
+                    guard isDone else { return shard[.subscribers].arrivals.putBack(item) }
+                } else {
                     if isSmall, freePages > 0, shard.transport.isStream(page.head.connection) {
                         freePages -= 1
                         cost = 0
@@ -79,10 +80,6 @@ enum FanOut {
                         cost += deliverAllWaitingEvents(to: stream, through: last, on: &shard) / 64
                     }
                     page.apply(on: &shard)
-                } else if page.head.sourceChange?.restartStreams(budget: &sends, on: &shard)
-                    == false
-                {
-                    return shard[.subscribers].arrivals.putBack(item)
                 }
                 sends -= cost
             case .lost(let source):
@@ -112,13 +109,12 @@ enum FanOut {
         on shard: inout Shard
     ) -> Int {
         guard !shard[.subscribers].queues.isEmpty else { return 0 }
-        let advancedBytes = shard[.subscribers].messageBytesAwaitingLink(
-            of: stream, in: shard.transport)
+        let advanced = shard[.subscribers].bytesAwaitingLink(of: stream, in: shard.transport)
         let due = shard[.subscribers].takeWaitingEvents(of: stream, through: last)
         for one in due {
             one.event.deliver(
                 to: one.subscription, isWithheld: one.subscription == withheld,
-                advancedBytes: advancedBytes, on: &shard)
+                advancedBytes: advanced, on: &shard)
         }
         return due.count
     }
@@ -127,12 +123,12 @@ enum FanOut {
 // MARK: Sorting by topic
 
 extension Subscribers {
-    fileprivate typealias DueEvent = (
-        event: TopicQueue.Event, subscription: SubscriptionID, rank: Int
-    )
+    fileprivate typealias Due = (event: TopicQueue.Event, subscription: SubscriptionID, rank: Int)
 
     /// Whether there is more to deliver in the next turn.
     var hasPendingEvents: Bool { queues.schedule.count > 0 || arrivals.count > 0 }
+    /// A round's events fit one send, and leave space in a stream's buffer.
+    var roundBytesMax: Int { min(Pieces.batchBytesMax, bufferBytes / 4) }
 
     /// Queues a change of any shard for this shard's subscribers.
     @inline(never)
@@ -180,11 +176,11 @@ extension Subscribers {
 
     /// The events up to `last` that a stream lacks, from all its queues, in the order of arrival.
     fileprivate mutating func takeWaitingEvents(of stream: SubscriberID, through last: EventOrder)
-        -> [DueEvent]
+        -> [Due]
     {
-        var due: [DueEvent] = []
+        var due: [Due] = []
         for subscription in streams.subscriptions(of: stream) {
-            guard let queue = queues[streams.topics[subscription].topic] else { continue }
+            guard let queue = queues[self[subscription].topic] else { continue }
             // A busy topic must not fill the stream's buffer before the other topics' events.
             queue.conflate(beyond: bufferBytes / 2)
             queue.markSeen(through: last)
@@ -230,21 +226,14 @@ extension EventFrame {
 // MARK: Rounds
 
 extension TopicQueue {
-    /// A round's events fit one send, and leave space in a stream's buffer.
-    static func roundBytesMax(bufferBytes: Int) -> Int {
-        min(Pieces.batchBytesMax, bufferBytes / 4)
-    }
-
     /// Gives the topic its turn: at least one visit. Returns the cost.
     func takeTurn(share: Int, on shard: inout Shard) -> Int {
         if shard.transport.isPaced { return takePacedTurn(share: share, on: &shard) }
-        let bytes = Self.roundBytesMax(bufferBytes: shard[.subscribers].bufferBytes)
+        let bytes = shard[.subscribers].roundBytesMax
         prepareRound(bytesMax: bytes, backlogBytes: bytes, on: &shard)
         var spent = 0
         while hasUnvisited, spent < max(1, share) {
-            spent +=
-                isLate(atMs: shard.turn.nowMs)
-                ? visitNextLate(on: &shard) : visitNext(on: &shard)
+            spent += withholdIfLate(on: &shard) ?? visitNext(on: &shard)
         }
         if hasUnvisited {
             shard[.subscribers].queues.schedule.append(self)

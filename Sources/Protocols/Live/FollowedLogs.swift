@@ -94,6 +94,7 @@ final class FollowedLogs {
 
     func requestStates(of topic: Topic) { keysWithStates.append(topic.hash) }
 
+    @discardableResult
     func findOrAddPosition(in topic: Topic, from: LogStart) -> Int {
         if let index = index(of: topic) { return index }
         positions.append(Position(table: topic.table, hash: topic.hash, key: topic.key, from: from))

@@ -3,7 +3,6 @@ import Monitoring
 import Pools
 import Safety
 import ShardRuntime
-import Storage
 
 /// A topic whose events have waited too long, until it is idle again. Its rounds withhold their events
 /// from the tenants with too many streams, as `StreamShares` decides.
@@ -24,9 +23,9 @@ final class LateTopic {
     }
 
     /// Whether the round's next subscriber has to go without its events.
-    func mustWithhold(fromNextOf queue: TopicQueue, on shard: inout Shard) -> Bool {
+    private func mustWithhold(fromNextOf queue: TopicQueue, on shard: inout Shard) -> Bool {
         let nowMs = shard.turn.nowMs
-        let stream = shard[.subscribers].streams.topics[queue.nextSubscription].stream
+        let stream = shard[.subscribers][queue.nextSubscription].stream
         let tenant = shard[.subscribers].presentTenant(of: stream, in: shard.transport)
         if shard.transport.isPaced, shares.isBacklogReviewDue(atMs: nowMs) {
             let bytes = queue.bytesByWriter(on: &shard)
@@ -41,7 +40,7 @@ final class LateTopic {
                 + shard.withConnectionLimit(.http2Streams) { $0.subscribers.amountHeld(by: tenant) }
         }
         if tenant != .backend, shares.beginTenantSearchIfDue(atMs: nowMs) {
-            searchForOtherTenant(in: queue, besides: tenant, on: &shard)
+            findOtherTenant(in: queue, besides: tenant, on: &shard)
         }
         if shard.transport.isPaced, verdict != .deliver {
             PoolName.bandwidth.counters.countRefusal(isUnfair: verdict == .deliverOverdue)
@@ -51,7 +50,7 @@ final class LateTopic {
 
     /// Looks on all shards for another tenant who subscribes to the keys of a queue's events. Such
     /// a tenant suffers too, because a full queue on one shard makes the publisher wait.
-    private func searchForOtherTenant(
+    private func findOtherTenant(
         in queue: TopicQueue, besides tenant: Tenant, on shard: inout Shard
     ) {
         var byHash: [UInt64: Topic] = [:]
@@ -78,8 +77,11 @@ final class LateTopic {
         }
     }
 
-    /// Skips the next subscriber as if its buffer were full. Returns the cost, which has no send.
-    func withhold(fromNextOf queue: TopicQueue, on shard: inout Shard) -> Int {
+    /// Skips the next subscriber as if its buffer were full, if it must. Returns the cost, which has
+    /// no send.
+    @inline(never)
+    fileprivate func withhold(fromNextOf queue: TopicQueue, on shard: inout Shard) -> Int? {
+        guard mustWithhold(fromNextOf: queue, on: &shard) else { return nil }
         withheldCount += 1
         guard let visit = queue.beginVisit(in: shard[.subscribers].streams) else {
             return FanOut.cost(events: 0)
@@ -87,7 +89,7 @@ final class LateTopic {
         // The stream must get its `lagged` and its stale keys, even if no event follows.
         let connection = shard[.subscribers][visit.stream].connection
         if shard[.subscribers].withheld.addAndCheckIfTimerIsNeeded(connection) {
-            Self.wakeWithheldStreams(afterMs: WithheldStreams.pauseMs, on: &shard)
+            Self.wakeStreams(afterMs: WithheldStreams.pauseMs, on: &shard)
         }
         if shard[.subscribers].mayWaitInOtherQueues(visit.stream) {
             let count = FanOut.deliverAllWaitingEvents(
@@ -107,13 +109,12 @@ final class LateTopic {
         let skipped = shard[.subscribers][stream].skipped
         queue.events[events.lowerBound].deliver(to: subscription, isWithheld: true, on: &shard)
         let counted = shard[.subscribers][stream].skipped &- skipped
-        if counted != 0, shard[.subscribers].streams.topics[subscription].state.isLive,
+        if counted != 0, shard[.subscribers][subscription].state.isLive,
             let count = uniformMessageCount(of: events, in: queue)
         {
             shard[.subscribers][stream].skip(count &- counted)
             shard.metrics.counters.eventsConflated &+= UInt64(events.count - 1)
-            shard[.subscribers].markReceivedIfNew(
-                queue.events[events.upperBound - 1].frame, by: stream)
+            shard[.subscribers].markReceived(queue.events[events.upperBound - 1].frame, by: stream)
             return 2
         }
         for index in events.dropFirst() {
@@ -136,7 +137,7 @@ final class LateTopic {
         return count
     }
 
-    private static func wakeWithheldStreams(afterMs pauseMs: UInt64, on shard: inout Shard) {
+    private static func wakeStreams(afterMs pauseMs: UInt64, on shard: inout Shard) {
         shard.after(ms: pauseMs) { shard in
             let batch = shard[.subscribers].withheld.takeBatch()
             for index in batch.connections {
@@ -146,19 +147,18 @@ final class LateTopic {
                 shard.scheduleFlush(connection)
             }
             if let pauseMs = batch.againAfterMs {
-                wakeWithheldStreams(afterMs: pauseMs, on: &shard)
+                wakeStreams(afterMs: pauseMs, on: &shard)
             }
         }
     }
 }
 
 extension TopicQueue {
-    /// Gives the next subscriber of a late round its events, or withholds them. Returns the cost.
-    @inline(never)
-    func visitNextLate(on shard: inout Shard) -> Int {
-        let late = becomeLate()
-        return late.mustWithhold(fromNextOf: self, on: &shard)
-            ? late.withhold(fromNextOf: self, on: &shard) : visitNext(on: &shard)
+    /// Withholds the round's events from its next subscriber, and returns the cost. nil: that
+    /// subscriber gets them.
+    @inline(__always)
+    func withholdIfLate(on shard: inout Shard) -> Int? {
+        isLate(atMs: shard.turn.nowMs) ? becomeLate().withhold(fromNextOf: self, on: &shard) : nil
     }
 }
 
@@ -181,9 +181,9 @@ extension Subscribers {
         for topic in topics {
             var subscription = streams.topics.firstSubscription(ofTopic: topic)
             while subscription != .null {
-                let other = presentTenant(of: streams.topics[subscription].stream, in: transport)
+                let other = presentTenant(of: self[subscription].stream, in: transport)
                 if other != tenant, other != .backend { return true }
-                subscription = streams.topics[subscription].next
+                subscription = self[subscription].next
             }
         }
         return false

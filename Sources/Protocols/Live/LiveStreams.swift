@@ -32,7 +32,7 @@ enum LiveStreams: StreamServer {
     }
 
     static func didSend(_ stream: SubscriberID, to connection: Connection, on shard: inout Shard) {
-        StreamSends.didCompleteSend(connection, stream: stream, on: &shard)
+        StreamSends.didSend(connection, stream: stream, on: &shard)
     }
 
     static func resume(_ stream: SubscriberID, on shard: inout Shard) {
@@ -63,7 +63,7 @@ enum LiveStreams: StreamServer {
         -> [Topic]
     {
         let subscriptions = states[.subscribers].streams.subscriptions(of: stream).prefix(limit)
-        return subscriptions.map { states[.subscribers].streams.topics.topic(of: $0) }
+        return subscriptions.map { states[.subscribers].topic(of: $0) }
     }
 
     // MARK: A turn
@@ -177,9 +177,7 @@ enum LiveStreams: StreamServer {
 
     static func isThrottled(
         _ publisher: Principal, in channel: RawSpan, in states: borrowing ModuleStates
-    )
-        -> Bool
-    {
+    ) -> Bool {
         states[.live].shared.fullTopics.isFull(channel: channel, for: publisher)
     }
 

@@ -114,15 +114,14 @@ extension Store {
     }
 }
 
-extension Subscribers {
-    /// Gives a stream a position in a log that it names by key, and returns its index. `knownIndex`
+extension Subscriber {
+    /// Gives the stream a position in a log that it names by key, and returns its index. `knownIndex`
     /// saves the search for it.
     @discardableResult
     mutating func followLog(
-        _ topic: Topic, from: LogStart, for stream: SubscriberID, at knownIndex: Int? = nil,
-        in store: inout Store
+        _ topic: Topic, from: LogStart, at knownIndex: Int? = nil, in store: inout Store
     ) -> Int {
-        let logs = streams[stream].ensureLogs(countedIn: output.memory)
+        let logs = ensureLogs(in: store)
         let index = knownIndex ?? logs.findOrAddPosition(in: topic, from: from)
         logs.move(at: index, to: from)
         if !logs.positions[index].isNamed {
@@ -131,10 +130,30 @@ extension Subscribers {
         return index
     }
 
-    /// Remembers where a stream has fallen behind in a log under one of its prefixes.
-    private mutating func keepPosition(in topic: Topic, from: LogStart, for stream: SubscriberID) {
-        _ = streams[stream].ensureLogs(countedIn: output.memory).findOrAddPosition(
-            in: topic, from: from)
+    /// What a request for one key says about a log. nil: it wants no entries.
+    func logRequest(
+        for topic: Topic, missing: SubscriptionState.Missing, isKeyUnderPrefix: Bool, idBytes: Int,
+        in store: inout Store
+    ) -> Message.CatchUpRequest.LogRequest? {
+        let dialect = logs?.dialect ?? .events
+        guard topic.isKey, missing != .replay, !headWaits || dialect == .poll else { return nil }
+        let position = logs.flatMap { logs in logs.index(of: topic).map { logs.positions[$0] } }
+        if isKeyUnderPrefix, position?.isNamed == true { return nil }
+        let wantsStates = !isKeyUnderPrefix && logs?.wantsStates(of: topic) == true
+        let hasIDs = !isKeyUnderPrefix && !mayGrow
+        var framing: EntryRun.Framing? = nil
+        // The bytes are the stream's own if it has a form, or if its ids tell of other topics too.
+        if !wantsStates, !hasForm, !hasIDs || subscriptionCount == 1 {
+            let name = hasIDs ? store.logName(of: topic.key, in: topic.table) : nil
+            framing = EntryRun.Framing(format: format, logName: name)
+        }
+        // A stale key without a position was no log when its events were last delivered.
+        return Message.CatchUpRequest.LogRequest(
+            from: position?.from ?? (missing == .stale ? .after(.zero) : .end), dialect: dialect,
+            isExpected: position != nil,
+            announces: !isKeyUnderPrefix && position?.isAnnounced != true, wantsStates: wantsStates,
+            isAfterReset: position?.resetAt != nil && position?.resetAt == position?.from.offset,
+            idBytes: idBytes, cursor: logs?.cursor ?? 0, framing: framing)
     }
 }
 
@@ -150,7 +169,7 @@ extension TopicQueue.Event {
         case .ignored: break
         case .skipped: shard.metrics.counters.eventsConflated &+= 1
         case .sent: shard.metrics.counters.eventsPushed &+= 1
-        case .missed: frame.markKeyStale(for: subscription, isWithheld: isWithheld, on: &shard)
+        case .missed: frame.markStale(for: subscription, isWithheld: isWithheld, on: &shard)
         }
     }
 }
@@ -165,8 +184,8 @@ extension Subscribers {
         in store: inout Store, via transport: inout Transport, turn: Turn
     ) -> EntryOutcome {
         let frame: EventFrame = event.frame
-        let stream = streams.topics[subscription].stream
-        let isLive = streams.topics[subscription].state.isLive
+        let stream = self[subscription].stream
+        let isLive = self[subscription].state.isLive
         let isNamed = streams.topics.isSingleKey(subscription)
         // A translator takes no entries, so it would ask for the same page for ever.
         guard let logHead = frame.logHead, !self[stream].isTranslated else { return .ignored }
@@ -185,7 +204,7 @@ extension Subscribers {
             let interest = streams.interest(of: subscription, in: event, store: &store)
             guard interest == .wanted else { return interest == .skipped ? .skipped : .ignored }
         }
-        guard markReceivedIfNew(frame, by: stream) else { return .ignored }
+        guard markReceived(frame, by: stream) else { return .ignored }
         let from = known ?? .after(event.logFrom ?? logHead.before)
         let wantsStates = isNamed && logs?.wantsStates(of: topic) == true
         let isNextEntry =
@@ -197,189 +216,122 @@ extension Subscribers {
             canBuffer(bytes, for: stream, via: transport, in: turn)
         else {
             if isNamed {
-                followLog(topic, from: from, for: stream, in: &store)
+                self[stream].followLog(topic, from: from, in: &store)
             } else {
-                keepPosition(in: topic, from: from, for: stream)
+                self[stream].ensureLogs(in: store).findOrAddPosition(in: topic, from: from)
             }
             return .missed
         }
-        self[stream].didGetEvent(atMs: turn.wallMs)
-        if isNamed {
-            followLog(topic, from: .after(logHead.after), for: stream, at: index, in: &store)
+        write(to: stream, via: &transport) {
+            $1.didGetEvent(atMs: turn.wallMs)
+            if isNamed { $1.followLog(topic, from: .after(logHead.after), at: index, in: &store) }
+            $0.sendRecordedEvent(
+                logHead, text: frame.text, withStates: wantsStates, withID: $1.isCurrent,
+                isNamed: isNamed, to: &$1, in: &store)
         }
-        sendRecordedEvent(
-            logHead, text: frame.text, withStates: wantsStates, to: stream,
-            withID: self[stream].isCurrent, isNamed: isNamed, in: &store, via: &transport)
         return .sent
     }
 }
 
-// MARK: Requests and their pages
+// MARK: Sending
 
-extension EventPage {
-    enum LogOutcome: Equatable {
-        /// The key holds no log, so the page is an ordinary one.
-        case notOfLog
-        case sent
-        case ends(goesAway: Bool)
-    }
-
-    /// Sends a page that answers a request with a `LogRequest`.
-    func sendEntries(to stream: SubscriberID, on shard: inout Shard) -> LogOutcome {
-        guard let format = shard[.subscribers][stream].entryFormat else {
-            return shard.states[.subscribers].sendEntries(
-                of: self, to: stream, in: &shard.storage.store, via: &shard.transport)
-        }
-        let text = format.text(of: self, log: shard.log)
-        let isSent = shard.states[.subscribers].sendFormatted(
-            text, of: self, to: stream, in: &shard.storage.store, via: &shard.transport)
-        if !isSent { format.fail() }
-        return format.goesOn && !head.endsStream ? .sent : .ends(goesAway: false)
-    }
-}
-
-extension Subscribers {
-    /// What a request for one key says about a log. nil: it wants no entries.
-    func logRequest(
-        for topic: Topic, missing: SubscriptionState.Missing, isKeyUnderPrefix: Bool,
-        of stream: Subscriber, in store: inout Store
-    ) -> Message.CatchUpRequest.LogRequest? {
-        let logs = stream.logs
-        let dialect = logs?.dialect ?? .events
-        guard topic.isKey, missing != .replay, !stream.headWaits || dialect == .poll else {
-            return nil
-        }
-        let position = logs.flatMap { logs in logs.index(of: topic).map { logs.positions[$0] } }
-        if isKeyUnderPrefix, position?.isNamed == true { return nil }
-        let wantsStates = !isKeyUnderPrefix && logs?.wantsStates(of: topic) == true
-        let hasIDs = !isKeyUnderPrefix && !stream.mayGrow
-        var framing: EntryRun.Framing? = nil
-        // The bytes are the stream's own if it has a form, or if its ids tell of other topics too.
-        if !wantsStates, !stream.hasForm, !hasIDs || stream.subscriptionCount == 1 {
-            let name = hasIDs ? store.logName(of: topic.key, in: topic.table) : nil
-            framing = EntryRun.Framing(format: stream.format, logName: name)
-        }
-        // A stale key without a position was no log when its events were last delivered.
-        return Message.CatchUpRequest.LogRequest(
-            from: position?.from ?? (missing == .stale ? .after(.zero) : .end), dialect: dialect,
-            isExpected: position != nil,
-            announces: !isKeyUnderPrefix && position?.isAnnounced != true, wantsStates: wantsStates,
-            isAfterReset: position?.resetAt != nil && position?.resetAt == position?.from.offset,
-            idBytes: output.idBytesMax(logCount: stream.logsInID), cursor: logs?.cursor ?? 0,
-            framing: framing)
-    }
-
-    private func log(of page: EventPage, in store: borrowing Store) -> Topic {
-        let topic = streams.topics.topic(of: page.head.subscription)
-        guard page.head.isKeyUnderPrefix else { return topic }
-        return Topic(topic.table, isKey: true, page.lastKey, hasher: store.keyspace.hasher)
-    }
-
-    /// False: there is no memory for the text.
-    fileprivate mutating func sendFormatted(
-        _ text: [UInt8], of page: EventPage, to stream: SubscriberID, in store: inout Store,
-        via transport: inout Transport
-    ) -> Bool {
-        if let end = page.head.logEnd {
-            followLog(log(of: page, in: store), from: .after(end), for: stream, in: &store)
-        }
-        return output.sendFormatted(
-            text, to: &streams[stream], replies: &store.replyMemory, via: &transport)
-    }
-
-    fileprivate mutating func sendEntries(
-        of page: EventPage, to stream: SubscriberID, in store: inout Store,
-        via transport: inout Transport
-    ) -> EventPage.LogOutcome {
+extension StreamOutput {
+    /// Sends a page that answers a request with a `LogRequest`. nil: the key holds no log, so the
+    /// page is an ordinary one.
+    mutating func sendEntries(
+        _ page: EventPage, of subscribed: Topic, to stream: inout Subscriber, in store: inout Store
+    ) -> PageOutcome? {
         let head = page.head
-        let topic = log(of: page, in: store)
-        if let logs = self[stream].logs, logs.dialect != .events {
-            for entry in page.entries {
-                output.sendLines(capacity: entry.text.count, to: &streams[stream], via: &transport)
-                {
-                    $0.write(entry.text.bytes)
-                }
-            }
-            if let end = head.logEnd {
-                followLog(topic, from: .after(end), for: stream, in: &store)
-            }
-            return head.endsStream ? .ends(goesAway: false) : .sent
+        let isNamed = !head.isKeyUnderPrefix
+        let hasher = store.keyspace.hasher
+        let topic =
+            isNamed
+            ? subscribed : Topic(subscribed.table, isKey: true, page.lastKey, hasher: hasher)
+        if let logs = stream.logs, logs.dialect != .events {
+            if let end = head.logEnd { stream.followLog(topic, from: .after(end), in: &store) }
+            let goesOn = sendTexts(of: page, to: &stream, in: &store)
+            return goesOn && !head.endsStream ? .goesOn : .ends(goesAway: false)
         }
         if head.endsStream { return .ends(goesAway: true) }
-        let isNamed = !head.isKeyUnderPrefix
-        if let logs = self[stream].logs, let index = logs.index(of: topic) {
+        if let logs = stream.logs, let index = logs.index(of: topic) {
             // The client has named the log meanwhile, and that subscription reads it now.
-            if !isNamed, logs.positions[index].isNamed {
-                return head.logEnd == nil ? .notOfLog : .sent
-            }
+            if !isNamed, logs.positions[index].isNamed { return head.logEnd == nil ? nil : .goesOn }
             if head.logEnd == nil || !isNamed { logs.removePosition(at: index) }
         }
-        guard let end = head.logEnd else { return .notOfLog }
+        guard let end = head.logEnd else { return nil }
         var entries = page.entries[...]
         if head.runBytes > 0, let run = entries.popFirst()?.long {
             let range = (run.count - Int(head.runBytes))..<run.count
-            enqueue(
-                Frame(in: output.frames, sharing: run), range: range, to: stream, via: &transport)
+            enqueue(Frame(in: frames, sharing: run), range: range, to: &stream)
         }
         while let entry = entries.popFirst() {
-            let withID = self[stream].catchUpCount == 0 && entries.isEmpty
+            let withID = stream.catchUpCount == 0 && entries.isEmpty
             let logHead = LogEventHead(in: entry.text.bytes)
             if isNamed {
-                let from = LogStart.after(logHead?.after ?? .zero)
-                let index = followLog(topic, from: from, for: stream, in: &store)
-                if let logHead { self[stream].logs?.didSend(logHead, at: index) }
+                let index = stream.followLog(
+                    topic, from: .after(logHead?.after ?? .zero), in: &store)
+                if let logHead { stream.logs?.didSend(logHead, at: index) }
             }
             if let logHead {
                 sendLogEvent(
-                    logHead, text: entry.text.bytes, long: entry.long, to: stream, withID: withID,
-                    isNamed: isNamed, in: &store, via: &transport)
+                    logHead, text: entry.text.bytes, long: entry.long, withID: withID,
+                    isNamed: isNamed, to: &stream, in: &store)
             } else {
-                output.sendEvent(
-                    entry.text.bytes, withID: withID, to: &streams[stream],
-                    replies: &store.replyMemory, via: &transport)
+                sendEvent(entry.text.bytes, withID: withID, to: &stream, in: &store)
             }
         }
         if isNamed {
-            followLog(topic, from: .after(end), for: stream, in: &store)
+            stream.followLog(topic, from: .after(end), in: &store)
         } else if !head.isLast {
-            keepPosition(in: topic, from: .after(end), for: stream)
+            stream.ensureLogs(in: store).findOrAddPosition(in: topic, from: .after(end))
         }
-        return .sent
+        return .goesOn
+    }
+
+    /// Sends a page in a dialect other than `events`. False: the stream has to end.
+    private mutating func sendTexts(
+        of page: EventPage, to stream: inout Subscriber, in store: inout Store
+    ) -> Bool {
+        if let format = stream.entryFormat {
+            let text = format.text(of: page, log: store.log)
+            if !sendFormatted(text, to: &stream, in: &store) { format.fail() }
+            return format.goesOn
+        }
+        for entry in page.entries {
+            sendLines(capacity: entry.text.count, to: &stream) { $0.write(entry.text.bytes) }
+        }
+        return true
     }
 
     /// Sends an entry that a client has missed, from the replay of a shard's recent changes.
     mutating func replay(
-        _ entry: EventPage.Entry, _ logHead: LogEventHead, to subscription: SubscriptionID,
-        withID: Bool, in store: inout Store, via transport: inout Transport
+        _ entry: EventPage.Entry, head: LogEventHead, of topic: Topic, withID: Bool,
+        to stream: inout Subscriber, in store: inout Store
     ) {
-        let stream = streams.topics[subscription].stream
-        let topic = streams.topics.topic(of: subscription)
         if topic.isKey {
-            followLog(topic, from: .after(logHead.after), for: stream, in: &store)
+            stream.followLog(topic, from: .after(head.after), in: &store)
         } else {
             let log = Topic(topic.table, isKey: true, entry.key, hasher: store.keyspace.hasher)
-            guard self[stream].logs?.index(of: log) == nil else { return }
+            guard stream.logs?.index(of: log) == nil else { return }
         }
-        let wantsStates = topic.isKey && self[stream].logs?.wantsStates(of: topic) == true
-        guard wantsStates || !logHead.isAboutStates else { return }
+        let wantsStates = topic.isKey && stream.logs?.wantsStates(of: topic) == true
+        guard wantsStates || !head.isAboutStates else { return }
         sendRecordedEvent(
-            logHead, text: entry.text.bytes, withStates: wantsStates, to: stream, withID: withID,
-            isNamed: false, in: &store, via: &transport)
+            head, text: entry.text.bytes, withStates: wantsStates, withID: withID, isNamed: false,
+            to: &stream, in: &store)
     }
-
-    // MARK: Sending
 
     /// Sends an event of the feed, with its trailer or without.
     @inline(always)
-    private mutating func sendRecordedEvent(
-        _ logHead: LogEventHead, text: RawSpan, withStates: Bool, to stream: SubscriberID,
-        withID: Bool, isNamed: Bool, in store: inout Store, via transport: inout Transport
+    fileprivate mutating func sendRecordedEvent(
+        _ head: LogEventHead, text: RawSpan, withStates: Bool, withID: Bool, isNamed: Bool,
+        to stream: inout Subscriber, in store: inout Store
     ) {
-        let end = text.count - Int(logHead.trailerBytes)
+        let end = text.count - Int(head.trailerBytes)
         guard withStates, end < text.count else {
             return sendLogEvent(
-                logHead, text: text.extracting(first: end), long: nil, to: stream, withID: withID,
-                isNamed: isNamed, in: &store, via: &transport)
+                head, text: text.extracting(first: end), withID: withID, isNamed: isNamed,
+                to: &stream, in: &store)
         }
         ByteWriter.withScratch(capacity: text.count) { joined in
             // The trailer belongs before the closing brace.
@@ -387,36 +339,31 @@ extension Subscribers {
             joined.write(text.extracting(end...))
             joined.write("}")
             sendLogEvent(
-                logHead, text: joined.bytes(), long: nil, to: stream, withID: withID,
-                isNamed: isNamed, in: &store, via: &transport)
+                head, text: joined.bytes(), withID: withID, isNamed: isNamed, to: &stream,
+                in: &store)
         }
     }
 
-    /// `text` begins with `logHead`. `withID`: the stream's position in the feed is complete. The
+    /// `text` begins with `head`. `withID`: the stream's position in the feed is complete. The
     /// event of a named log has an id anyway.
     private mutating func sendLogEvent(
-        _ logHead: LogEventHead, text: RawSpan, long: SharedBytes?, to stream: SubscriberID,
-        withID: Bool, isNamed: Bool, in store: inout Store, via transport: inout Transport
+        _ head: LogEventHead, text: RawSpan, long: SharedBytes? = nil, withID: Bool, isNamed: Bool,
+        to stream: inout Subscriber, in store: inout Store
     ) {
-        let isNotice = logHead.kind == .marked || logHead.kind == .removed
-        let isWebSocket = self[stream].format == .webSocket
-        let mayHaveID = !isNotice && !(isWebSocket && logHead.hasEntryID)
-        let withID = mayHaveID && (withID || (isNamed && self[stream].logsInID > 0))
-        if let long {
-            return output.sendLongEvent(
-                long, withID: withID, to: &streams[stream], replies: &store.replyMemory,
-                via: &transport)
-        }
+        let isNotice = head.kind == .marked || head.kind == .removed
+        let isWebSocket = stream.format == .webSocket
+        let mayHaveID = !isNotice && !(isWebSocket && head.hasEntryID)
+        let withID = mayHaveID && (withID || (isNamed && stream.logsInID > 0))
+        if let long { return sendLongEvent(long, withID: withID, to: &stream, in: &store) }
         let json = text.extracting(LogEventHead.byteCount...)
-        let isControl = isNotice || logHead.kind == .following || logHead.kind == .reset
+        let isControl = isNotice || head.kind == .following || head.kind == .reset
         guard isControl, !isWebSocket else {
-            return output.sendEvent(
-                json, withID: withID, to: &streams[stream], replies: &store.replyMemory,
-                via: &transport)
+            return sendEvent(json, withID: withID, to: &stream, in: &store)
         }
-        output.sendLines(
-            name: LogEventText.name(of: logHead.kind), withID: withID,
-            capacity: json.count + EventStream.dataOverhead, to: &streams[stream], via: &transport
-        ) { EventStream.writeData(json, into: &$0) }
+        let name = LogEventText.name(of: head.kind)
+        let capacity = json.count + EventStream.dataOverhead
+        sendLines(name: name, withID: withID, capacity: capacity, to: &stream) {
+            EventStream.writeData(json, into: &$0)
+        }
     }
 }

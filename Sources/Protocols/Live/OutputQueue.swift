@@ -1,6 +1,5 @@
 import Buffers
 package import Safety
-import ShardRuntime
 import Wire
 
 package typealias PieceID = SlotID<Piece>
@@ -86,8 +85,8 @@ package struct Pieces: ~Copyable {
 
     package init(countMax: Int) { slab = Slab(countMax: countMax) }
 
-    var count: Int { @inline(__always) get { slab.count } }
-    var countMax: Int { @inline(__always) get { slab.countMax } }
+    var count: Int { slab.count }
+    var countMax: Int { slab.countMax }
 
     @inline(__always)
     package mutating func append(_ piece: consuming Piece, to queue: inout OutputQueue) {

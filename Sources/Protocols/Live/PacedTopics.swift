@@ -1,8 +1,6 @@
 import Keyspace
-import Machine
 import Pools
-import Safety
-import ShardRuntime
+package import ShardRuntime
 import Storage
 
 /// A topic's use of the link since it was last idle.
@@ -125,16 +123,14 @@ extension TopicQueue: PacedTopic {
     }
 
     /// Gives the topic a turn in which it may send about `wireBytes`.
-    func deliverEvents(share: Int, wireBytes: Int, on shard: inout Shard) -> (
+    package func deliverEvents(share: Int, wireBytes: Int, on shard: inout Shard) -> (
         work: Int, wireBytes: Int
     ) {
         pacing.beginTurn(wireBytes: wireBytes)
-        let bufferBytes = shard[.subscribers].bufferBytes
-        let bytes = min(
-            pacing.roundBytes(bytesPerS: shard.transport.pacer.bandwidth.bytesPerS),
-            Self.roundBytesMax(bufferBytes: bufferBytes))
+        let bytesPerS = shard.transport.pacer.bandwidth.bytesPerS
+        let bytes = min(pacing.roundBytes(bytesPerS: bytesPerS), shard[.subscribers].roundBytesMax)
         // Conflation would save the link nothing: a log's readers would ask for the same entries.
-        let backlogBytes = endsWithEntry ? bufferBytes / 2 : bytes
+        let backlogBytes = endsWithEntry ? shard[.subscribers].bufferBytes / 2 : bytes
         prepareRound(bytesMax: bytes, backlogBytes: backlogBytes, on: &shard)
         let spent = isAbandoned ? 0 : visitWhileTurnLasts(share: share, on: &shard)
         if hasUnvisited || pacing.unpaid != nil && !isAbandoned {
@@ -151,13 +147,11 @@ extension TopicQueue: PacedTopic {
         var spent = 0
         pacing.grantCredit(in: &shard.states[.subscribers].streams, via: &shard.transport)
         while hasUnvisited, spent < max(1, share), pacing.turnBytes > 0 {
-            if isLate(atMs: shard.turn.nowMs),
-                becomeLate().mustWithhold(fromNextOf: self, on: &shard)
-            {
-                spent += becomeLate().withhold(fromNextOf: self, on: &shard)
+            if let cost = withholdIfLate(on: &shard) {
+                spent += cost
                 continue
             }
-            let stream = shard[.subscribers].streams.topics[nextSubscription].stream
+            let stream = shard[.subscribers][nextSubscription].stream
             pacing.willVisit(shard[.subscribers][stream].connection, roundBytes: roundBytes)
             let pending = shard[.subscribers][stream].catchUpCount
             spent += visitNext(on: &shard)
@@ -205,12 +199,11 @@ extension SharedLiveState {
 
 extension Subscribers {
     /// How much of the messages of a stream's topics waits for the link.
-    func messageBytesAwaitingLink(of stream: SubscriberID, in transport: borrowing Transport) -> Int
-    {
+    func bytesAwaitingLink(of stream: SubscriberID, in transport: borrowing Transport) -> Int {
         transport.isPaced ? queues(of: stream).reduce(0) { $0 + $1.messageBytes } : 0
     }
 
     fileprivate func queues(of stream: SubscriberID) -> [TopicQueue] {
-        streams.subscriptions(of: stream).compactMap { queues[streams.topics[$0].topic] }
+        streams.subscriptions(of: stream).compactMap { queues[self[$0].topic] }
     }
 }

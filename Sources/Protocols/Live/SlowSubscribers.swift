@@ -1,10 +1,7 @@
 import Buffers
 import Keyspace
 import Monitoring
-import Pools
-import Safety
 import ShardRuntime
-import Storage
 
 /// Subscribers that read more slowly than events come: they skip events and get the newest state later.
 /// The same happens to the streams of a tenant that has too many for a late topic.
@@ -26,7 +23,9 @@ enum SlowSubscribers {
         if let translator = shard.translator(of: shard[.subscribers][stream].connection) {
             return translator.didMissEvent(in: &shard)
         }
-        shard.states[.subscribers].sendLagged(skipped, to: stream, via: &shard.transport)
+        shard.states[.subscribers].write(to: stream, via: &shard.transport) {
+            $0.sendLagged(skipped: skipped, to: &$1)
+        }
     }
 
     /// Records a lag for the operator. `subscription` names the topic, if only one is concerned.
@@ -34,13 +33,12 @@ enum SlowSubscribers {
         of stream: SubscriberID, subscription: SubscriptionID? = nil, because reason: StaticString,
         on shard: inout Shard
     ) {
-        guard shard.states[.subscribers][stream].claimLagRecord(atMs: shard.turn.wallMs) else {
-            return
-        }
+        let wallMs = shard.turn.wallMs
+        guard shard[.subscribers][stream].claimLagRecord(atMs: wallMs) else { return }
         var event = shard.streamActivityEvent(
             for: shard.transport.connection(shard[.subscribers][stream].connection))
         if let subscription {
-            let topic = shard[.subscribers].streams.topics.topic(of: subscription)
+            let topic = shard[.subscribers].topic(of: subscription)
             event.topics = [shard.store.displayText(of: topic)]
         }
         shard.recordActivity(.lagged, event: event, because: "\(reason)")
@@ -48,9 +46,8 @@ enum SlowSubscribers {
 
     /// Restarts a stream from the present state, and notifies its client. `keepsMessages`: only the
     /// source of records has changed. Messages reach every node by themselves.
-    static func restartStream(
-        _ stream: SubscriberID, keepsMessages: Bool = false, on shard: inout Shard
-    ) {
+    static func restart(_ stream: SubscriberID, keepsMessages: Bool = false, on shard: inout Shard)
+    {
         let translator = shard.translator(of: shard[.subscribers][stream].connection)
         if let translator, !keepsMessages { return translator.didMissEvent(in: &shard) }
         translator?.beginResync()
@@ -66,6 +63,12 @@ enum SlowSubscribers {
         Streams.sendControlEvent(to: stream, named: "reset", on: &shard)
     }
 
+    fileprivate static func restartAfterLoss(_ stream: SubscriberID, on shard: inout Shard) {
+        recordLag(of: stream, because: nodeFellBehind, on: &shard)
+        restart(stream, on: &shard)
+        CatchUps.sendRequests(for: stream, on: &shard)
+    }
+
     /// Events from a shard were lost, so the affected streams restart from the current state.
     static func restartStreams(afterLossFrom source: Int, on shard: inout Shard) {
         for index in shard.transport.connectionNumbers {
@@ -74,9 +77,7 @@ enum SlowSubscribers {
                 shard[.subscribers][stream].spansShards
                     || shard[.subscribers][stream].shard == source
             else { continue }
-            recordLag(of: stream, because: nodeFellBehind, on: &shard)
-            restartStream(stream, on: &shard)
-            CatchUps.sendRequests(for: stream, on: &shard)
+            restartAfterLoss(stream, on: &shard)
         }
     }
 }
@@ -86,7 +87,7 @@ extension TopicQueue.Event {
     /// newest state later.
     @inline(never)
     func recordMiss(by subscription: SubscriptionID, isWithheld: Bool, on shard: inout Shard) {
-        let stream = shard[.subscribers].streams.topics[subscription].stream
+        let stream = shard[.subscribers][subscription].stream
         let subscriber = shard[.subscribers][stream]
         if let translator = shard.translator(of: subscriber.connection) {
             return translator.didMissEvent(in: &shard)
@@ -100,17 +101,17 @@ extension TopicQueue.Event {
             SlowSubscribers.recordLag(
                 of: stream, subscription: subscription, because: reason, on: &shard)
         }
-        frame.markKeyStale(for: subscription, isWithheld: isWithheld, on: &shard)
+        frame.markStale(for: subscription, isWithheld: isWithheld, on: &shard)
     }
 }
 
 extension EventFrame {
     /// Makes the event's key stale: the stream requests it when its buffer has space.
     @inline(never)
-    func markKeyStale(
+    func markStale(
         for subscription: SubscriptionID, isWithheld: Bool = false, on shard: inout Shard
     ) {
-        let stream = shard[.subscribers].streams.topics[subscription].stream
+        let stream = shard[.subscribers][subscription].stream
         let connection = shard.transport.connection(shard[.subscribers][stream].connection)
         // Stale keys are requested when a send completes. An empty stream has no send in flight,
         // so schedule a flush. For a withheld event, `WithheldStreams` does that.
@@ -123,7 +124,7 @@ extension EventFrame {
         let isMarked = shard[.subscribers].streams.markStale(key, for: subscription) {
             HeldBytes(countedIn: memory, keptBy: tenant)
         }
-        if !isMarked { SlowSubscribers.restartStream(stream, on: &shard) }
+        if !isMarked { SlowSubscribers.restart(stream, on: &shard) }
     }
 }
 
@@ -147,12 +148,7 @@ extension TopicQueue {
         shard[.subscribers].queues.abandon(self)
         // Its frames must not wait for its turn.
         finishRound(on: &shard)
-        for stream in streams {
-            SlowSubscribers.recordLag(
-                of: stream, because: SlowSubscribers.nodeFellBehind, on: &shard)
-            SlowSubscribers.restartStream(stream, on: &shard)
-            CatchUps.sendRequests(for: stream, on: &shard)
-        }
+        for stream in streams { SlowSubscribers.restartAfterLoss(stream, on: &shard) }
     }
 }
 
@@ -163,11 +159,5 @@ extension Subscribers {
     var areFramesCrowded: Bool {
         output.frameBytes
             > min(Self.crowdedBytes, output.memory.backlogBytesMax / output.positions.shardCount)
-    }
-
-    fileprivate mutating func sendLagged(
-        _ skipped: UInt32, to stream: SubscriberID, via transport: inout Transport
-    ) {
-        output.sendLagged(skipped: skipped, to: &streams[stream], via: &transport)
     }
 }

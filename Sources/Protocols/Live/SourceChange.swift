@@ -44,7 +44,7 @@ final class SourceChange {
                 affects($0, of: &shard.states[.subscribers], in: &shard.storage.store)
             }
             guard needsRestart else { continue }
-            SlowSubscribers.restartStream(stream, keepsMessages: true, on: &shard)
+            SlowSubscribers.restart(stream, keepsMessages: true, on: &shard)
             CatchUps.sendRequests(for: stream, on: &shard)
             budget -= 1
         }

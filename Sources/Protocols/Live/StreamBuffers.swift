@@ -1,6 +1,4 @@
 import Buffers
-import Pools
-import Safety
 import ShardRuntime
 
 /// How much unsent output a stream may have.
@@ -18,12 +16,10 @@ extension Subscribers {
     /// Whether a stream may buffer `count` more bytes. An empty stream may buffer an event of any
     /// length, unless client memory is used up. A stream whose token has expired may buffer none:
     /// the timer of a stream that is behind watches its sends, not its token.
-    @inline(__always)
+    @inline(always)
     func canBuffer(
         _ count: Int, for stream: SubscriberID, via transport: borrowing Transport, in turn: Turn
-    )
-        -> Bool
-    {
+    ) -> Bool {
         if self[stream].hasTokenExpired(atMs: turn.wallMs) { return false }
         let heldBytes = Int(self[stream].output.heldBytes)
         if heldBytes <= Self.emptyBytesMax {

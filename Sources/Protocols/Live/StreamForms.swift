@@ -2,7 +2,6 @@ import Buffers
 import HTTPAPI
 import Keyspace
 import Safety
-import ShardRuntime
 import Storage
 import Wire
 

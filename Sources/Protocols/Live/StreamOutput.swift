@@ -2,12 +2,12 @@ import Buffers
 import HTTPAPI
 import Keyspace
 import Safety
-import ShardRuntime
 import Storage
 import Synchronization
 import Wire
 
 /// Writes events and control messages in each stream's format, and queues them for its connection.
+/// `Subscribers.write` lends it together with a stream.
 struct StreamOutput: ~Copyable {
     /// Event data up to this size may be copied for each stream. Longer data is shared, even by
     /// streams whose event ids differ.
@@ -44,10 +44,7 @@ struct StreamOutput: ~Copyable {
     var isMemoryShort: Bool { !memory.hasCapacity(for: memory.bytesMax / 4) }
 
     /// Call at the end of each turn.
-    @inline(__always)
-    mutating func countFrameMemory() {
-        countedFrameBytes.update(to: frameBytes, in: memory)
-    }
+    mutating func countFrameMemory() { countedFrameBytes.update(to: frameBytes, in: memory) }
 
     private func shouldCopy(bytes count: Int) -> Bool {
         count <= Self.copiedWhenShortMax || count <= Self.copiedDataMax && !isMemoryShort
@@ -65,26 +62,21 @@ struct StreamOutput: ~Copyable {
     /// Queues a frame, or a part of it.
     mutating func enqueue(
         _ frame: Frame, range: Range<Int>? = nil, joinsNext: Bool = false,
-        to stream: inout Subscriber, via transport: inout Transport
+        to stream: inout Subscriber
     ) {
         if stream.output.isUnterminated {
             stream.output.terminateMessage()
-            enqueue(messageEnd, to: &stream, via: &transport)
+            enqueue(messageEnd, to: &stream)
         }
         pieces.append(
             Piece(frame, range ?? 0..<frame.count, joinsNext: joinsNext), to: &stream.output)
-        if !stream.headWaits || stream.output.hasOverflowed {
-            transport.scheduleFlush(transport.connection(stream.connection))
-        }
     }
 
     @inline(__always)
-    private mutating func enqueue(
-        _ chunk: Chunk, to stream: inout Subscriber, via transport: inout Transport
-    ) {
+    private mutating func enqueue(_ chunk: Chunk, to stream: inout Subscriber) {
         switch stream.format {
-        case .chunked: enqueue(chunk.frame, to: &stream, via: &transport)
-        case .bare: enqueue(chunk.frame, range: chunk.content, to: &stream, via: &transport)
+        case .chunked: enqueue(chunk.frame, to: &stream)
+        case .bare: enqueue(chunk.frame, range: chunk.content, to: &stream)
         case .webSocket: break
         }
     }
@@ -94,7 +86,7 @@ struct StreamOutput: ~Copyable {
     /// data in the same chunk. That data must bring the chunk's end.
     mutating func sendLines(
         skipped: UInt32 = 0, name: StaticString? = nil, withID: Bool = false, capacity: Int = 0,
-        chunkBeyond: Int = 0, to stream: inout Subscriber, via transport: inout Transport,
+        chunkBeyond: Int = 0, to stream: inout Subscriber,
         _ write: (inout ByteWriter) -> Void = { _ in }
     ) {
         guard !stream.isFormatted else { return }
@@ -124,16 +116,15 @@ struct StreamOutput: ~Copyable {
             let length = count - tailBytes + chunkBeyond
             if isChunk, length > 0 { HTTPChunkWriter.writeChunkHead(length, into: &head) }
         }
-        if frame.count > 0 { enqueue(frame, to: &stream, via: &transport) }
+        if frame.count > 0 { enqueue(frame, to: &stream) }
     }
 
     /// Sends the text of an `EntryFormat`. It is this stream's alone, so its tenant pays for it.
     /// False: there is no memory.
     @discardableResult
-    mutating func sendFormatted(
-        _ text: [UInt8], to stream: inout Subscriber, replies: inout ReplyMemory,
-        via transport: inout Transport
-    ) -> Bool {
+    mutating func sendFormatted(_ text: [UInt8], to stream: inout Subscriber, in store: inout Store)
+        -> Bool
+    {
         guard !text.isEmpty else { return true }
         let isChunk = stream.format == .chunked
         let head = Array((isChunk ? String(text.count, radix: 16) + "\r\n" : "").utf8)
@@ -145,59 +136,49 @@ struct StreamOutput: ~Copyable {
             if isChunk { HTTPChunkWriter.writeChunkEnd(into: &$0) }
         }
         guard let bytes else {
-            replies.signalMemoryPressure()
+            store.replyMemory.signalMemoryPressure()
             return false
         }
-        enqueue(
-            Frame(in: frames, sharing: bytes), range: 0..<bytes.count, to: &stream, via: &transport)
+        enqueue(Frame(in: frames, sharing: bytes), range: 0..<bytes.count, to: &stream)
         return true
     }
 
     // MARK: Events
 
-    /// Sends a stream an event that it has not received.
+    /// Sends a stream an event that it has not received. Streams with topics on one shard that have
+    /// received the same events share the bytes.
     @inline(__always)
-    mutating func push(
-        _ frame: EventFrame, to stream: inout Subscriber, replies: inout ReplyMemory,
-        via transport: inout Transport
-    ) {
-        if stream.format == .webSocket { return pushMessage(frame, to: &stream, via: &transport) }
-        if stream.sharesIDs { return enqueue(frame.chunk, to: &stream, via: &transport) }
-        let skipped = frame.change.skipped
-        if stream.hasForm {
-            return sendInForm(
-                frame.text, withID: stream.isCurrent, skipped: skipped, of: frame, to: &stream,
-                replies: &replies, via: &transport)
+    mutating func push(_ frame: EventFrame, to stream: inout Subscriber, in store: inout Store) {
+        var skipped = frame.change.skipped
+        if stream.format == .webSocket, skipped > 0 {
+            sendLagged(skipped: exchange(&skipped, with: 0), to: &stream)
         }
-        let output = frame.chunk.frame
-        let data = frame.data
-        if shouldCopy(bytes: data.count) {
-            return sendLines(
-                skipped: skipped, withID: stream.isCurrent, capacity: data.count, to: &stream,
-                via: &transport
-            ) { $0.write(output.bytes.extracting(data)) }
+        let withID = stream.isCurrent
+        if stream.sharesIDs {
+            guard stream.format == .webSocket else { return enqueue(frame.chunk, to: &stream) }
+            enqueue(frame.sharedMessage { makeMessage(frame.text, withIDOf: &stream) }, to: &stream)
+        } else if stream.hasForm || shouldCopy(bytes: frame.json.count) {
+            sendEvent(
+                frame.text, withID: withID, skipped: skipped, of: frame, to: &stream, in: &store)
+        } else {
+            sendShared(
+                frame.chunk.frame, from: frame.data.lowerBound, withID: withID, skipped: skipped,
+                to: &stream)
         }
-        // The id line is written for this stream alone. The data is shared with other streams.
-        sendLines(
-            skipped: skipped, withID: stream.isCurrent, chunkBeyond: data.count, to: &stream,
-            via: &transport)
-        let end = stream.format == .chunked ? output.count : data.upperBound
-        enqueue(output, range: data.lowerBound..<end, to: &stream, via: &transport)
     }
 
-    /// Sends an event's JSON to one stream.
+    /// Sends an event's JSON to one stream. If many streams may get the event, it lies in `frame`.
     mutating func sendEvent(
-        _ text: RawSpan, withID: Bool, to stream: inout Subscriber, replies: inout ReplyMemory,
-        via transport: inout Transport
+        _ text: RawSpan, withID: Bool, skipped: UInt32 = 0, of frame: EventFrame? = nil,
+        to stream: inout Subscriber, in store: inout Store
     ) {
         if stream.hasForm {
-            sendInForm(text, withID: withID, to: &stream, replies: &replies, via: &transport)
+            sendInForm(text, withID: withID, skipped: skipped, of: frame, to: &stream, in: &store)
         } else if stream.format == .webSocket {
-            let message = withID ? makeMessage(text, withIDOf: &stream) : makeMessage(text)
-            enqueue(message, to: &stream, via: &transport)
+            enqueue(withID ? makeMessage(text, withIDOf: &stream) : makeMessage(text), to: &stream)
         } else {
             let capacity = text.count + EventStream.dataOverhead
-            sendLines(withID: withID, capacity: capacity, to: &stream, via: &transport) {
+            sendLines(skipped: skipped, withID: withID, capacity: capacity, to: &stream) {
                 EventStream.writeData(text, into: &$0)
             }
         }
@@ -205,14 +186,12 @@ struct StreamOutput: ~Copyable {
 
     /// The same without an id, but leaves the SSE message open, because the stream's id may still
     /// follow. The next output ends the message.
-    mutating func sendUnterminatedEvent(
-        _ text: RawSpan, to stream: inout Subscriber, replies: inout ReplyMemory,
-        via transport: inout Transport
-    ) {
+    mutating func sendOpenEvent(_ text: RawSpan, to stream: inout Subscriber, in store: inout Store)
+    {
         if stream.format == .webSocket || stream.hasForm {
-            return sendEvent(text, withID: false, to: &stream, replies: &replies, via: &transport)
+            return sendEvent(text, withID: false, to: &stream, in: &store)
         }
-        sendLines(capacity: text.count + EventStream.dataOverhead, to: &stream, via: &transport) {
+        sendLines(capacity: text.count + EventStream.dataOverhead, to: &stream) {
             EventStream.writeData(text, into: &$0)
             $0.rewind(to: $0.count - 1)
         }
@@ -221,15 +200,13 @@ struct StreamOutput: ~Copyable {
 
     /// Sends a long event to one stream. The id is written for this stream; the data is shared.
     mutating func sendLongEvent(
-        _ event: SharedBytes, withID: Bool, to stream: inout Subscriber, replies: inout ReplyMemory,
-        via transport: inout Transport
+        _ event: SharedBytes, withID: Bool, to stream: inout Subscriber, in store: inout Store
     ) {
         guard stream.hasForm else {
-            return sendDataLines(event, withID: withID, to: &stream, via: &transport)
+            return sendShared(Frame(in: frames, sharing: event), withID: withID, to: &stream)
         }
         let text = event.span.extracting(LongEvent.jsonRange(count: event.count))
-        sendInForm(
-            text, withID: withID, long: event, to: &stream, replies: &replies, via: &transport)
+        sendInForm(text, withID: withID, long: event, to: &stream, in: &store)
     }
 
     /// Sends an event's JSON in the stream's form. Many streams may get the event: then it lies in
@@ -237,46 +214,50 @@ struct StreamOutput: ~Copyable {
     @inline(never)
     private mutating func sendInForm(
         _ event: RawSpan, withID: Bool, skipped: UInt32 = 0, of frame: EventFrame? = nil,
-        long: SharedBytes? = nil, to stream: inout Subscriber, replies: inout ReplyMemory,
-        via transport: inout Transport
+        long: SharedBytes? = nil, to stream: inout Subscriber, in store: inout Store
     ) {
         guard let form = forms.form(of: stream.connection) else { return }
         let name = form.nameLine(of: event)
         let data = forms.data(
-            of: event, isRaw: form.isRaw, frame: frame, long: long, replies: &replies)
+            of: event, isRaw: form.isRaw, frame: frame, long: long, replies: &store.replyMemory)
         // The name must stay with its data, so it follows the lag notice and the end of the last
         // message.
-        sendLines(skipped: skipped, capacity: name.count, to: &stream, via: &transport) {
+        sendLines(skipped: skipped, capacity: name.count, to: &stream) {
             $0.write(name.bytes)
         }
-        sendDataLines(data, withID: withID, to: &stream, via: &transport)
+        sendShared(Frame(in: frames, sharing: data), withID: withID, to: &stream)
     }
 
-    /// Sends data that is laid out as a `LongEvent`, whatever form the stream has.
-    private mutating func sendDataLines(
-        _ event: SharedBytes, withID: Bool, to stream: inout Subscriber,
-        via transport: inout Transport
+    /// Sends an id that is written for this stream alone, and data lines that other streams share.
+    /// They lie in the frame from `start` on, before the end of a chunk.
+    private mutating func sendShared(
+        _ frame: Frame, from start: Int = 0, withID: Bool, skipped: UInt32 = 0,
+        to stream: inout Subscriber
     ) {
-        let frame = Frame(in: frames, sharing: event)
-        if stream.format == .webSocket {
-            let json = LongEvent.jsonRange(count: event.count)
-            return sendLongMessage(frame, json: json, withID: withID, to: &stream, via: &transport)
+        let data = start..<(frame.count - Chunk.tailBytes)
+        guard stream.format == .webSocket else {
+            sendLines(skipped: skipped, withID: withID, chunkBeyond: data.count, to: &stream)
+            let end = stream.format == .chunked ? frame.count : data.upperBound
+            return enqueue(frame, range: data.lowerBound..<end, to: &stream)
         }
-        let data = LongEvent.dataRange(count: event.count, isChunk: false)
-        sendLines(withID: withID, chunkBeyond: data.count, to: &stream, via: &transport)
-        let sent = LongEvent.dataRange(count: event.count, isChunk: stream.format == .chunked)
-        enqueue(frame, range: sent, to: &stream, via: &transport)
+        // The id comes after the brace at the beginning of the text.
+        let rest = data.dropFirst(LongEvent.dataPrefix + (withID ? 1 : 0)).dropLast(
+            LongEvent.dataSuffix)
+        let capacity = idBytesMax(logCount: stream.logsInID) + 16
+        let head = makeMessage(capacity: capacity, beyond: rest.count) { writer in
+            if withID { writeIDField(of: &stream, into: &writer) }
+        }
+        enqueue(head, joinsNext: true, to: &stream)
+        enqueue(frame, range: rest, to: &stream)
     }
 
     // MARK: Control messages
 
     /// Sends a message that is not an event: `reset`, `bye`.
-    mutating func sendControlEvent(
-        named name: StaticString, to stream: inout Subscriber, via transport: inout Transport
-    ) {
+    mutating func sendControlEvent(named name: StaticString, to stream: inout Subscriber) {
         if stream.isTranslated { return }
         guard stream.format == .webSocket else {
-            return sendLines(capacity: 64, to: &stream, via: &transport) {
+            return sendLines(capacity: 64, to: &stream) {
                 EventStream.writeControlEvent(name, data: "{}", into: &$0)
             }
         }
@@ -285,14 +266,12 @@ struct StreamOutput: ~Copyable {
             writer.write(name)
             writer.write("\"}")
         }
-        enqueue(message, to: &stream, via: &transport)
+        enqueue(message, to: &stream)
     }
 
-    mutating func sendLagged(
-        skipped: UInt32, to stream: inout Subscriber, via transport: inout Transport
-    ) {
+    mutating func sendLagged(skipped: UInt32, to stream: inout Subscriber) {
         guard stream.format == .webSocket else {
-            return sendLines(capacity: EventStream.laggedBytesMax, to: &stream, via: &transport) {
+            return sendLines(capacity: EventStream.laggedBytesMax, to: &stream) {
                 EventStream.writeLagged(skipped: UInt64(skipped), into: &$0)
             }
         }
@@ -301,25 +280,36 @@ struct StreamOutput: ~Copyable {
             writer.write(decimal: UInt64(skipped))
             writer.write("}")
         }
-        enqueue(message, to: &stream, via: &transport)
+        enqueue(message, to: &stream)
     }
 
-    mutating func sendHeartbeat(
-        to stream: inout Subscriber, replies: inout ReplyMemory, via transport: inout Transport
-    ) {
-        guard stream.isFormatted else { return enqueue(heartbeat, to: &stream, via: &transport) }
+    mutating func sendRetry(ms delayMs: UInt64, to stream: inout Subscriber) {
+        sendLines(capacity: 32, to: &stream) { EventStream.writeRetry(ms: delayMs, into: &$0) }
+    }
+
+    /// Ends a stream of HTTP, with the last chunk if it has chunks.
+    mutating func endReply(of stream: inout Subscriber, in store: inout Store) {
+        stream.end()
+        guard stream.endChunks() else { return }
+        sendLines(capacity: 8, to: &stream) { HTTPChunkWriter.writeLastChunk(into: &$0) }
+        guard stream.entryFormat?.endsRegularly == true else { return }
+        sendFormatted(Array("0\r\n\r\n".utf8), to: &stream, in: &store)
+    }
+
+    mutating func sendHeartbeat(to stream: inout Subscriber, in store: inout Store) {
+        guard stream.isFormatted else { return enqueue(heartbeat, to: &stream) }
         let text = stream.entryFormat?.heartbeat ?? []
-        sendFormatted(text, to: &stream, replies: &replies, via: &transport)
+        sendFormatted(text, to: &stream, in: &store)
     }
 
     // MARK: Ids
 
     /// Sends the stream's position as an SSE `id` line. If no data precedes it, a browser stores
     /// the id and fires no event.
-    mutating func sendID(to stream: inout Subscriber, via transport: inout Transport) {
+    mutating func sendID(to stream: inout Subscriber) {
         if stream.format == .webSocket { return }
         stream.output.terminateMessage()
-        sendLines(withID: true, capacity: 1, to: &stream, via: &transport) { $0.write(byte: 0x0A) }
+        sendLines(withID: true, capacity: 1, to: &stream) { $0.write(byte: 0x0A) }
     }
 
     func idBytesMax(logCount: Int) -> Int {
@@ -337,43 +327,6 @@ struct StreamOutput: ~Copyable {
     }
 
     // MARK: WebSocket
-
-    /// Sends a WebSocket an event that it has not received. Streams with topics on one shard that
-    /// have received the same events share the bytes.
-    private mutating func pushMessage(
-        _ frame: EventFrame, to stream: inout Subscriber, via transport: inout Transport
-    ) {
-        if frame.change.skipped > 0 {
-            sendLagged(skipped: frame.change.skipped, to: &stream, via: &transport)
-        }
-        let withID = stream.isCurrent
-        if stream.sharesIDs {
-            let message = frame.sharedMessage { makeMessage(frame.text, withIDOf: &stream) }
-            enqueue(message, to: &stream, via: &transport)
-        } else if shouldCopy(bytes: frame.json.count) {
-            let text = frame.text
-            let message = withID ? makeMessage(text, withIDOf: &stream) : makeMessage(text)
-            enqueue(message, to: &stream, via: &transport)
-        } else {
-            sendLongMessage(
-                frame.chunk.frame, json: frame.json, withID: withID, to: &stream, via: &transport)
-        }
-    }
-
-    /// Sends a long event as a text message, from shared memory.
-    private mutating func sendLongMessage(
-        _ frame: Frame, json: Range<Int>, withID: Bool, to stream: inout Subscriber,
-        via transport: inout Transport
-    ) {
-        // The id comes after the brace at the beginning of the text.
-        let rest = json.dropFirst(withID ? 1 : 0)
-        let capacity = idBytesMax(logCount: stream.logsInID) + 16
-        let head = makeMessage(capacity: capacity, beyond: rest.count) { writer in
-            if withID { writeIDField(of: &stream, into: &writer) }
-        }
-        enqueue(head, joinsNext: true, to: &stream, via: &transport)
-        enqueue(frame, range: rest, to: &stream, via: &transport)
-    }
 
     func makeMessage(_ text: RawSpan) -> Frame {
         makeMessage(capacity: text.count) { $0.write(text) }

@@ -1,4 +1,3 @@
-import HTTPAPI
 import Wire
 
 /// How far the streams with topics on several shards have come: each has a row with the last change
@@ -46,15 +45,5 @@ struct StreamPositions {
             EventID.writePosition(
                 shard: index, seq: seqs[Int(seq) + index], isFirst: index == 0, into: &writer)
         }
-    }
-
-    /// Where the replay of each shard's changes begins for a client that resumes from `id`; nil if
-    /// not all of them can be replayed.
-    func replayStarts(after id: EventID.Parsed?, for stream: Subscriber) -> [EventID.Position]? {
-        guard let id, id.origin == origin, id.positions.allSatisfy({ $0.shard < shardCount })
-        else { return nil }
-        let shards = stream.spansShards ? 0..<shardCount : Int(stream.shard)..<Int(stream.shard) + 1
-        let hasAll = shards.allSatisfy { shard in id.positions.contains { $0.shard == shard } }
-        return hasAll ? id.positions : nil
     }
 }

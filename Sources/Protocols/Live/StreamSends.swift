@@ -1,6 +1,5 @@
 import Monitoring
 import Pools
-import Safety
 import ShardRuntime
 
 /// Hands the output of streams to their connections.
@@ -34,7 +33,7 @@ enum StreamSends {
             } else if !output.isEmpty, !shard[.subscribers][stream].headWaits {
                 isSent = sendFirstPiece(connection, stream: stream, on: &shard)
             } else {
-                return didDrainOutput(connection, stream: stream, on: &shard)
+                return didDrain(connection, stream: stream, on: &shard)
             }
             share &-= Int32(truncatingIfNeeded: connection.sendCount)
             guard isSent else { return }
@@ -64,9 +63,7 @@ enum StreamSends {
     }
 
     /// Called when the driver has completed a send of the stream.
-    static func didCompleteSend(
-        _ connection: Connection, stream: SubscriberID, on shard: inout Shard
-    ) {
+    static func didSend(_ connection: Connection, stream: SubscriberID, on shard: inout Shard) {
         if shard[.subscribers][stream].output.isSending {
             shard.states[.subscribers].didSend(
                 connection.sendCount, of: stream, countingIn: &shard.metrics.counters)
@@ -76,7 +73,7 @@ enum StreamSends {
         if shard[.subscribers][stream].hasTokenExpired(atMs: shard.turn.wallMs),
             !shard[.subscribers][stream].hasEnded
         {
-            StreamTokens.expireStream(connection, stream: stream, on: &shard)
+            StreamTokens.expire(connection, stream: stream, on: &shard)
             // A long poll is over now.
             guard case .events(stream) = connection.stream else { return }
         }
@@ -84,7 +81,7 @@ enum StreamSends {
     }
 
     /// Called when all output of the stream has been sent.
-    private static func didDrainOutput(
+    private static func didDrain(
         _ connection: Connection, stream: SubscriberID, on shard: inout Shard
     ) {
         if shard[.subscribers][stream].hasEnded {
@@ -101,7 +98,7 @@ enum StreamSends {
             return shard.resumeAfterOutputDrained(connection)
         }
         if connection.deadlineMeaning != .heartbeat {
-            Streams.setStreamDeadline(connection, stream: stream, on: &shard)
+            Streams.setDeadline(connection, stream: stream, on: &shard)
         }
     }
 }

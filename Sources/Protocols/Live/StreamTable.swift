@@ -11,14 +11,6 @@ import Wire
 /// This shard's streams and their subscriptions. It decides when a subscription is live, what it has
 /// to request, and what a page that comes back means.
 struct StreamTable: ~Copyable {
-    /// A request for missing data, as far as the subscription decides it.
-    struct Request {
-        let serial: UInt32
-        let missing: SubscriptionState.Missing
-        /// nil: the subscription is to one key, and has no replay.
-        let step: CatchUp.Step?
-    }
-
     /// What is to be done with a catch-up page.
     enum PageVerdict {
         /// Nobody waits for it any more.
@@ -36,9 +28,6 @@ struct StreamTable: ~Copyable {
         /// `isSingleReplay`: the page has missed changes of the stream's only topic, on its only shard.
         case send(isSingleReplay: Bool)
     }
-
-    /// The serial of a check of a key's owner. No catch-up request has it.
-    static let ownerCheckSerial: UInt32 = 0
 
     /// An atomic cannot move, so this is passed by address. See docs/internals/compiler-workarounds.md.
     private let pinned = Atomic(false)
@@ -249,25 +238,25 @@ struct StreamTable: ~Copyable {
     // MARK: Catching up
 
     /// The next request of a subscription, which the caller sends. nil: it has none.
-    mutating func nextRequest(of subscription: SubscriptionID) -> Request? {
+    mutating func nextRequest(of subscription: SubscriptionID) -> CatchUps.Request? {
         let stream = topics[subscription].stream
         let state = topics[subscription].state
         // A serial has 24 bits, and is never 0.
         let serial = requestSerial >= 0xFF_FFFF ? 1 : requestSerial + 1
-        let request: Request
+        var missing = state.missing
+        var step = CatchUp.Step.key
         if let catchUp = catchUps[subscription] {
-            guard let step = catchUp.nextStep(serial: serial) else { return nil }
-            request = Request(serial: serial, missing: catchUp.missing, step: step)
+            guard let next = catchUp.nextStep(serial: serial) else { return nil }
+            (missing, step) = (catchUp.missing, next)
         } else {
             guard state.isWaiting else { return nil }
             topics[subscription].state = state.requested(serial: serial)
             // Before the head is sent, the only question is whether the client may read the record.
-            let missing = self[stream].headWaits ? .fromNow : state.missing
-            request = Request(serial: serial, missing: missing, step: nil)
+            if self[stream].headWaits { missing = .fromNow }
         }
         requestSerial = serial
         self[stream].beginRequest()
-        return request
+        return CatchUps.Request(serial: serial, missing: missing, step: step)
     }
 
     /// Records a subscription's progress with a page.
@@ -281,7 +270,7 @@ struct StreamTable: ~Copyable {
         invariant(
             self[stream].catchUpCount <= self[stream].subscriptionCount,
             "more subscriptions catch up than there are")
-        if head.serial == Self.ownerCheckSerial {
+        if head.serial == CatchUps.Request.ownerCheckSerial {
             if head.isUnavailable { return .endUnavailable }
             return head.isRefused ? .endDenied : .ignore
         }

@@ -13,7 +13,7 @@ public enum StreamTokens {
             let dueMs = shard[.subscribers][stream].tokenDeadlineMs, dueMs <= shard.turn.wallMs
         else { return false }
         if shard[.subscribers][stream].hasTokenExpired(atMs: shard.turn.wallMs) {
-            expireStream(connection, stream: stream, on: &shard)
+            expire(connection, stream: stream, on: &shard)
             return true
         }
         shard[.subscribers][stream].didAskForToken()
@@ -22,8 +22,7 @@ public enum StreamTokens {
     }
 
     /// Tells the client that its token has expired, so that it reconnects with a new one.
-    static func expireStream(_ connection: Connection, stream: SubscriberID, on shard: inout Shard)
-    {
+    static func expire(_ connection: Connection, stream: SubscriberID, on shard: inout Shard) {
         shard.recordForcedClose(
             of: connection, because: "The token expired, and the client had not renewed it")
         Streams.sendControlEvent(to: stream, named: "expired", on: &shard)
@@ -34,7 +33,8 @@ public enum StreamTokens {
     static func endRevokedSessions(on shard: inout Shard) {
         let ends = shard.accounts.authenticator.takeRevocations()
         let owners = shard.store.owners
-        let isRevoked = { (credential: Credential) in credential.isRevoked(by: ends, owners: owners)
+        func isRevoked(_ credential: Credential) -> Bool {
+            credential.isRevoked(by: ends, owners: owners)
         }
         shard[.subscribers].endedPolls.revokeCredentials(where: isRevoked)
         for index in shard.transport.connectionNumbers
@@ -66,12 +66,8 @@ public enum StreamTokens {
                     Streams.endStream(connection, on: &shard)
                 }
             }
-            if let credential = shard.commandServer?.session(of: connection, in: shard.states)?
-                .credential,
-                isRevoked(credential)
-            {
-                shard.close(connection)
-            }
+            let session = shard.commandServer?.session(of: connection, in: shard.states)
+            if let session, isRevoked(session.credential) { shard.close(connection) }
         }
     }
 }

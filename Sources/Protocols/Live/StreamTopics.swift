@@ -1,5 +1,3 @@
-import Buffers
-import HTTPAPI
 import Keyspace
 import Pools
 public import Safety
@@ -16,7 +14,7 @@ public enum StreamTopics {
         options: Streams.SubscriberOptions, on shard: inout Shard
     ) -> Bool {
         if options.needsToken { shard[.subscribers][stream].requireToken() }
-        let resume = shard[.subscribers].replayStarts(of: stream, options: options)
+        let resume = shard[.subscribers].replayStarts(of: stream, after: options.lastID)
         // If missed changes can't be replayed, the client gets the present state, even if it asked
         // for no initial records.
         let skipsInitial = options.skipsInitial && !options.isResuming
@@ -41,7 +39,7 @@ public enum StreamTopics {
         guard let subscription = shard[.subscribers].subscription(of: stream, to: topic) else {
             return false
         }
-        let change = shard.states[.subscribers].unsubscribe(subscription, in: &shard.storage.store)
+        let change = shard[.subscribers].unsubscribe(subscription)
         change.send(on: &shard)
         return true
     }
@@ -52,8 +50,7 @@ public enum StreamTopics {
         }
         shard[.subscribers][stream].logs?.removeAll()
         for subscription in shard[.subscribers].streams.subscriptions(of: stream) {
-            let change = shard.states[.subscribers].unsubscribe(
-                subscription, in: &shard.storage.store)
+            let change = shard[.subscribers].unsubscribe(subscription)
             change.send(on: &shard)
         }
     }
@@ -67,8 +64,11 @@ private struct InterestChange {
     /// The shard has no other subscription of the topic.
     let isLast: Bool
 
-    /// Notifies the topic's shards.
+    /// Notifies the topic's shards, and the registry if the topic's table does not exist yet.
     func send(on shard: inout Shard) {
+        if shard.store.tables[topic.table].isAwaited {
+            shard.store.registry.countSubscriber(of: topic.table, begins: begins)
+        }
         var owners = 0..<shard.shardCount
         if topic.isKey {
             let owner = shard.store.shard(of: topic.key.bytes, in: topic.table)
@@ -91,18 +91,23 @@ private struct InterestChange {
 }
 
 extension Subscribers {
-    /// Where the replay of each shard's changes begins; nil if not all of them can be replayed.
-    func replayStarts(of stream: SubscriberID, options: Streams.SubscriberOptions)
-        -> [EventID.Position]?
-    {
-        output.positions.replayStarts(after: options.lastID, for: self[stream])
+    /// Where the replay of each shard's changes begins for a client that resumes from `id`; nil if
+    /// not all of them can be replayed.
+    func replayStarts(of stream: SubscriberID, after id: EventID.Parsed?) -> [EventID.Position]? {
+        let shardCount = output.positions.shardCount
+        guard let id, id.origin == output.positions.origin,
+            id.positions.allSatisfy({ $0.shard < shardCount })
+        else { return nil }
+        let named = Set(id.positions.map(\.shard))
+        if self[stream].spansShards { return named.count == shardCount ? id.positions : nil }
+        return named.contains(Int(self[stream].shard)) ? id.positions : nil
     }
 
     fileprivate func subscription(of stream: SubscriberID, to topic: Streams.RequestedTopic)
         -> SubscriptionID?
     {
         streams.subscriptions(of: stream).first {
-            let known = streams.topics.topic(of: $0)
+            let known = self.topic(of: $0)
             return known.table == topic.table && known.isKey == topic.isKey
                 && known.key == topic.key
         }
@@ -120,28 +125,18 @@ extension Subscribers {
             stream, to: topic, resumingAt: requested.from == nil ? resume : nil,
             skipsInitial: skipsInitial, payer: payer, in: &store)
         guard let subscription else { return nil }
-        if store.tables[topic.table].isAwaited {
-            store.registry.countSubscriber(of: topic.table, begins: true)
-        }
-        if requested.wantsStates {
-            streams[stream].ensureLogs(countedIn: output.memory).requestStates(of: topic)
-        }
-        if let from = requested.from { followLog(topic, from: from, for: stream, in: &store) }
+        if requested.wantsStates { self[stream].ensureLogs(in: store).requestStates(of: topic) }
+        if let from = requested.from { self[stream].followLog(topic, from: from, in: &store) }
         return InterestChange(subscription: subscription, topic: topic, begins: true, isLast: false)
     }
 
-    fileprivate mutating func unsubscribe(_ subscription: SubscriptionID, in store: inout Store)
-        -> InterestChange
-    {
+    fileprivate mutating func unsubscribe(_ subscription: SubscriptionID) -> InterestChange {
         let isLast = streams.topics.isOnlySubscription(subscription)
-        if let queue = queues[streams.topics[subscription].topic] {
-            queue.skip(subscription, next: streams.topics[subscription].next)
+        if let queue = queues[self[subscription].topic] {
+            queue.skip(subscription, next: self[subscription].next)
             if isLast { queues.abandon(queue) }
         }
         let topic = streams.unsubscribe(subscription)
-        if store.tables[topic.table].isAwaited {
-            store.registry.countSubscriber(of: topic.table, begins: false)
-        }
         return InterestChange(
             subscription: subscription, topic: topic, begins: false, isLast: isLast)
     }

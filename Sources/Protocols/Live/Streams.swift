@@ -103,8 +103,11 @@ public enum Streams {
             connection: connection.number, serial: shard[.subscribers].streams.nextSerial(),
             format: format, shard: home, tenant: shard.tenant(of: connection), options: options,
             mayGrow: mayGrow, after: shard[.subscribers].queues.order, nowMs: shard.turn.nowMs)
-        guard let stream = shard[.subscribers].add(subscriber, options: options) else {
+        guard let stream = shard[.subscribers].add(subscriber, in: options.form) else {
             return false
+        }
+        if options.dialect != .events {
+            shard.states[.subscribers][stream].ensureLogs(in: shard.storage.store, options: options)
         }
         if format != .webSocket { connection.phase = .streaming }
         connection.stream = .events(stream)
@@ -133,13 +136,14 @@ public enum Streams {
         _ connection: Connection, options: SubscriberOptions, on shard: inout Shard
     ) {
         guard let stream = connection.subscriber else { return }
-        if options.isResuming, shard[.subscribers].replayStarts(of: stream, options: options) == nil
+        if options.isResuming,
+            shard[.subscribers].replayStarts(of: stream, after: options.lastID) == nil
         {
             sendControlEvent(to: stream, named: "reset", on: &shard)
             shard.metrics.counters.streamsReset &+= 1
         }
         PresentClients.beginPresences(of: stream, options.presences, on: &shard)
-        setStreamDeadline(connection, stream: stream, on: &shard)
+        setDeadline(connection, stream: stream, on: &shard)
         CatchUps.sendRequests(for: stream, on: &shard)
     }
 
@@ -184,14 +188,14 @@ public enum Streams {
     public static func sendControlEvent(
         to stream: SubscriberID, named name: StaticString, on shard: inout Shard
     ) {
-        shard.states[.subscribers].sendControlEvent(named: name, to: stream, via: &shard.transport)
+        shard.states[.subscribers].write(to: stream, via: &shard.transport) {
+            $0.sendControlEvent(named: name, to: &$1)
+        }
     }
 
     // MARK: Time
 
-    static func setStreamDeadline(
-        _ connection: Connection, stream: SubscriberID, on shard: inout Shard
-    ) {
+    static func setDeadline(_ connection: Connection, stream: SubscriberID, on shard: inout Shard) {
         guard case .http = connection.session else { return shard.updateState(of: connection) }
         let nowMs = shard.turn.nowMs
         var dueMs = shard[.subscribers][stream].heartbeatDueMs(nowMs: nowMs)
@@ -213,14 +217,13 @@ public enum Streams {
         if isDue, LogFollowing.endPoll(connection, stream: stream, on: &shard) { return }
         if StreamTokens.endIfTokenHasExpired(connection, on: &shard) { return }
         if isDue {
-            shard.states[.subscribers][stream].scheduleHeartbeat(
-                atMs: nowMs + shard.settings.heartbeatMs)
-            if shard[.subscribers][stream].mayGetHeartbeat {
-                shard.states[.subscribers].sendHeartbeat(
-                    to: stream, in: &shard.storage.store, via: &shard.transport)
+            let nextMs = nowMs + shard.settings.heartbeatMs
+            shard.states[.subscribers].write(to: stream, via: &shard.transport) {
+                $1.scheduleHeartbeat(atMs: nextMs)
+                if $1.mayGetHeartbeat { $0.sendHeartbeat(to: &$1, in: &shard.storage.store) }
             }
         }
-        setStreamDeadline(connection, stream: stream, on: &shard)
+        setDeadline(connection, stream: stream, on: &shard)
     }
 
     // MARK: Ending
@@ -243,13 +246,15 @@ public enum Streams {
             shard.requestServer.writeStreamHead(to: connection, format: format, on: &shard)
         }
         guard connection.state == .open else { return }
-        if goesAway {
-            let isSoon = shard.refusesNewStreams
-            shard.states[.subscribers].sendRetry(isSoon: isSoon, to: stream, via: &shard.transport)
-            sendControlEvent(to: stream, named: "bye", on: &shard)
+        let isSoon = goesAway && shard.refusesNewStreams
+        let delayMs = shard[.subscribers].reconnectDelayMs(isSoon: isSoon)
+        shard.states[.subscribers].write(to: stream, via: &shard.transport) {
+            if goesAway {
+                $0.sendRetry(ms: delayMs, to: &$1)
+                $0.sendControlEvent(named: "bye", to: &$1)
+            }
+            $0.endReply(of: &$1, in: &shard.storage.store)
         }
-        shard.states[.subscribers].endReply(
-            of: stream, in: &shard.storage.store, via: &shard.transport)
         StreamTopics.removeAll(from: stream, on: &shard)
         shard.scheduleFlush(connection)
         shard.setDeadline(connection, .send, after: shard[.subscribers][stream].sendTimeoutMs)
@@ -260,7 +265,10 @@ public enum Streams {
         to stream: SubscriberID, capacity: Int, on shard: inout Shard,
         _ write: (inout ByteWriter) -> Void
     ) {
-        shard.states[.subscribers].end(stream, capacity: capacity, via: &shard.transport, write)
+        shard.states[.subscribers].write(to: stream, via: &shard.transport) {
+            $0.sendLines(capacity: capacity, to: &$1, write)
+            $1.end()
+        }
         StreamTopics.removeAll(from: stream, on: &shard)
         shard.scheduleFlush(shard.transport.connection(shard[.subscribers][stream].connection))
     }
@@ -293,20 +301,18 @@ public enum Streams {
         for subscription in shard[.subscribers].streams.subscriptions(of: stream) {
             let table = shard[.subscribers].streams.topics.table(of: subscription)
             guard shard.store.tables[table].readRuleGeneration > generation else { continue }
-            let topic = shard[.subscribers].streams.topics.topic(of: subscription)
+            let topic = shard[.subscribers].topic(of: subscription)
             if !shard.store.maySubscribe(
                 to: topic.key.bytes, isKey: topic.isKey, in: table, as: caller)
             {
                 if credential.endsAtMs <= wallMs {
-                    return StreamTokens.expireStream(connection, stream: stream, on: &shard)
+                    return StreamTokens.expire(connection, stream: stream, on: &shard)
                 }
-                return endDeniedStream(connection, stream: stream, on: &shard)
+                return endDenied(connection, stream: stream, on: &shard)
             }
             if topic.isKey, !shard.store.readAccess(to: table, for: caller).reach.contains(.others)
             {
-                let check = shard.states[.subscribers].ownerCheck(
-                    for: subscription, in: &shard.storage.store, atMs: wallMs)
-                check.send(on: &shard)
+                CatchUps.Request.ownerCheck.send(for: subscription, on: &shard)
             }
             if shard.store.readAccess(to: table, for: .nobody).reach == .nothing {
                 needsToken = true
@@ -314,17 +320,18 @@ public enum Streams {
         }
         guard needsToken else { return }
         shard[.subscribers][stream].requireToken()
-        setStreamDeadline(connection, stream: stream, on: &shard)
+        setDeadline(connection, stream: stream, on: &shard)
     }
 
-    static func endDeniedStream(
-        _ connection: Connection, stream: SubscriberID, on shard: inout Shard
-    ) {
+    static func endDenied(_ connection: Connection, stream: SubscriberID, on shard: inout Shard) {
         shard.recordForcedClose(
             of: connection, because: "A new read rule denies the stream one of its topics")
         // Only the refusal of its next request tells an EventSource why the stream has ended.
         if shard[.subscribers][stream].format != .webSocket {
-            shard.states[.subscribers].sendRetry(isSoon: true, to: stream, via: &shard.transport)
+            let delayMs = shard[.subscribers].reconnectDelayMs(isSoon: true)
+            shard.states[.subscribers].write(to: stream, via: &shard.transport) {
+                $0.sendRetry(ms: delayMs, to: &$1)
+            }
         }
         endStream(connection, on: &shard)
     }
@@ -338,15 +345,12 @@ extension Subscribers {
     }
 
     /// nil: there are too many streams.
-    fileprivate mutating func add(_ subscriber: Subscriber, options: Streams.SubscriberOptions)
+    fileprivate mutating func add(_ subscriber: Subscriber, in form: EventStreamFormat)
         -> SubscriberID?
     {
         guard let stream = streams.insert(subscriber) else { return nil }
         streams[stream].takeRow(in: &output.positions)
-        if options.dialect != .events {
-            streams[stream].ensureLogs(countedIn: output.memory, options: options)
-        }
-        if !options.form.isDefault { output.forms.setForm(options.form, of: subscriber.connection) }
+        if !form.isDefault { output.forms.setForm(form, of: subscriber.connection) }
         return stream
     }
 
@@ -355,12 +359,6 @@ extension Subscribers {
         let removed = streams.remove(stream)
         if removed.hasForm { output.forms.setForm(nil, of: removed.connection) }
         if removed.spansShards { output.positions.removeRow(Int(removed.seq)) }
-    }
-
-    mutating func sendHeartbeat(
-        to stream: SubscriberID, in store: inout Store, via transport: inout Transport
-    ) {
-        output.sendHeartbeat(to: &streams[stream], replies: &store.replyMemory, via: &transport)
     }
 
     /// The streams of an HTTP/2 connection get their heartbeats together. So they need no timers,
@@ -380,46 +378,10 @@ extension Subscribers {
                 !subscriber.hasEnded, !subscriber.headWaits
             else { return }
             if subscriber.output.isUnterminated {
-                return sendHeartbeat(to: stream, in: &store, via: &transport)
+                return write(to: stream, via: &transport) { $0.sendHeartbeat(to: &$1, in: &store) }
             }
             unsafe http2Stream.sendHeartbeat()
         }
         unsafe session.heartbeatDueMs = hasSubscribers ? nextAtMs : .max
-    }
-
-    fileprivate mutating func sendControlEvent(
-        named name: StaticString, to stream: SubscriberID, via transport: inout Transport
-    ) {
-        output.sendControlEvent(named: name, to: &streams[stream], via: &transport)
-    }
-
-    fileprivate mutating func sendRetry(
-        isSoon: Bool, to stream: SubscriberID, via transport: inout Transport
-    ) {
-        let delayMs = reconnectDelayMs(isSoon: isSoon)
-        output.sendLines(capacity: 32, to: &streams[stream], via: &transport) {
-            EventStream.writeRetry(ms: delayMs, into: &$0)
-        }
-    }
-
-    fileprivate mutating func end(
-        _ stream: SubscriberID, capacity: Int, via transport: inout Transport,
-        _ write: (inout ByteWriter) -> Void
-    ) {
-        output.sendLines(capacity: capacity, to: &streams[stream], via: &transport, write)
-        self[stream].end()
-    }
-
-    /// Ends a stream of HTTP, with the last chunk if it has chunks.
-    fileprivate mutating func endReply(
-        of stream: SubscriberID, in store: inout Store, via transport: inout Transport
-    ) {
-        guard self[stream].endChunks() else { return self[stream].end() }
-        if self[stream].entryFormat?.endsRegularly == true {
-            output.sendFormatted(
-                Array("0\r\n\r\n".utf8), to: &streams[stream], replies: &store.replyMemory,
-                via: &transport)
-        }
-        end(stream, capacity: 8, via: &transport) { HTTPChunkWriter.writeLastChunk(into: &$0) }
     }
 }

@@ -1,11 +1,11 @@
-package import Accounts
+public import Accounts
 import Buffers
 package import HTTPAPI
 import Keyspace
 package import Pools
 import Safety
 import ShardRuntime
-import Wire
+import Storage
 
 /// A connection that subscribes: its topics, the last change it has received, and what is still to
 /// be sent to it. An idle stream holds nothing else.
@@ -55,7 +55,8 @@ public struct Subscriber {
     private var flags: Flags = []
     /// The one shard that all of its topics are on, or `spansShards`.
     let shard: UInt16
-    private(set) var subscriptionCount: UInt16 = 0
+    /// How many topics it has.
+    public private(set) var subscriptionCount: UInt16 = 0
     /// Subscriptions that are not live: they wait for a page, or still have to send a request.
     private(set) var catchUpCount: UInt16 = 0
     package let connection: UInt32
@@ -232,11 +233,11 @@ public struct Subscriber {
     /// The logs that the stream follows. The first call makes them.
     @discardableResult
     mutating func ensureLogs(
-        countedIn memory: ClientMemory,
-        options: @autoclosure () -> Streams.SubscriberOptions = .init()
+        in store: borrowing Store, options: @autoclosure () -> Streams.SubscriberOptions = .init()
     ) -> FollowedLogs {
         if let logs { return logs }
-        let made = FollowedLogs(options(), heldBy: HeldBytes(countedIn: memory, for: tenant))
+        let held = HeldBytes(countedIn: store.replyMemory.client, for: tenant)
+        let made = FollowedLogs(options(), heldBy: held)
         logs = made
         flags.insert(.followsLogs)
         return made
@@ -320,7 +321,7 @@ public struct Subscriber {
 
     /// When the client must be asked for a new token, or when the token expires. nil: the stream is
     /// public, or its token lasts for ever.
-    package var tokenDeadlineMs: Int64? {
+    public var tokenDeadlineMs: Int64? {
         guard needsToken, endsAtMs < Int64.max else { return nil }
         return endsAtMs - (flags.contains(.isExpiring) ? 0 : Credential.noticeMs)
     }
@@ -332,7 +333,7 @@ public struct Subscriber {
     package mutating func didAskForToken() { flags.insert(.isExpiring) }
 
     /// From now on the stream gets only events that this credential may read.
-    package mutating func renewCredential(_ credential: Credential) {
+    public mutating func renewCredential(_ credential: Credential) {
         caller = credential.caller(atMs: .min)
         endsAtMs = credential.endsAtMs
         login = credential.login

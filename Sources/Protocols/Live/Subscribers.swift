@@ -1,11 +1,9 @@
-public import Accounts
 import Buffers
 public import Keyspace
 public import Pools
 public import Safety
 public import ShardRuntime
 import Storage
-import Wire
 
 /// This shard's subscribers, and the events on their way to them.
 ///
@@ -38,9 +36,27 @@ public struct Subscribers: ~Copyable {
 
     var count: Int { streams.count }
 
-    package subscript(stream: SubscriberID) -> Subscriber {
+    subscript(id: SubscriptionID) -> TopicIndex.Subscription { streams.topics[id] }
+
+    /// An open stream.
+    public subscript(stream: SubscriberID) -> Subscriber {
         @inline(__always) _read { yield streams[stream] }
         @inline(__always) _modify { yield &streams[stream] }
+    }
+
+    /// Lets `body` add to a stream's output, which is then sent after the commit point.
+    @inline(always)
+    mutating func write<Result>(
+        to stream: SubscriberID, via transport: inout Transport,
+        _ body: (inout StreamOutput, inout Subscriber) -> Result
+    ) -> Result {
+        let heldBytes = self[stream].output.heldBytes
+        let result = body(&output, &streams[stream])
+        let queue = self[stream].output
+        if queue.heldBytes > heldBytes && !self[stream].headWaits || queue.hasOverflowed {
+            transport.scheduleFlush(transport.connection(self[stream].connection))
+        }
+        return result
     }
 
     /// Whether a stream takes more output.
@@ -58,23 +74,7 @@ public struct Subscribers: ~Copyable {
         return bound == 0 ? 0 : random % bound
     }
 
-    // MARK: For features
-
-    /// How many topics a stream has.
-    public func subscriptionCount(of stream: SubscriberID) -> Int {
-        Int(self[stream].subscriptionCount)
-    }
-
-    /// When the stream's client must be asked for a new token, or when the token expires. nil: the
-    /// connection has no stream that needs a token.
-    public func tokenDeadlineMs(of connection: Connection) -> Int64? {
-        connection.subscriber.flatMap { self[$0].tokenDeadlineMs }
-    }
-
-    /// From now on the stream gets only events that this credential may read.
-    public mutating func renewCredential(of stream: SubscriberID, with credential: Credential) {
-        self[stream].renewCredential(credential)
-    }
+    func topic(of subscription: SubscriptionID) -> Topic { streams.topics.topic(of: subscription) }
 
     /// Charges a stream's topics to its new tenant, if that one has capacity for them.
     public mutating func chargeTopics(of stream: SubscriberID, to tenant: Tenant) {

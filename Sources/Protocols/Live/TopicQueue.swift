@@ -12,7 +12,7 @@ import Storage
 /// events   … │ every subscriber gets these │ joined during the round │ for later rounds
 ///            ▲ first                       ▲ done                    ▲ roundEnd
 /// ```
-final class TopicQueue {
+package final class TopicQueue {
     struct Event {
         /// nil once all subscribers have the event, while it waits to be removed.
         fileprivate(set) var frame: EventFrame!
@@ -33,9 +33,7 @@ final class TopicQueue {
         var bytes: Int { frame.data.count + 96 }
         var messageBytes: Int { frame.change.isMessage && !isLost ? bytes : 0 }
         /// False if the event deletes or replaces what the key holds.
-        var keepsLog: Bool {
-            frame.change.isMessage || frame.logHead != nil
-        }
+        var keepsLog: Bool { frame.change.isMessage || frame.logHead != nil }
     }
 
     /// Some events as one stream got them, in one frame. Streams at the same position share it.
@@ -97,6 +95,8 @@ final class TopicQueue {
     /// Reading it costs less than reading `batches`.
     private var hasBatches = false
 
+    package init() {}
+
     var count: Int { events.count - first }
     var roundBytes: Int { bytesInRound }
     var messageBytes: Int { waitingMessageBytes }
@@ -106,10 +106,7 @@ final class TopicQueue {
     var waitingEvents: ArraySlice<Event> { copyEvents()[first...] }
     /// When the oldest event came. The queue must have one.
     var oldestMs: UInt64 { copyEvents()[first].queuedMs }
-
-    var endsWithEntry: Bool {
-        count > 0 && events[events.count - 1].frame.logHead != nil
-    }
+    var endsWithEntry: Bool { count > 0 && events[events.count - 1].frame.logHead != nil }
 
     /// Makes a new or spare queue that of a topic.
     func begin(_ topic: TopicID, isOfKey: Bool, after order: EventOrder) {
@@ -124,7 +121,9 @@ final class TopicQueue {
     }
 
     /// Returns the `messageBytes` of the new event.
-    func append(_ frame: EventFrame, order: EventOrder, atMs nowMs: UInt64, isShared: Bool) -> Int {
+    package func append(_ frame: EventFrame, order: EventOrder, atMs nowMs: UInt64, isShared: Bool)
+        -> Int
+    {
         let isLost = frame.change.isMessage && mustDrop(frame)
         let event = Event(
             frame: frame, order: order, queuedMs: nowMs, isShared: isShared, isLost: isLost)
@@ -216,12 +215,10 @@ final class TopicQueue {
     func beginRound(at subscription: SubscriptionID) { nextSubscription = subscription }
 
     /// Gives the round as many events as fit `bytesMax`, and at least one.
-    func fillRound(bytesMax: Int, nowMs: UInt64) {
+    package func fillRound(bytesMax: Int, nowMs: UInt64) {
         let begins = visitedCount == 0
         defer { if begins { done = roundEnd } }
-        guard begins || first < roundEnd && nowMs &- oldestMs < Self.behindMs else {
-            return
-        }
+        guard begins || first < roundEnd && nowMs &- oldestMs < Self.behindMs else { return }
         while roundEnd < events.count {
             let bytes = events[roundEnd].bytes
             // A long message needs a send of its own, and so a round.
@@ -261,6 +258,7 @@ final class TopicQueue {
         StreamShares.isLate(waitedMs: nowMs &- oldestMs, slowsPublisher: name != nil)
     }
 
+    @inline(never)
     func becomeLate() -> LateTopic {
         let late = late ?? LateTopic()
         self.late = late
@@ -274,7 +272,7 @@ final class TopicQueue {
 
     /// Removes the events that every subscriber has, or all if the queue is abandoned. `delivered` gets
     /// the time of each delivered change.
-    func endRound(delivered: (_ atNs: UInt64) -> Void) {
+    package func endRound(delivered: (_ atNs: UInt64) -> Void) {
         let end = isAbandoned ? events.count : done
         if exchange(&hasBatches, with: false) { batches.removeAll(keepingCapacity: true) }
         changeEvents { events in
@@ -305,7 +303,7 @@ final class TopicQueue {
     // MARK: Conflation
 
     /// Whether the events for later rounds wait too long, and are more than one round can take.
-    func isBehind(roundBytes: Int, nowMs: UInt64) -> Bool {
+    package func isBehind(roundBytes: Int, nowMs: UInt64) -> Bool {
         guard roundEnd < events.count else { return false }
         return nowMs &- events[roundEnd].queuedMs >= Self.behindMs
             && (laterBytes > roundBytes || events[roundEnd].skipped > 0)
@@ -313,7 +311,7 @@ final class TopicQueue {
 
     /// Among the events for later rounds, the last of each key replaces the others. A pass runs only
     /// if half of these events are new, so its cost for each event is constant.
-    func conflate(beyond bytes: Int = 0) {
+    package func conflate(beyond bytes: Int = 0) {
         guard laterBytes > bytes, 2 * unconflatedCount >= events.count - roundEnd else { return }
         unconflatedCount = 0
         changeEvents { keepNewestOfEachKey(in: &$0) }

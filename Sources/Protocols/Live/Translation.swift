@@ -1,8 +1,6 @@
 import Keyspace
 public import Safety
 public import ShardRuntime
-import Storage
-import Wire
 
 /// Streams whose events a `StreamTranslator` writes.
 extension StreamTranslator {
@@ -27,8 +25,7 @@ extension StreamTranslator {
     {
         if !shard[.subscribers].canBuffer(0, for: stream, via: shard.transport, in: shard.turn) {
             // The message may stand for an event that comes ahead of its turn on the link.
-            let bytes = shard[.subscribers].messageBytesAwaitingLink(
-                of: stream, in: shard.transport)
+            let bytes = shard[.subscribers].bytesAwaitingLink(of: stream, in: shard.transport)
             guard
                 Streams.hasBufferSpace(
                     stream, forBytes: text.count, areMessages: true, advancedBytes: bytes,
@@ -36,16 +33,17 @@ extension StreamTranslator {
             else { return nil }
         }
         let before = shard[.subscribers].output.frameBytes
-        let message = shard[.subscribers].output.makeMessage(text.bytes)
-        shard.states[.subscribers].enqueue(message, to: stream, via: &shard.transport)
+        shard.states[.subscribers].write(to: stream, via: &shard.transport) {
+            $0.enqueue($0.makeMessage(text.bytes), to: &$1)
+        }
         return shard[.subscribers].output.frameBytes - before
     }
 
     /// Hands a catch-up page to the translator.
-    func receive(_ page: EventPage, for stream: SubscriberID, on shard: inout Shard) {
-        let subscription = page.head.subscription
-        let topic = shard[.subscribers].streams.topics.topic(of: subscription)
-        let isLive = shard[.subscribers].streams.topics[subscription].state.isLive
+    func receive(
+        _ page: EventPage, of topic: Topic, for stream: SubscriberID, on shard: inout Shard
+    ) {
+        let isLive = shard[.subscribers][page.head.subscription].state.isLive
         for entry in page.entries { receiveEvent(entry.text, of: entry.key, in: &shard) }
         if isLive { didSubscribe(to: topic.key, isKey: topic.isKey, in: &shard) }
         CatchUps.sendRequests(for: stream, on: &shard)
@@ -72,9 +70,9 @@ extension TopicQueue.Event {
             if let id = translator.sharingID,
                 let shared = frame.translation(by: translator, in: shard[.subscribers].output)
             {
-                guard shared.except != id else { return }
-                return shard.states[.subscribers].enqueue(
-                    shared.message, to: stream, via: &shard.transport)
+                return shard.states[.subscribers].write(to: stream, via: &shard.transport) {
+                    if shared.except != id { $0.enqueue(shared.message, to: &$1) }
+                }
             }
         }
         translator.receiveEvent(Array(frame.text), of: frame.key, in: &shard)

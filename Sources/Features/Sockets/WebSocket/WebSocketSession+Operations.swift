@@ -175,7 +175,7 @@ extension WebSocketSession {
         nextTenant = Tenant(authentication.caller)
         switchTenantIfIdle(on: &shard)
         if let stream = connection.subscriber {
-            shard[.subscribers].renewCredential(of: stream, with: credential)
+            shard[.subscribers][stream].renewCredential(credential)
         }
         sendOK(id: request.id, on: &shard)
         if let stream = connection.subscriber,

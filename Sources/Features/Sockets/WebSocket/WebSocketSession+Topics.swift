@@ -36,7 +36,7 @@ extension WebSocketSession {
         if let stream {
             for topic in wanted { _ = StreamTopics.removeTopic(topic, from: stream, on: &shard) }
         }
-        let before = stream.map { shard[.subscribers].subscriptionCount(of: $0) } ?? 0
+        let before = stream.map { Int(shard[.subscribers][$0].subscriptionCount) } ?? 0
         guard before + wanted.count <= SubscribeQuery.topicsMax else {
             return sendError(
                 id: request.id, .contentTooLarge, "A connection may have at most 256 topics",

@@ -254,7 +254,8 @@ final class WebSocketSession: StreamHandler {
         guard !connection.hasOutput, !shard.hasUnsentEvents(connection) else { return }
         let nowMs = shard.turn.nowMs
         var dueMs = heartbeatDueMs
-        if let endsAtMs = shard[.subscribers].tokenDeadlineMs(of: connection) {
+        if let endsAtMs = connection.subscriber.flatMap({ shard[.subscribers][$0].tokenDeadlineMs })
+        {
             dueMs = min(dueMs, nowMs &+ UInt64(max(0, endsAtMs - shard.turn.wallMs)))
         }
         if incompleteSinceMs > 0 {

@@ -1,8 +1,6 @@
-import Pools
 import Live
+import Pools
 import Testing
-
-@testable import ShardRuntime
 
 @Suite("Streams share a late topic") struct StreamSharesTests {
     /// A topic whose oldest event came at time 0.
