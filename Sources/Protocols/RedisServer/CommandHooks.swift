@@ -53,7 +53,7 @@ struct CommandHooks: OptionSet {
                 in: shard.store)
         }
         if contains(.paused), shard[.redis].shared.isPaused(at: shard.turn.nowMs),
-            Self.mustPause(session, metadata: metadata, arguments: arguments, on: &shard)
+            Self.mustPause(session, metadata: metadata, arguments: arguments, in: &shard[.redis])
         {
             return Self.pause(connection, session, in: &shard[.redis])
         }
@@ -98,7 +98,7 @@ struct CommandHooks: OptionSet {
 
     private static func mustPause(
         _ session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
-        on shard: inout Shard
+        in redis: inout RESPState
     ) -> Bool {
         func countsAsWrite(_ metadata: CommandMetadata, _ arguments: RESPArguments) -> Bool {
             switch metadata.command {
@@ -106,13 +106,13 @@ struct CommandHooks: OptionSet {
             case .function: FunctionCommand.changesLibraries(arguments)
             default:
                 metadata.flags.contains(.write)
-                    || shard[.redis].scripts.runsWritingScript(metadata.command, arguments)
+                    || redis.scripts.runsWritingScript(metadata.command, arguments)
             }
         }
         // The client that paused the node must be able to unpause it.
         if metadata.command == .client || metadata.command == .info { return false }
-        if shard[.redis].shared.pausesReads { return true }
-        guard let queue = shard[.redis].sessions[session].multi.queue else {
+        if redis.shared.pausesReads { return true }
+        guard let queue = redis.sessions[session].multi.queue else {
             return countsAsWrite(metadata, arguments)
         }
         guard metadata.command == .exec else { return false }

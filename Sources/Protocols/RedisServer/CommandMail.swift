@@ -313,7 +313,8 @@ enum CommandMail {
         }
         shard.deliverReplyInOrder(ticket) { shard, connection, _ in
             if connection.flags.contains(.logsRefusals) {
-                RefusedCommands.logRefusal(connection, ticket: ticket, reply: bytes, on: &shard)
+                shard.metrics.loggedRequests.command(of: connection, ticket: ticket)?
+                    .log(ifRefusedBy: bytes, for: connection, on: &shard)
             }
             if isMuted { return }
             if !shard.appendOutput(connection, text: bytes, parts: parts) {

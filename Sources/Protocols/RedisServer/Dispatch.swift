@@ -45,7 +45,7 @@ enum Dispatch {
         if logs {
             guard connection.state == .open else { return true }
             let principal = shard.principalName(shard[.redis].sessions[session].context.caller)
-            let request = RefusedCommands.describe(
+            let request = LoggedRequest(
                 arguments, of: principal, lookup: shard[.redis].lookup)
             shard.rememberRequestForLog(request, on: connection)
             logged = request

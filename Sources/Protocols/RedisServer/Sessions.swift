@@ -183,13 +183,6 @@ enum Sessions {
             && shard.replySlots.hasFreeSlots(.request)
     }
 
-    /// An empty reservation in the share of the connection's user or address.
-    static func makeMemoryReservation(for connection: Connection, on shard: inout Shard)
-        -> HeldBytes
-    {
-        HeldBytes(countedIn: shard.clientMemory, keptBy: shard.tenant(of: connection))
-    }
-
     // MARK: Time
 
     /// Ends the deadline of the command that has arrived. The next command gets a deadline of its

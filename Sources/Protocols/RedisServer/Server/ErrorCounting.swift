@@ -51,20 +51,4 @@ enum ErrorCounting {
         }
         countError(reply, of: command, for: connection, on: &shard)
     }
-
-    /// Without `reply`, the client gets the replies to the single commands.
-    static func countErrors(
-        of transaction: RESPTransaction, reply: [UInt8]?, for connection: Connection,
-        on shard: inout Shard
-    ) {
-        if let reply {
-            return countError(
-                reply, of: shard[.redis].sessions.lastCommand(of: connection), for: connection,
-                on: &shard)
-        }
-        for (entry, reply) in zip(transaction.queue.entries, transaction.replies.short)
-        where RESPText.kind(of: reply) == .error {
-            countError(reply, of: entry.metadata.command, for: connection, on: &shard)
-        }
-    }
 }

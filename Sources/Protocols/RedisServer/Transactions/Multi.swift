@@ -18,7 +18,8 @@ enum Multi {
         case (.exec, false): shard[.redis].out.writeError("ERR EXEC without MULTI")
         case (.watch, true): shard[.redis].out.writeError("ERR WATCH inside MULTI is not allowed")
         case (.multi, _):
-            let held = Sessions.makeMemoryReservation(for: connection, on: &shard)
+            let held = HeldBytes(
+                countedIn: shard.clientMemory, keptBy: shard.tenant(of: connection))
             shard[.redis].sessions[session].multi.begin(heldBy: held)
             shard[.redis].out.writeOK()
         case (.discard, _):

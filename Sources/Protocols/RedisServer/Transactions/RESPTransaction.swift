@@ -803,7 +803,11 @@ final class RESPTransaction {
         if isParked { ParkedCommand(ticket: ticket, queue: queue, wait: wait).park(on: &shard) }
         releaseLocks(on: &shard)
         if !isParked, let connection = shard.connection(ofTicket: ticket) {
-            ErrorCounting.countErrors(of: self, reply: reply, for: connection, on: &shard)
+            for (error, command) in errors(
+                in: reply, to: shard[.redis].sessions.lastCommand(of: connection))
+            {
+                ErrorCounting.countError(error, of: command, for: connection, on: &shard)
+            }
         }
         shard[.redis].coordinator.remove(slotID)
         var all = takeRepliesAndFreeMemory()
@@ -812,8 +816,8 @@ final class RESPTransaction {
         WaitNotice.leave(ticket).send(toEach: waitsOn, on: &shard)
         shard.deliverReplyInOrder(ticket) { shard, connection, _ in
             if connection.flags.contains(.logsRefusals), let reply {
-                RefusedCommands.logRefusal(
-                    connection, ticket: ticket, reply: reply.bytes, on: &shard)
+                shard.metrics.loggedRequests.command(of: connection, ticket: ticket)?
+                    .log(ifRefusedBy: reply.bytes, for: connection, on: &shard)
             }
             if isMuted { return }
             let isSent =
@@ -823,6 +827,14 @@ final class RESPTransaction {
                     all.appendAsArray(to: connection, on: &shard)
                 }
             if !isSent { shard.close(connection) }
+        }
+    }
+
+    /// Without `reply`, the client gets the replies to the single commands.
+    private func errors(in reply: [UInt8]?, to command: RESPCommand?) -> [([UInt8], RESPCommand?)] {
+        if let reply { return RESPText.kind(of: reply) == .error ? [(reply, command)] : [] }
+        return zip(replies.short, queue.entries).compactMap { reply, entry in
+            RESPText.kind(of: reply) == .error ? (reply, entry.metadata.command) : nil
         }
     }
 
