@@ -17,12 +17,16 @@ extension Message {
         static var kind: Kind { .command }
         let kind = Self.kind
         /// 0: no reply is expected.
-        var ticket: UInt64
-        var context: RESPContext
-        var metadata: CommandMetadata
-        var packedBytes: UInt32
+        let ticket: UInt64
+        private(set) var context: RESPContext
+        let metadata: CommandMetadata
+        let packedBytes: UInt32
         /// The arguments of a long command, retained for the receiver.
-        var memory: Unmanaged<OwnedBytes>?
+        let memory: Unmanaged<OwnedBytes>?
+
+        mutating func denyWrites() { context.caller = context.caller.adding(.writesNothing) }
+
+        mutating func makeWhole() { context.step = .whole }
     }
 
     /// The complete reply to a command, as the client receives it.
@@ -31,16 +35,18 @@ extension Message {
     @safe struct CommandReply: MessageHead {
         static var kind: Kind { .commandReply }
         let kind = Self.kind
-        var ticket: UInt64
-        var count: UInt32
+        let ticket: UInt64
+        fileprivate(set) var count: UInt32
         /// The position of the last record that the command's transaction has in the journal of the
         /// replying shard; 0: none.
-        var last: CommitPosition
+        let last: CommitPosition
         /// The write that this reply reveals did not reach the journal. The client gets an error
         /// instead.
-        var isWithheld = false
+        private(set) var isWithheld = false
         /// Retained for the receiver. nil: the reply's bytes follow in the same message.
-        var long: Unmanaged<LongReply>?
+        fileprivate(set) var long: Unmanaged<LongReply>?
+
+        mutating func withhold() { isWithheld = true }
     }
 }
 

@@ -79,7 +79,7 @@ final class LongCommand {
         out = RESPWriter(capacity: 4096, countedIn: clientMemory)
         sinceMs = nowMs
         var whole = head
-        whole.context.step = .whole
+        whole.makeWhole()
         self.head = whole
         lent =
             head.context.step == .borrow

@@ -190,7 +190,7 @@ enum RESPConversation: CommandServer {
     }
 
     static func replaceReplyWithDiskError(at message: UnsafeMutableRawPointer) {
-        unsafe message.assumingMemoryBound(to: Message.CommandReply.self).pointee.isWithheld = true
+        unsafe message.assumingMemoryBound(to: Message.CommandReply.self).pointee.withhold()
     }
 
     static func hasSubscribers(in states: borrowing ModuleStates) -> Bool {

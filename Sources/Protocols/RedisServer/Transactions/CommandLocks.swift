@@ -92,6 +92,6 @@ extension Message.Command {
     mutating func denyWritesIfKeysUnlocked(_ arguments: RESPArguments, on shard: borrowing Shard) {
         guard let unlocked = shard.transactions.unlockedKeys[context.transaction] else { return }
         let named = CommandLocks.lockSet(metadata, arguments, context: context, on: shard).keys
-        if named.intersects(unlocked) { context.caller = context.caller.adding(.writesNothing) }
+        if named.intersects(unlocked) { denyWrites() }
     }
 }
