@@ -17,11 +17,18 @@ extension TopicQueue.Event {
             return deliverEntry(to: subscription, isWithheld: isWithheld, on: &shard)
         }
         let stream = shard[.subscribers][subscription].stream
-        let interest = shard.states[.subscribers].admit(
-            self, to: subscription, of: stream, in: &shard.storage.store, via: shard.transport,
-            atMs: shard.turn.wallMs)
-        if interest == .skipped { shard.metrics.counters.eventsConflated &+= 1 }
-        guard interest == .wanted else { return }
+        let wallMs = shard.turn.wallMs
+        let mayReceive = shard.states[.subscribers].mayReceive(
+            frame, stream: stream, in: &shard.storage.store, via: shard.transport, atMs: wallMs)
+        guard mayReceive else { return }
+        if shard[.subscribers][subscription].state.isLive {
+            guard shard[.subscribers].markReceived(frame, by: stream) else { return }
+        } else {
+            let interest = shard.states[.subscribers].admitDuringCatchUp(
+                self, to: subscription, in: &shard.storage.store)
+            if interest == .skipped { shard.metrics.counters.eventsConflated &+= 1 }
+            guard interest == .wanted else { return }
+        }
 
         let isMessage = frame.change.isMessage
         let isTranslated = shard[.subscribers][stream].isTranslated
@@ -45,7 +52,6 @@ extension TopicQueue.Event {
         }
         shard.metrics.counters.eventsPushed &+= 1
         if isTranslated { return translate(for: subscription, of: stream, on: &shard) }
-        let wallMs = shard.turn.wallMs
         shard.states[.subscribers].write(to: stream, via: &shard.transport) {
             if skipped > 0 { $0.sendLagged(skipped: skipped, to: &$1) }
             $1.didGetEvent(atMs: wallMs)
@@ -79,34 +85,19 @@ extension Subscribers {
         streams[stream].advance(to: frame.change.seq, on: frame.shard, in: &output.positions)
     }
 
-    /// Decides whether a subscription gets an event. A wanted event counts as received.
-    @inline(always)
-    fileprivate mutating func admit(
-        _ event: TopicQueue.Event, to subscription: SubscriptionID, of stream: SubscriberID,
-        in store: inout Store, via transport: borrowing Transport, atMs wallMs: Int64
+    /// Decides whether a subscription that is not live gets an event, which then counts as received.
+    @inline(never)
+    fileprivate mutating func admitDuringCatchUp(
+        _ event: TopicQueue.Event, to subscription: SubscriptionID, in store: inout Store
     ) -> CatchUp.Interest {
         let frame: EventFrame = event.frame
-        guard mayReceive(frame, stream: stream, in: &store, via: transport, atMs: wallMs) else {
-            return .unwanted
-        }
-        let state = self[subscription].state
-        if !state.isLive {
-            if frame.change.isMessage, state.missing != .stale {
-                return admitDuringCatchUp(message: event, to: subscription, of: stream)
-            }
+        let stream = self[subscription].stream
+        guard frame.change.isMessage, self[subscription].state.missing != .stale else {
             let interest = streams.interest(of: subscription, in: event, store: &store)
             guard interest == .wanted else { return interest }
+            return markReceived(frame, by: stream) ? .wanted : .unwanted
         }
-        return markReceived(frame, by: stream) ? .wanted : .unwanted
-    }
-
-    /// Whether a message is sent to a subscription that still gets its first records or a replay.
-    /// Neither contains messages, so it can't be left to them.
-    @inline(never)
-    private mutating func admitDuringCatchUp(
-        message: TopicQueue.Event, to subscription: SubscriptionID, of stream: SubscriberID
-    ) -> CatchUp.Interest {
-        let frame: EventFrame = message.frame
+        // The first records and a replay contain no messages, so this one can't be left to them.
         guard !self[stream].headWaits else { return .unwanted }
         var mayAdvance = true
         if let replay = streams.catchUps[subscription], replay.missing == .replay {
@@ -118,7 +109,7 @@ extension Subscribers {
         if mayAdvance, !markReceived(frame, by: stream) { return .unwanted }
         // Pages are requested when the buffer drains, so a flood must not keep it full.
         if self[stream].skipped == 0 { return .wanted }
-        self[stream].skip(message.changeCount)
+        self[stream].skip(event.changeCount)
         return .skipped
     }
 }
