@@ -295,9 +295,14 @@ public struct Replica: Sendable {
 
     /// Executes a write of this node.
     public mutating func writeLocalChange(_ entry: Entry, _ records: inout some Records) {
+        appendJournaledChange(entry)
+        records.commitOwnChange(entry)
+    }
+
+    /// Appends a change to this node's chain that the host has journaled already.
+    public mutating func appendJournaledChange(_ entry: Entry) {
         unstored.append(entry)
         unstoredBytes += entry.size
-        records.commitOwnChange(entry)
     }
 
     /// Call once the host has rewritten all local changes from before this start.

@@ -20,8 +20,8 @@ public enum Barrier: Sendable {
 
 /// How many of the other members, or of a group's other replicas, have applied this node's changes.
 public struct Receipts: Sendable {
-    public var count: Int
-    public var others: Int
+    public let count: Int
+    public let others: Int
 
     public init(count: Int, others: Int) {
         self.count = count

@@ -68,7 +68,7 @@ public struct ClusterBootstrap {
             case let rules = configuration.rulesAfterRestart(saved: saved, isAlone: isAlone),
             rules != saved
         {
-            known?.rules = rules
+            known = known?.with(rules: rules)
             unsaved = known
         }
         advertiseIfListed(known.flatMap(Self.savedAddress))
@@ -214,7 +214,7 @@ public struct ClusterBootstrap {
         let saved = cluster.flatMap(Self.savedAddress)
         let isOpen = configuration.listen.isUnspecified && configuration.advertise == nil
         let host = isOpen ? saved?.host ?? advertisedHost(local: nil) : advertisedHost(local: nil)
-        var settings = ClusterSettings(
+        let settings = ClusterSettings(
             directory: directory, nodeID: nodeID, address: advertisedAddress(host: host),
             engineListen: engineListen,
             engineAddress: Self.addressText(host: host, port: enginePort), engine: engine,
@@ -223,20 +223,21 @@ public struct ClusterBootstrap {
             },
             options: options, spreadExceptions: spreadExceptions,
             silenceMaxMs: Int64(configuration.silenceMaxMs),
-            heartbeatMs: Int64(configuration.memberHeartbeatMs), turnNsMax: turnNsMax)
-        settings.join = configuration.join.map { "\($0)" }
-        settings.seeksHost = isOpen && saved != nil && !Self.isLocal(host)
-        settings.alone = alone
-        settings.journalEpoch = journalEpoch
-        settings.lineage = lineage
+            heartbeatMs: Int64(configuration.memberHeartbeatMs), turnNsMax: turnNsMax,
+            join: configuration.join.map { "\($0)" },
+            seeksHost: isOpen && saved != nil && !Self.isLocal(host),
+            alone: alone, journalEpoch: journalEpoch, lineage: lineage)
         exchange.setThreadBody { [log, keys, settings] in
             let keys = keys ?? ClusterKeys(secret: secret.exposed)
             exchange.keys.withLock { $0 = keys }
-            var thread = ClusterThread(
-                settings: settings, keys: keys, exchange: exchange, file: cluster, log: log)
-            while thread.runUntilStopped() {
-                thread = ClusterThread(
-                    settings: thread.settings, keys: keys, exchange: exchange, file: nil, log: log)
+            var next = (settings: settings, file: cluster)
+            while true {
+                let host = ClusterHost(
+                    settings: next.settings, keys: keys, exchange: exchange, log: log)
+                guard let single = ClusterThread(host, file: next.file).runUntilStopped() else {
+                    return
+                }
+                next = (single, nil)
             }
         }
         if cluster != nil { _ = exchange.startThread() }

@@ -145,75 +145,90 @@ public final class ClusterExchange: @unchecked Sendable {
         case stop
     }
 
+    /// The messages for the thread, and what wakes it.
+    private struct ThreadInbox: ~Copyable {
+        let messages = Guarded<[ForThread]>([])
+        let isCalled = Atomic(false)
+        let waker: Waker
+    }
+
+    private struct Launch: ~Copyable {
+        /// Starts the thread; nil if CLUSTER_SECRET is unset or the thread already runs.
+        let body = Guarded<(@Sendable () -> Void)?>(nil)
+        let isRunning = Atomic(false)
+    }
+
+    /// Remote messages are skipped while more bytes than this wait to be merged. The node later
+    /// detects the gap and reads them from the engine.
+    static let mergingBytesMax = 64 << 20
+
     private let shards: [Guarded<[ForShard]>]
     @usableFromInline let hasMessages: ImmortalArray<Atomic<Bool>>
     private let shardWakers: [Waker]
-    private let thread = Guarded<[ForThread]>([])
-    private let isThreadCalled = Atomic(false)
-    /// Wakes the cluster thread.
-    let waker: Waker
-    /// Bytes of records and published messages that wait for the shards.
-    public let mergingBytes = Atomic(0)
-    /// How many messages `guards` the shards have got, and how many of them are in effect.
-    let sentGuardBatches = Atomic<UInt64>(0)
-    public let appliedGuardBatches = Atomic<UInt64>(0)
-    /// When the strong log last had a record that is no guard, by the monotonic clock.
-    public let lastStrongWriteMs = Atomic<UInt64>(0)
-    /// The end of the lease under which the shards may run read-modify-write commands (see `WriteLease`),
-    /// by the monotonic clock.
-    public let leaseUntilMs = Atomic<UInt64>(0)
-    private let groupLeasesUntilMs = ImmortalArray(count: Slot.groups) { _ in Atomic<UInt64>(0) }
-    /// `ClusterClock.offsetMs`.
-    public let clockOffsetMs = Atomic(Int64(Clock.wallMs()) - Int64(Clock.monotonicMs()))
-    /// This node's writes that lost to those of a member which was out of reach.
-    public let lostWrites = Atomic<UInt64>(0)
-    /// The raw value of `notReadyReason`, or 0.
-    private let notReadyReasonCode = Atomic<UInt8>(0)
-    /// Until this monotonic time, the node refuses requests that other members forward to it.
-    public let refusesUntilMs = Atomic<UInt64>(0)
-    /// The highest stamp of this node's own writes. The shards' outboxes raise it.
-    public let newestStamp = Immortal(Atomic<UInt64>(0))
-    /// The stamp of the strong log after this node's last proposal.
-    public let committedStamp = Atomic<UInt64>(0)
-    /// The cluster state that this node reports; nil if the node is alone.
-    public let view: Guarded<ClusterView?>
-    /// What this node lacks of the bytes of files; nil: it knows of no file.
-    let files = Guarded<OwnFiles?>(nil)
-    /// A sync of this member's disk has waited for so long that the node is not ready to serve.
-    public let isDiskStalled = Atomic(false)
+    private let inbox: ThreadInbox
+    private let launch = Launch()
     public let fileWriter = ClusterFileWriter()
-    /// Set when the thread starts.
-    let keys = Guarded<ClusterKeys?>(nil)
-    /// The node must not take part in its cluster, so it stops with the status 1.
-    public let isRemoved = Atomic(false)
-
     /// The node has joined a cluster and has no data yet, so clients must wait from startup.
     public let startsNew: Bool
     /// The node's origin, if it belongs to a cluster from its first request on; otherwise 0.
     public let startsAs: Origin
-    /// Starts the thread; nil if CLUSTER_SECRET is unset or the thread already runs.
-    private let launch = Guarded<(@Sendable () -> Void)?>(nil)
-    private let isRunning = Atomic(false)
+    /// Bytes of records and published messages that wait for the shards. Whoever sends them adds,
+    /// and the shard subtracts.
+    public let mergingBytes = Atomic(0)
+
+    // Only the cluster thread writes these, in the type that each comment names first.
+
+    /// `ShardFeed`: how many messages `guards` the shards have got.
+    let sentGuardBatches = Atomic<UInt64>(0)
+    /// `StrongLog`: when the log last had a record that is no guard, by the monotonic clock.
+    public let lastStrongWriteMs = Atomic<UInt64>(0)
+    /// `StrongLog`: the stamp of the log after this node's last proposal.
+    public let committedStamp = Atomic<UInt64>(0)
+    /// `Leases`: the end of the lease under which the shards may run read-modify-write commands (see
+    /// `WriteLease`), by the monotonic clock.
+    public let leaseUntilMs = Atomic<UInt64>(0)
+    private let groupLeasesUntilMs = ImmortalArray(count: Slot.groups) { _ in Atomic<UInt64>(0) }
+    /// `MemberCore`: the offset of `ClusterClock`.
+    public let clockOffsetMs = Atomic(Int64(Clock.wallMs()) - Int64(Clock.monotonicMs()))
+    /// `Serving`: the raw value of `notReadyReason`, or 0.
+    private let notReadyReasonCode = Atomic<UInt8>(0)
+    /// `CatchUp`: until this monotonic time, the node refuses requests that other members forward.
+    public let refusesUntilMs = Atomic<UInt64>(0)
+    /// `ClusterView`, `Moves` and `Founding`: the state that this node reports; nil if it is alone.
+    public let view: Guarded<ClusterView?>
+    /// `ClusterBootstrap`, when the thread starts.
+    let keys = Guarded<ClusterKeys?>(nil)
+    /// `Participation`: the node must not take part in its cluster, so it stops with the status 1.
+    public let isRemoved = Atomic(false)
+
+    // Only other threads write these.
+
+    /// `didApplyGuardBatch`: how many messages `guards` are in effect.
+    public let appliedGuardBatches = Atomic<UInt64>(0)
+    /// A shard that merges: this node's writes that lost to those of a member which was out of reach.
+    public let lostWrites = Atomic<UInt64>(0)
+    /// The shards' outboxes: the highest stamp of this node's own writes.
+    public let newestStamp = Immortal(Atomic<UInt64>(0))
+    /// `FilePort`: what this node lacks of the bytes of files; nil: it knows of no file.
+    let files = Guarded<OwnFiles?>(nil)
+    /// `ProblemCheck`: a sync of this member's disk has waited so long that it is not ready to serve.
+    public let isDiskStalled = Atomic(false)
 
     public init(shardWakers: [Waker], cluster: ClusterFile?) throws(SystemError) {
-
         self.shardWakers = shardWakers
         startsNew = cluster?.isNew ?? false
         startsAs = cluster?.origin ?? 0
-        var first = cluster.map { _ in
-            ClusterView(waitsFor: "it has not heard from the other nodes yet")
-        }
-        first?.mapView = cluster?.inventory.map {
-            MapView($0.map, me: cluster?.origin ?? 0, living: [])
-        }
+        let first = cluster.map(ClusterView.init)
         view = Guarded(first)
         shards = shardWakers.map { _ in Guarded([]) }
         hasMessages = ImmortalArray(count: shardWakers.count) { _ in Atomic(false) }
-        waker = try Waker.make()
+        inbox = ThreadInbox(waker: try Waker.make())
         if let mapView = first?.mapView { sendToAllShards(.placement(mapView)) }
     }
 
     public var shardCount: Int { shardWakers.count }
+    var threadWaker: Waker { inbox.waker }
+    var isMergeBacklogFull: Bool { mergingBytes.load(ordering: .relaxed) > Self.mergingBytesMax }
 
     /// Why the node is not ready to serve; nil: it is. `ServingRule` decides.
     public var notReadyReason: NotReadyReason? {
@@ -244,22 +259,24 @@ public final class ClusterExchange: @unchecked Sendable {
     // MARK: The thread's life
 
     /// Allows the thread to start. `body` is its main function.
-    func setThreadBody(_ body: @escaping @Sendable () -> Void) { launch.withLock { $0 = body } }
+    func setThreadBody(_ body: @escaping @Sendable () -> Void) {
+        launch.body.withLock { $0 = body }
+    }
 
     /// Starts the thread unless it runs. False: this node takes no part in a cluster.
     public func startThread() -> Bool {
-        launch.withLock { launch in
-            guard let body = launch else { return isRunning.load(ordering: .acquiring) }
-            isRunning.store(true, ordering: .releasing)
+        launch.body.withLock { pending in
+            guard let body = pending else { return launch.isRunning.load(ordering: .acquiring) }
+            launch.isRunning.store(true, ordering: .releasing)
             do throws(SystemError) {
                 _ = try Thread.start(name: "cluster") { [self] in
                     body()
-                    isRunning.store(false, ordering: .releasing)
+                    launch.isRunning.store(false, ordering: .releasing)
                 }
-                launch = nil
+                pending = nil
                 return true
             } catch {
-                isRunning.store(false, ordering: .releasing)
+                launch.isRunning.store(false, ordering: .releasing)
                 return false
             }
         }
@@ -269,7 +286,9 @@ public final class ClusterExchange: @unchecked Sendable {
     public func stopThread(withinMs: UInt64) {
         sendToThread(.stop)
         let end = Clock.monotonicMs() + withinMs
-        while isRunning.load(ordering: .acquiring), Clock.monotonicMs() < end { usleep(2000) }
+        while launch.isRunning.load(ordering: .acquiring), Clock.monotonicMs() < end {
+            usleep(2000)
+        }
     }
 
     // MARK: For shards
@@ -320,11 +339,7 @@ public final class ClusterExchange: @unchecked Sendable {
 
     public func drainMessages(for shard: Int) -> [ForShard] {
         _ = hasMessages[shard].exchange(false, ordering: .acquiringAndReleasing)
-        return shards[shard].withLock { messages in
-            let taken = messages
-            messages = []
-            return taken
-        }
+        return shards[shard].withLock { exchange(&$0, with: []) }
     }
 
     // MARK: For the thread
@@ -335,99 +350,23 @@ public final class ClusterExchange: @unchecked Sendable {
     }
 
     /// The caller has to call `wakeThread` later.
-    public func enqueueForThread(_ message: ForThread) { thread.withLock { $0.append(message) } }
+    public func enqueueForThread(_ message: ForThread) {
+        inbox.messages.withLock { $0.append(message) }
+    }
 
     public func wakeThread() {
-        if !isThreadCalled.exchange(true, ordering: .acquiringAndReleasing) { waker.wake() }
+        if !inbox.isCalled.exchange(true, ordering: .acquiringAndReleasing) { inbox.waker.wake() }
     }
 
     func drainThreadMessages() -> [ForThread] {
-        if isThreadCalled.load(ordering: .acquiring) {
+        if inbox.isCalled.load(ordering: .acquiring) {
             // The shard that set the flag writes to the waker once, so this read returns soon. The
             // flag is cleared only afterwards. Otherwise one read could consume two writes, and the
             // next read would block forever.
             var count: UInt64 = 0
-            _ = unsafe read(waker.descriptor, &count, 8)
-            _ = isThreadCalled.exchange(false, ordering: .acquiringAndReleasing)
+            _ = unsafe read(inbox.waker.descriptor, &count, 8)
+            _ = inbox.isCalled.exchange(false, ordering: .acquiringAndReleasing)
         }
-        return thread.withLock { messages in
-            let taken = messages
-            messages = []
-            return taken
-        }
+        return inbox.messages.withLock { exchange(&$0, with: []) }
     }
-}
-
-/// A scan, in slices, of all records newer than a stamp, optionally limited to one origin.
-public struct ClusterWalk: Sendable {
-    public var number: UInt64
-    public var after: Stamp
-    public var origin: Origin?
-    public var scope = Scope.all
-    /// The first pass of a scan whose records go to a node that may lack the guards.
-    public var isOnlyForGuards = false
-
-    public enum Scope: Sendable {
-        case all
-        /// The records of spread tables in these groups, and perhaps those of the other tables.
-        case copy(GroupSet, withUnspread: Bool, Placement)
-        /// The records of spread tables in these groups are removed, unless they are newer.
-        case sweep(GroupSet, upTo: Stamp)
-    }
-}
-
-/// The cluster as `/membership`, `/ready` and the metrics show it.
-public struct ClusterView: Sendable {
-    public struct Node: Sendable {
-        public var origin: Origin
-        public var isMe: Bool
-        public var address: String
-        public var nodeID: String
-        public var isAlive: Bool
-        public var lastSeenMs: Int64
-        public var isLeader: Bool
-        /// The member's replication lag, in milliseconds.
-        public var lagMs: Int64
-        public var zone = ""
-        /// What another living member has last reported in `PeerMessage.problems`.
-        public var problems: String?
-    }
-
-    public var nodes: [Node] = []
-    /// These members live, even if this node's link to them is broken.
-    public var reachableByOthers: Set<Origin> = []
-    /// nil: every node holds every record.
-    public var mapView: MapView?
-    public var copies = CopyCount()
-    /// This node has caught up with the other members.
-    public var isCaughtUp = false
-    /// This node was away, and is getting the changes that it has missed.
-    var isReturning = false
-    /// The reason why the node has not caught up yet.
-    public var waitsFor: StaticString = ""
-    /// Why the node should get no clients, whether it has caught up or not.
-    public var notReadyMessage: StaticString?
-    /// From this time of the kernel's monotonic clock on, the view is too old to be trusted.
-    public var expiresNs = UInt64.max
-    public var isClockFar = false
-    /// The engines have agreed on nothing for some seconds.
-    public var isLogStalled = false
-    /// The data of NATS is damaged or being rebuilt, and any member may have the only copy of a write.
-    public var needsAllMembers = false
-    /// The bytes of the copies by which this node has gained groups.
-    public var movedBytes: UInt64 = 0
-    /// How many members report that they are not well.
-    public var behindCount = 0
-    public var lostWrites: UInt64 = 0
-    public var hasEngine = false
-    public var engine = EngineWatch()
-    /// How many local changes the engine has not stored yet.
-    public var unstored = 0
-    public var appends = AppendMetrics()
-    public var audits = AuditCounts()
-    public var merged: UInt64 = 0
-    public var sent: UInt64 = 0
-    public var sentBytes: UInt64 = 0
-    /// How many times this node has become the write leader.
-    public var arrivals: UInt64 = 0
 }

@@ -6,10 +6,10 @@ import Safety
 
 /// What the cluster's thread knows of this node's files. The other members get only the `counts`.
 struct OwnFiles: Sendable {
-    var counts: FileCounts
-    var totals: [Int]
-    var lacksSpace: Bool
-    var fetchedPieces: UInt64
+    let counts: FileCounts
+    let totals: [Int]
+    let lacksSpace: Bool
+    let fetchedPieces: UInt64
 }
 
 /// Asks other members for pieces of files, and opens their requests. The pieces go between the

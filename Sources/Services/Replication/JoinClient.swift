@@ -116,9 +116,9 @@ struct JoinClient {
         }
         if let lastProblem = objection(rules) { return .refused(lastProblem) }
         let memberNonce = Array(theirs.dropFirst())
-        var request = JoinRequest(
-            describe(local), rules: rules, nonce: memberNonce, nowMs: Int64(Clock.wallMs()))
-        request.met = met
+        let request = JoinRequest(
+            describe(local), rules: rules, met: met, nonce: memberNonce,
+            nowMs: Int64(Clock.wallMs()))
         let second = port.post(
             JoinMessages.body(sealed: keys.seal(request.packed, for: "join request")))
         guard case .success(let body, _) = second else { return second.failure }
@@ -129,8 +129,7 @@ struct JoinClient {
         else {
             return .refused("the other node runs an incompatible version: update one of the two")
         }
-        guard case .joined(var file) = joinReply else { return joinReply }
-        file.rules = rules
-        return .joined(file)
+        guard case .joined(let file) = joinReply else { return joinReply }
+        return .joined(file.with(rules: rules))
     }
 }

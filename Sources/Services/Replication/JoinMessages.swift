@@ -88,12 +88,12 @@ enum JoinMessages {
 struct Introduction {
     static let requestName = "introduction"
 
-    var hasData = true
-    var isMember = false
+    private(set) var hasData = true
+    private(set) var isMember = false
     /// A waiting node recognizes itself by this, under any address.
-    var name = ""
+    private(set) var name = ""
     /// The first address of a waiting node's list.
-    var first = ""
+    private(set) var first = ""
 
     var packed: [UInt8] {
         var packer = Packer()
@@ -116,8 +116,8 @@ struct Introduction {
 /// The context of a join request, from the shard that received it.
 public struct JoinCall: Equatable, Sendable {
     /// The shard and the ticket that get the reply.
-    var shard: Int
-    var ticket: UInt64
+    let shard: Int
+    let ticket: UInt64
     /// The address under which the other node has reached this one.
     public var host = ""
 
@@ -130,15 +130,15 @@ public struct JoinCall: Equatable, Sendable {
 /// A joining node's description of itself.
 struct JoinRequest: Equatable {
     /// The nonce that the member sent in its reply to the hello.
-    var nonce: [UInt8] = []
-    var member: Membership.Member
-    var nowMs: Int64
+    let nonce: [UInt8]
+    let member: Membership.Member
+    let nowMs: Int64
     /// The options that all members must share, such as `--table-read owner`.
-    var rules: [String]
+    let rules: [String]
     /// The addresses of the engines that the node has reached through its trial engine.
-    var met: [String] = []
+    let met: [String]
     /// Filled in by the receiver. It is not part of the message.
-    var call = JoinCall()
+    private(set) var call = JoinCall()
 
     var packed: [UInt8] {
         var packer = Packer()
@@ -156,14 +156,17 @@ struct JoinRequest: Equatable {
         return packer.bytes
     }
 
-    init(_ member: Membership.Member, rules: [String], nonce: [UInt8], nowMs: Int64) {
+    init(_ member: Membership.Member, rules: [String], met: [String], nonce: [UInt8], nowMs: Int64)
+    {
+        self.met = met
         self.rules = rules
         self.member = member
         self.nonce = nonce
         self.nowMs = nowMs
     }
 
-    init?(packed bytes: [UInt8]) {
+    init?(packed bytes: [UInt8], from call: JoinCall) {
+        self.call = call
         var from = Unpacker(bytes)
         guard from.read(UInt8.self) == Batch.format else { return nil }
         nonce = from.readBytes()
@@ -186,6 +189,8 @@ enum JoinReply: Equatable {
     case refused(String)
     /// The node must first reach these members' engines, and then ask again.
     case meet(clusterID: String, [Membership.Member])
+
+    static let clusterIsFull = refused("the cluster has reached its limit of 255 nodes")
 
     var packed: [UInt8] {
         var packer = Packer()
@@ -218,15 +223,14 @@ enum JoinReply: Equatable {
         guard from.read(UInt8.self) == Batch.format else { return nil }
         switch from.read(UInt8.self) {
         case 1:
-            var file = ClusterFile()
-            file.clusterID = from.readText()
-            file.origin = from.read(Origin.self)
-            file.signingKey = from.readBytes()
+            let clusterID = from.readText()
+            let origin = from.read(Origin.self)
+            let signingKey = from.readBytes()
             guard let membership = Membership(packed: from.readBytes()) else { return nil }
-            file.membership = membership
-            file.membersSequence = from.read(UInt64.self)
-            file.isNew = true
-            self = .joined(file)
+            self = .joined(
+                ClusterFile(
+                    joining: clusterID, as: origin, signingKey: signingKey, membership: membership,
+                    sequence: from.read(UInt64.self)))
         case 2: self = .wait(from.readText())
         case 3: self = .refused(from.readText())
         case 4:

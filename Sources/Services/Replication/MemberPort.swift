@@ -8,7 +8,7 @@ struct MemberPort {
     let member: Address
     let keys: ClusterKeys
     /// The longest wait for a reply.
-    var timeoutMs = 30_000
+    private(set) var timeoutMs = 30_000
 
     private static let replyBytesMax = 2 << 20
 

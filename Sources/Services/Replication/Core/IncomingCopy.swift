@@ -1,0 +1,145 @@
+import Cluster
+import Keyspace
+
+/// The full copy that this node is receiving from another member, if there is one.
+final class IncomingCopy: Hosted {
+    enum Progress: Equatable {
+        /// The replica has accepted or refused the head.
+        case head
+        /// The piece is in the journal. `didDeliverPiece` or `finish` must follow.
+        case piece(isLast: Bool)
+    }
+
+    private struct Transfer {
+        let source: Origin
+        var number: UInt64
+        /// Under a map: the groups that this node wants.
+        let request: CopyRequest?
+        /// The next piece to request; nil until the copy starts.
+        var next: UInt32?
+        var repeatMs: Int64
+        var endMs: Int64
+        /// The next piece is requested only when the shards have capacity for it.
+        var isPaused = false
+        var isGain = false
+        /// How far the copy covers the strong log.
+        var committed = GroupCopy(position: .start, entries: [])
+    }
+
+    private static let repeatMs: Int64 = 1000
+    /// The first request is repeated often, because it is lost until the engines are connected to
+    /// each other.
+    private static let repeatBeginMs: Int64 = 40
+    private static let silenceMs: Int64 = 5000
+
+    let host: ClusterHost
+    private let local: LocalReplica
+    private let engine: EngineConnection
+    private var transfer: Transfer?
+    /// The bytes of the copies by which this node has gained groups.
+    private(set) var gainedBytes: UInt64 = 0
+
+    init(_ host: ClusterHost, local: LocalReplica, engine: EngineConnection) {
+        self.host = host
+        self.local = local
+        self.engine = engine
+    }
+
+    var isActive: Bool { transfer != nil }
+    /// The copy brings groups that are new to this node.
+    var isGain: Bool { transfer?.isGain == true }
+
+    func request(_ request: CopyRequest? = nil, from origin: Origin) {
+        // The replica asks once a second, in the very turn in which an unanswered request ends.
+        if let transfer, transfer.next != nil || nowMs < transfer.endMs { return }
+        transfer = Transfer(
+            source: origin, number: host.makeNumber(),
+            request: request ?? local.replica?.copyRequest,
+            repeatMs: nowMs, endMs: nowMs + Self.repeatMs)
+    }
+
+    func cancel() { transfer = nil }
+
+    /// Once a turn.
+    func poll() {
+        guard let present = transfer else { return }
+        if present.isPaused {
+            transfer?.endMs = nowMs + Self.silenceMs
+            if acceptsPieces { requestPiece() }
+        } else if nowMs >= present.endMs {
+            // The source member went silent. The replica will ask another member.
+            transfer = nil
+        } else if nowMs >= present.repeatMs {
+            if present.next == nil { requestHead() } else { requestPiece() }
+        }
+    }
+
+    /// nil: the reply is late or damaged, or the replica no longer wants the copy.
+    func receive(_ payload: [UInt8]) -> Progress? {
+        var from = Unpacker(payload)
+        guard let present = transfer, let (kind, number) = CopyMessage.read(from: &from),
+            number == present.number
+        else { return nil }
+        if kind == .begin, present.next == nil {
+            receiveHead(from: &from)
+            return .head
+        }
+        guard kind == .piece, from.read(UInt32.self) == present.next else { return nil }
+        let isLast = from.readFlag()
+        let entries = from.readEntries()
+        guard from.isValid else { return nil }
+        if present.isGain { gainedBytes += UInt64(payload.count) }
+        if local.merge(copied: entries) { return .piece(isLast: isLast) }
+        transfer = nil
+        return nil
+    }
+
+    func didDeliverPiece() { advance(toPiece: (transfer?.next ?? 0) + 1) }
+
+    /// Returns how far the copy covers the strong log.
+    func finish() -> (committed: GroupCopy, isGain: Bool)? {
+        guard let ended = transfer.take() else { return nil }
+        local.finishCopy()
+        return (ended.committed, ended.isGain)
+    }
+
+    private func receiveHead(from: inout Unpacker) {
+        transfer?.number = from.read(UInt64.self)
+        var head = CopyHead(from: &from)
+        transfer?.committed = GroupCopy(
+            position: from.readLogPosition(),
+            entries: [Entry(key: [], value: [], stamp: from.readStamp())])
+        if from.remainingBytes > 0 { head.part = CopyHead.Part(from: &from) }
+        guard from.isValid, local.beginCopy(head) else { return cancel() }
+        transfer?.isGain = head.part?.isGain == true
+        advance(toPiece: 0)
+    }
+
+    private func advance(toPiece index: UInt32) {
+        transfer?.next = index
+        transfer?.endMs = nowMs + Self.silenceMs
+        requestPiece()
+    }
+
+    private var acceptsPieces: Bool {
+        !exchange.isMergeBacklogFull && local.replica?.isSweeping != true
+    }
+
+    private func requestHead() {
+        guard let present = transfer, engine.isConnected else { return }
+        transfer?.repeatMs = nowMs + Self.repeatBeginMs
+        var packer = CopyMessage.begin.makePacker(number: present.number)
+        present.request?.pack(into: &packer)
+        engine.publish("n.\(present.source)", packer.bytes, replyTo: engine.inbox)
+    }
+
+    private func requestPiece() {
+        guard let present = transfer, let next = present.next else { return }
+        transfer?.repeatMs = nowMs + Self.repeatMs
+        transfer?.isPaused = !acceptsPieces
+        guard acceptsPieces else { return }
+        var packer = CopyMessage.piece.makePacker(number: present.number)
+        packer.put(next)
+        engine.publish("n.\(present.source)", packer.bytes, replyTo: engine.inbox)
+    }
+}
