@@ -21,7 +21,7 @@ package struct WaitingMessages<Work> {
 
     package struct Waiter {
         package let work: Work
-        let tenant: Tenant
+        package let tenant: Tenant
         fileprivate let valueBytes: Int
         fileprivate let heldBytes: Int
         fileprivate let sinceMs: UInt64
