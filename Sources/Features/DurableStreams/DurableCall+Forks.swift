@@ -27,7 +27,6 @@ extension DurableCall {
     private static var unfinishedTTLMs: Int64 { 30_000 }
     /// How many logs one request inspects to free a name.
     private static var releaseStepsMax: Int { 256 }
-    private static var forksSide: [UInt8] { Array("forks".utf8) }
 
     // MARK: Steps on other logs
 
@@ -49,6 +48,26 @@ extension DurableCall {
             }, then: then)
     }
 
+    /// Runs a step that another node has forwarded.
+    func serveForkStep(
+        _ step: ForkStep, argument: [UInt8], at name: LogName, to flow: Flow, on shard: inout Shard
+    ) {
+        runForkStep(step, argument: argument, at: name, on: &shard) { shard, result in
+            var packer = Packer()
+            switch result {
+            case .success(let bytes):
+                packer.put(HTTPStatus.ok.rawValue)
+                packer.put(bytes)
+            case .failure(let reply):
+                packer.put(reply.status.rawValue)
+                packer.put(reply.error?.body ?? [])
+            }
+            shard.sendFlowMessage(packer.bytes, on: flow)
+            shard.sendEndOfReply(on: flow)
+            self.withConnection(on: &shard) { $0.close($1) }
+        }
+    }
+
     private func executeForkStep(
         _ kind: ForkStep, argument: [UInt8], at key: borrowing LentKey, on shard: inout Shard
     ) throws(DurableReply) -> [UInt8] {
@@ -61,14 +80,14 @@ extension DurableCall {
             try readSlice(point, after: previous, from: key, on: &shard).pack(into: &packer)
         case .register:
             guard key.log(on: &shard)?.created == unpacker.readStamp() else { break }
-            var forks = Self.forks(of: key, on: &shard)
+            var forks = key.forks(on: &shard)
             forks.add(name)
-            try key.setSide(Self.forksSide, to: forks.stored, on: &shard)
+            try key.setSide(LentKey.forksSide, to: forks.stored, on: &shard)
         case .inspect:
             guard let log = key.log(on: &shard) else { throw .noLog }
-            Self.lineage(of: log, at: key, on: &shard).pack(into: &packer)
+            key.lineage(of: log, on: &shard).pack(into: &packer)
         case .remove:
-            try Self.removeLog(at: key, created: unpacker.readStamp(), if: .deleted, on: &shard)
+            try key.removeLog(created: unpacker.readStamp(), if: .deleted, on: &shard)
         }
         return packer.bytes
     }
@@ -267,7 +286,7 @@ extension DurableCall {
         guard let created = copy?.forkCreated else { return finish(with: reply, on: &shard) }
         runStep(.writeLog, at: name, skipsRules: true, on: &shard) {
             (shard, key) throws(DurableReply) in
-            try Self.removeLog(at: key, created: created, if: .unfinished, on: &shard)
+            try key.removeLog(created: created, if: .unfinished, on: &shard)
         } then: { (shard, _: Result<Void, DurableReply>) in
             self.finish(with: reply, on: &shard)
         }
@@ -282,10 +301,6 @@ extension DurableCall {
         ) { shard, _ in
             self.finish(with: reply, on: &shard)
         }
-    }
-
-    private static func forks(of key: borrowing LentKey, on shard: inout Shard) -> ForkList {
-        ForkList(stored: key.side(named: forksSide, on: &shard) ?? [])
     }
 
     // MARK: Deleting
@@ -306,17 +321,9 @@ extension DurableCall {
         }
     }
 
-    private static func lineage(of log: LogHead, at key: borrowing LentKey, on shard: inout Shard)
-        -> Lineage
-    {
-        Lineage(
-            created: log.created, isDeleted: log.status == .deleted,
-            source: ForkPoint.source(inNote: log.note), forks: forks(of: key, on: &shard).names)
-    }
-
     func deleteLog(on shard: inout Shard) {
         runStep(.writeLog, on: &shard) { (shard, key) throws(DurableReply) in
-            try Self.deleteLog(at: key, on: &shard)
+            try key.deleteLog(on: &shard)
         } next: { (shard, lineage: Lineage) in
             guard lineage.isDeleted || !lineage.forks.isEmpty else {
                 return self.removeUnusedSources(
@@ -330,37 +337,6 @@ extension DurableCall {
                     from: isGone ? lineage.source : nil, reply: reply, on: &shard)
             }
         }
-    }
-
-    private static func deleteLog(at key: borrowing LentKey, on shard: inout Shard)
-        throws(DurableReply) -> Lineage
-    {
-        guard let log = try key.finishedLog(on: &shard) else {
-            throw shard.refusalOfBlindDeletion.map { unsafe DurableReply(copying: $0) } ?? .noLog
-        }
-        let lineage = lineage(of: log, at: key, on: &shard)
-        if lineage.forks.isEmpty {
-            try key.delete(on: &shard)
-        } else if !lineage.isDeleted {
-            var update = LogUpdate()
-            update.status = DurableStatus.deleted.rawValue
-            update.closes = true
-            // One write trims only so much. The retention takes the rest.
-            update.trim = LogTrim(count: 0)
-            update.retention = log.retention
-            update.retention?.ageMs = 1
-            try key.writeLog(update, on: &shard)
-        }
-        return lineage
-    }
-
-    private static func removeLog(
-        at key: borrowing LentKey, created: Stamp, if status: DurableStatus, on shard: inout Shard
-    ) throws(DurableReply) {
-        guard let log = key.log(on: &shard), log.created == created, log.status == status else {
-            return
-        }
-        try key.delete(on: &shard)
     }
 
     /// Removes the deleted sources that the deleted fork was the last to keep, and then replies.
@@ -426,6 +402,51 @@ extension DurableCall {
             }
             then(&shard, result.map { Lineage(packed: $0) })
         }
+    }
+}
+
+extension LentKey {
+    fileprivate static var forksSide: [UInt8] { Array("forks".utf8) }
+
+    fileprivate func forks(on shard: inout Shard) -> ForkList {
+        ForkList(stored: side(named: Self.forksSide, on: &shard) ?? [])
+    }
+
+    fileprivate func lineage(of log: LogHead, on shard: inout Shard) -> DurableCall.Lineage {
+        DurableCall.Lineage(
+            created: log.created, isDeleted: log.status == .deleted,
+            source: ForkPoint.source(inNote: log.note), forks: forks(on: &shard).names)
+    }
+
+    fileprivate func deleteLog(on shard: inout Shard)
+        throws(DurableReply) -> DurableCall.Lineage
+    {
+        guard let log = try finishedLog(on: &shard) else {
+            throw shard.refusalOfBlindDeletion.map { unsafe DurableReply(copying: $0) } ?? .noLog
+        }
+        let lineage = lineage(of: log, on: &shard)
+        if lineage.forks.isEmpty {
+            try delete(on: &shard)
+        } else if !lineage.isDeleted {
+            var update = LogUpdate()
+            update.status = DurableStatus.deleted.rawValue
+            update.closes = true
+            // One write trims only so much. The retention takes the rest.
+            update.trim = LogTrim(count: 0)
+            update.retention = log.retention
+            update.retention?.ageMs = 1
+            try writeLog(update, on: &shard)
+        }
+        return lineage
+    }
+
+    fileprivate func removeLog(created: Stamp, if status: DurableStatus, on shard: inout Shard)
+        throws(DurableReply)
+    {
+        guard let log = log(on: &shard), log.created == created, log.status == status else {
+            return
+        }
+        try delete(on: &shard)
     }
 }
 

@@ -43,7 +43,7 @@ extension DurableCall {
                     offset != .zero, offset != .max
                 else { return self.finish(with: reply, on: &shard) }
                 self.reserveReplySlot(on: &shard)
-                Self.afterCatchingUp(onLog: self.name, on: &shard) { shard, hasAll in
+                self.afterCatchingUp(on: &shard) { shard, hasAll in
                     guard hasAll else { return self.finish(with: .incomplete, on: &shard) }
                     self.readLog(mayCatchUp: false, mayWait: mayWait, on: &shard)
                 }
@@ -51,9 +51,8 @@ extension DurableCall {
         }
     }
 
-    private static func afterCatchingUp(
-        onLog name: LogName, on shard: inout Shard,
-        then step: @escaping (inout Shard, _ hasAll: Bool) -> Void
+    private func afterCatchingUp(
+        on shard: inout Shard, then step: @escaping (inout Shard, _ hasAll: Bool) -> Void
     ) {
         guard let table = name.tableNumber(on: &shard) else {
             return shard.afterCatchingUp(step)

@@ -181,8 +181,7 @@ enum LogRoute {
                         call.location = location.map { String(decoding: $0, as: UTF8.self) }
                         guard let step else { return call.execute(request, on: &shard) }
                         let other = LogName(table: target.table, key: target.key)
-                        serveForkStep(
-                            step, argument: bytes, at: other, call: call, to: flow, on: &shard)
+                        call.serveForkStep(step, argument: bytes, at: other, to: flow, on: &shard)
                     } catch {
                         if step == nil {
                             sendReply(error, to: connection, format: format, on: &shard)
@@ -195,26 +194,6 @@ enum LogRoute {
         }
         shard.afterReceivingWrites(writes) { shard, hasAll in
             hasAll ? shard.afterReceivingWrite(token: token, begin) : begin(&shard, false)
-        }
-    }
-
-    private static func serveForkStep(
-        _ step: ForkStep, argument: [UInt8], at name: LogName, call: DurableCall, to flow: Flow,
-        on shard: inout Shard
-    ) {
-        call.runForkStep(step, argument: argument, at: name, on: &shard) { shard, result in
-            var packer = Packer()
-            switch result {
-            case .success(let bytes):
-                packer.put(HTTPStatus.ok.rawValue)
-                packer.put(bytes)
-            case .failure(let reply):
-                packer.put(reply.status.rawValue)
-                packer.put(reply.error?.body ?? [])
-            }
-            shard.sendFlowMessage(packer.bytes, on: flow)
-            shard.sendEndOfReply(on: flow)
-            call.withConnection(on: &shard) { $0.close($1) }
         }
     }
 }

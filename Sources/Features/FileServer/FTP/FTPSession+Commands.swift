@@ -2,6 +2,7 @@ import Accounts
 import Files
 import Keyspace
 import ShardRuntime
+import Storage
 import Wire
 
 /// What each command of FTP does. The calls to the files check all access.
@@ -46,9 +47,8 @@ extension FTPSession {
             guard let path = resolveOrRefuse(name, for: .mfmt, on: &shard) else { return }
             let text = String(
                 decoding: "Modify=".utf8 + FTPTime.format(timeMs) + "; ".utf8 + name, as: UTF8.self)
-            FileTree.setFileTime(
-                path, toMs: timeMs, as: credential, on: &shard,
-                then: replyOnSuccess(FTPReply(213, text)))
+            beginChange(replying: FTPReply(213, text), on: &shard)?.setFileTime(
+                path, toMs: timeMs, on: &shard)
         case .retr, .stor, .appe, .list, .nlst, .mlsd: handleTransferCommand(command, on: &shard)
         case .cdup: execute(FTPCommand(.cwd, Array("..".utf8)), connection, on: &shard)
         case .cwd, .mkd, .rmd, .dele, .rnfr, .rnto, .size, .mdtm, .mlst, .stat:
@@ -61,48 +61,48 @@ extension FTPSession {
     private func execute(
         _ verb: FTPCommand.Verb, at path: FilePath, renameSource: FilePath?, on shard: inout Shard
     ) {
-        let user = credential
         switch verb {
         case .mkd:
-            FileTree.makeFolder(
-                path, as: user, on: &shard,
-                then: replyOnSuccess(.folder(path.absolute, message: "is created")))
+            let created = FTPReply.folder(path.absolute, message: "is created")
+            beginChange(replying: created, on: &shard)?.makeFolder(path, on: &shard)
         case .rmd:
-            FileTree.removeFolder(
-                path, as: user, on: &shard, then: replyOnSuccess(FTPReply(250, "Removed")))
+            beginChange(replying: FTPReply(250, "Removed"), on: &shard)?.removeFolder(
+                path, on: &shard)
         case .dele:
-            FileTree.deleteFile(
-                path, as: user, on: &shard, then: replyOnSuccess(FTPReply(250, "Deleted")))
+            beginChange(replying: FTPReply(250, "Deleted"), on: &shard)?.deleteFile(
+                path, on: &shard)
         case .rnto:
             guard let renameSource else { return reply(503, "Send RNFR first", on: &shard) }
-            FileTree.renameFile(
-                renameSource, to: path, as: user, on: &shard,
-                then: replyOnSuccess(FTPReply(250, "Renamed")))
+            beginChange(replying: FTPReply(250, "Renamed"), on: &shard)?.renameFile(
+                renameSource, to: path, on: &shard)
         case .size:
             // The length of an upload that broke off tells its client where to resume.
             reportedPartial = nil
-            Upload.fetchPartialSize(
-                path, as: user, on: &shard,
-                then: pauseCommandsUntilResult { shard, result in
-                    guard case .success(let size?) = result else {
-                        return self.replyFileStatus(path, for: verb, on: &shard)
-                    }
-                    self.reportedPartial = (path, size)
-                    self.reply(213, "\(size)", on: &shard)
-                })
+            let then: FileCompletion<Int?> = pauseCommandsUntilResult { shard, result in
+                guard case .success(let size?) = result else {
+                    return self.replyFileStatus(path, for: verb, on: &shard)
+                }
+                self.reportedPartial = (path, size)
+                self.reply(213, "\(size)", on: &shard)
+            }
+            FileCall.begin(as: credential, then: then, on: &shard)?.fetchPartialSize(
+                path, on: &shard)
         default: replyFileStatus(path, for: verb, on: &shard)
         }
     }
 
+    private func beginChange(replying success: FTPReply, on shard: inout Shard) -> FileCall<Void>? {
+        FileCall.begin(as: credential, then: replyOnSuccess(success), on: &shard)
+    }
+
     private func replyFileStatus(_ path: FilePath, for verb: FTPCommand.Verb, on shard: inout Shard)
     {
-        FileTree.statFile(
-            path, as: credential, on: &shard,
-            then: pauseCommandsUntilSuccess { shard, entry in
-                self.reply(
-                    self.applyStatCommand(verb, entry: entry, at: path, nowMs: shard.turn.wallMs),
-                    on: &shard)
-            })
+        let then: FileCompletion<FileEntry> = pauseCommandsUntilSuccess { shard, entry in
+            let status = self.applyStatCommand(
+                verb, entry: entry, at: path, nowMs: shard.turn.wallMs)
+            self.reply(status, on: &shard)
+        }
+        FileCall.begin(as: credential, then: then, on: &shard)?.statFile(path, on: &shard)
     }
 
     /// nil: the name is refused, and the error reply has been sent.
@@ -120,13 +120,12 @@ extension FTPSession {
     {
         guard let path = folder.resolving(name) else { return nil }
         guard !path.isRoot, path == path.home,
-            let home = FileTree.homeFolder(of: credential, on: &shard),
+            let home = credential.homeFolder(in: shard.store.owners),
             path != home, let table = FileTable.openTable(on: &shard)
         else { return path }
         let takesFolder = [.cwd, .mkd, .rmd, .list, .nlst, .mlsd, .mlst, .stat].contains(verb)
-        let caller = credential.caller(atMs: shard.turn.wallMs).adding(.writesFiles)
-        let call = FileCall<Void>(table: table, caller: caller) { _ in }
-        return takesFolder && FileTree.maySeeFolder(path, call: call, on: &shard)
+        let call = FileCall<Void>(in: table, of: shard.store, as: credential) { _ in }
+        return takesFolder && call.maySeeFolder(path, in: &shard.store)
             ? path : home.resolving(path.bytes)
     }
 

@@ -261,7 +261,7 @@ extension FTPSession {
     }
 
     private func completeLogin(as credential: Credential, on shard: inout Shard) {
-        guard let home = FileTree.homeFolder(of: credential, on: &shard) else {
+        guard let home = credential.homeFolder(in: shard.store.owners) else {
             return refuseLogin(on: &shard)
         }
         self.credential = credential

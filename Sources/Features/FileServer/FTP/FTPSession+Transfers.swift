@@ -60,12 +60,10 @@ extension FTPSession {
                 let memory = TransferMemory.reserve(
                     forSize: nil, extra: extra, for: client.tenant, then: fail, on: &shard)
             else { return }
-            FileTree.statFile(
-                path, as: user, on: &shard,
-                then: pauseCommandsUntilResult {
-                    self.beginListing(
-                        form, name: name, at: path, found: $1, memory: memory, on: &$0)
-                })
+            let then: FileCompletion<FileEntry> = pauseCommandsUntilResult {
+                self.beginListing(form, name: name, at: path, found: $1, memory: memory, on: &$0)
+            }
+            FileCall.begin(as: user, then: then, on: &shard)?.statFile(path, on: &shard)
         }
     }
 
@@ -188,19 +186,18 @@ extension FTPSession {
         }
         guard let next = run.next else { return finishSending(connection, on: &shard) }
         guard !isAwaitingResult, connection.wantsOutput else { return }
-        FileTree.listFolder(
-            run.folder, after: next, limit: Self.listedPerPageMax, in: nil, as: credential,
-            on: &shard,
-            then: pauseCommandsUntilResult { shard, result in
-                // The transfer may have ended meanwhile, and the next command waits for this call.
-                guard self.transfer != nil else { return self.wakeControlConnection(on: &shard) }
-                switch result {
-                case .success(let page):
-                    run.add(page.entries, next: page.next, nowMs: shard.turn.wallMs)
-                    self.wakeDataConnection(on: &shard)
-                case .failure(let failure): self.endTransfer(FTPReply(failure), on: &shard)
-                }
-            })
+        let then: FileCompletion<FolderPage> = pauseCommandsUntilResult { shard, result in
+            // The transfer may have ended meanwhile, and the next command waits for this call.
+            guard self.transfer != nil else { return self.wakeControlConnection(on: &shard) }
+            switch result {
+            case .success(let page):
+                run.add(page.entries, next: page.next, nowMs: shard.turn.wallMs)
+                self.wakeDataConnection(on: &shard)
+            case .failure(let failure): self.endTransfer(FTPReply(failure), on: &shard)
+            }
+        }
+        FileCall.begin(as: credential, then: then, on: &shard)?.listFolder(
+            run.folder, after: next, limit: Self.listedPerPageMax, in: nil, on: &shard)
     }
 
     private func wakeControlConnection(on shard: inout Shard) {

@@ -52,7 +52,7 @@ final class Download {
         _ path: FilePath, from offset: Int, for client: TransferClient, on shard: inout Shard,
         then: @escaping FileCompletion<Download>
     ) {
-        FileTree.findFile(path, as: client.credential, on: &shard) { shard, result in
+        let found: FileCompletion<FileRecord> = { shard, result in
             switch result {
             case .failure(let failure): then(&shard, .failure(failure))
             case .success(let file) where !(0...file.entry.size).contains(offset):
@@ -63,6 +63,7 @@ final class Download {
                     then: then)
             }
         }
+        FileCall.begin(as: client.credential, then: found, on: &shard)?.findFile(path, on: &shard)
     }
 
     /// For an entry from `findFile`. Waits for bytes that are on their way from another node.

@@ -15,9 +15,36 @@ typealias FileCompletion<Value> = (inout Shard, Result<Value, FileFailure>) -> V
 struct FileCall<Value: Sendable> {
     let table: TableNumber
     let caller: Caller
+    let endsAtMs: Int64
+    let home: FilePath?
     let reply: FileStore.Reply<Value>
 
+    init(
+        in table: TableNumber, of store: borrowing Store, as credential: Credential,
+        reply: @escaping FileStore.Reply<Value>
+    ) {
+        self.table = table
+        caller = credential.caller(atMs: store.wallMs).adding(.writesFiles)
+        endsAtMs = credential.endsAtMs
+        home = credential.homeFolder(in: store.owners)
+        self.reply = reply
+    }
+
     func fail(_ failure: FileFailure) { reply(.failure(failure)) }
+
+    func alwaysExists(_ folder: FilePath) -> Bool { folder.isRoot || folder == home }
+
+    func uploadTarget(at path: FilePath) -> UploadTarget {
+        UploadTarget(path, by: home?.bytes ?? [])
+    }
+}
+
+extension Credential {
+    /// The caller's own folder, which always exists.
+    func homeFolder(in owners: OwnerNumbers) -> FilePath? {
+        let name = Array(owners.name(of: principal.rawValue))
+        return name.isEmpty ? nil : FilePath(name)
+    }
 }
 
 /// The client of a transfer, whose login may end while the bytes move.
@@ -67,11 +94,7 @@ extension FileCall {
         } else if shard.isLoading {
             reply(.failure(.unavailable("The node is still loading")))
         } else if let table = FileTable.openTable(on: &shard), !shard.fileStore.hasFailed {
-            return FileCall(
-                table: table,
-                caller: credential.caller(atMs: shard.turn.wallMs).adding(.writesFiles),
-                reply: reply
-            )
+            return FileCall(in: table, of: shard.store, as: credential, reply: reply)
         } else {
             reply(
                 .failure(
@@ -83,21 +106,22 @@ extension FileCall {
 
     /// Whether the caller may use a key or, with `isPrefix`, some key that begins with it.
     func hasAccess(
-        _ use: Grants.Use, to key: [UInt8], isPrefix: Bool = false, on shard: inout Shard
-    )
-        -> Bool
-    {
-        shard.store.hasAccess(use, to: key.bytes, isPrefix: isPrefix, in: table, as: caller)
+        _ use: Grants.Use, to key: [UInt8], isPrefix: Bool = false, in store: inout Store
+    ) -> Bool {
+        store.hasAccess(use, to: key.bytes, isPrefix: isPrefix, in: table, as: caller)
+    }
+
+    /// A camera that may only write still changes to its folder.
+    func maySeeFolder(_ path: FilePath, in store: inout Store) -> Bool {
+        [.read, .write].contains { hasAccess($0, to: path.folderKey, isPrefix: true, in: &store) }
     }
 
     /// Like `hasAccess`, but also fails the call if access is denied.
     func requireAccess(
-        _ use: Grants.Use, to key: [UInt8], isPrefix: Bool = false, on shard: inout Shard
-    )
-        -> Bool
-    {
-        if hasAccess(use, to: key, isPrefix: isPrefix, on: &shard) { return true }
-        let rules = shard.store.rules(of: table)
+        _ use: Grants.Use, to key: [UInt8], isPrefix: Bool = false, in store: inout Store
+    ) -> Bool {
+        if hasAccess(use, to: key, isPrefix: isPrefix, in: &store) { return true }
+        let rules = store.rules(of: table)
         let reason =
             use == .read
             ? Store.readRefusalReason(under: rules, for: caller)

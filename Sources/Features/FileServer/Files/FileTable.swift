@@ -19,16 +19,7 @@ enum FileTable {
 
     /// The map or the living members have changed.
     static func updateReplicas(on shard: inout Shard) {
-        if shard.fileStore.hasStarted { sendMapToFileStore(shard.store.mapView, on: &shard) }
-    }
-
-    private static func sendMapToFileStore(_ mapView: MapView?, on shard: inout Shard) {
-        shard.fileStore.applyPlacement(
-            map: mapView?.map.number, keeping: (mapView?.kept ?? .all).rawValue,
-            replicas: mapView?.map.groups.map {
-                Array($0.roles.filter { $0.value != .leaves }.keys)
-            }
-                ?? [])
+        if shard.fileStore.hasStarted { shard.fileStore.apply(shard.store.mapView) }
     }
 
     /// The table `files`; nil: the node has too many tables.
@@ -43,12 +34,23 @@ enum FileTable {
             source: ClusterFileSource(port: shard.filePort), isInCluster: shard.store.isInCluster,
             sync: sync)
         {
-            sendMapToFileStore(shard.store.mapView, on: &shard)
+            files.apply(shard.store.mapView)
             shard.runOnAllShards(FileScan(walk: PrefixWalk(table))) { _, _ in
                 files.markRecordsLoaded()
             }
         }
         return table
+    }
+}
+
+extension FileStore {
+    fileprivate func apply(_ mapView: MapView?) {
+        let replicas = mapView?.map.groups.map {
+            Array($0.roles.filter { $0.value != .leaves }.keys)
+        }
+        applyPlacement(
+            map: mapView?.map.number, keeping: (mapView?.kept ?? .all).rawValue,
+            replicas: replicas ?? [])
     }
 }
 

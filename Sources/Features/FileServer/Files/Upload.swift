@@ -113,25 +113,6 @@ final class Upload {
         onReady?(&shard)
     }
 
-    static func target(for path: FilePath, as credential: Credential, on shard: inout Shard)
-        -> UploadTarget
-    {
-        UploadTarget(path, by: FileTree.homeFolder(of: credential, on: &shard)?.bytes ?? [])
-    }
-
-    /// The length of the caller's broken-off upload of a path.
-    static func fetchPartialSize(
-        _ path: FilePath, as credential: Credential, on shard: inout Shard,
-        then: @escaping FileCompletion<Int?>
-    ) {
-        guard let call = FileCall.begin(as: credential, then: then, on: &shard) else { return }
-        guard call.hasAccess(.write, to: path.bytes, on: &shard) else {
-            return call.reply(.success(nil))
-        }
-        shard.fileStore.queryPartialUploadSize(
-            target(for: path, as: credential, on: &shard), then: call.reply)
-    }
-
     /// The caller must end the upload with `finish` or `abort`.
     static func begin(
         _ path: FilePath, _ options: UploadOptions, for client: TransferClient,
@@ -155,7 +136,7 @@ final class Upload {
             then(&shard, upload)
         }
         guard let call = FileCall.begin(as: credential, then: begun, on: &shard),
-            call.requireAccess(.write, to: path.bytes, on: &shard)
+            call.requireAccess(.write, to: path.bytes, in: &shard.store)
         else {
             return
         }
@@ -172,7 +153,7 @@ final class Upload {
             else { return call.fail(.changed) }
             currentTag = info.file?.tag
             shard.fileStore.beginUpload(
-                to: target(for: path, as: credential, on: &shard), options: options,
+                to: call.uploadTarget(at: path), options: options,
                 present: info.file?.entry, hasQuota: !call.caller.isPrivileged, then: call.reply)
         }
     }
@@ -231,7 +212,9 @@ final class Upload {
             self.file.end(keeping: false, isStored: isStored)
             if case .success(let tag?) = result { (record.version, record.stamp) = tag }
             // The checksums of ever shorter beginnings of a file would spell it out.
-            if self.options.start != .at(0), !call.hasAccess(.read, to: record.key, on: &shard) {
+            if self.options.start != .at(0),
+                !call.hasAccess(.read, to: record.key, in: &shard.store)
+            {
                 record.entry.sha256 = ""
             }
             call.reply(result.map { _ in record })

@@ -14,8 +14,6 @@ import Wire
 
 /// `/file/…`: turns a request into an operation on files, and its result into a reply.
 enum FileRoutes {
-    private static var entriesMax: Int { 1000 }
-
     static func declare(in server: inout Declarations) {
         server.route(
             .get, "/file/{path...}", summary: "Download a file, or list a folder",
@@ -55,117 +53,17 @@ enum FileRoutes {
             let created: FileCompletion<Void> = call.onSuccess { shard, _ in
                 call.replyToWrite(.created, json: #"{"created":1}"#.utf8, on: shard)
             }
-            FileTree.makeFolder(path, as: credential, on: &shard, then: created)
+            FileCall.begin(as: credential, then: created, on: &shard)?.makeFolder(path, on: &shard)
         case (.delete, false):
-            FileTree.deleteFile(
-                path, ifMatch: target.ifMatch, ifNoneMatch: target.ifNoneMatch, as: credential,
-                on: &shard, then: deleted)
-        case (.delete, true): FileTree.removeFolder(path, as: credential, on: &shard, then: deleted)
-        case (_, true): getFolder(path, target: target, for: client, call: call, on: &shard)
-        case (_, false): getFile(path, target: target, for: client, call: call, on: &shard)
+            FileCall.begin(as: credential, then: deleted, on: &shard)?.deleteFile(
+                path, ifMatch: target.ifMatch, ifNoneMatch: target.ifNoneMatch, on: &shard)
+        case (.delete, true):
+            FileCall.begin(as: credential, then: deleted, on: &shard)?.removeFolder(
+                path, on: &shard)
+        case (_, let isFolder):
+            let read = FileRead(call: call, path: path, target: target, client: client)
+            if isFolder { read.getFolder(on: &shard) } else { read.getFile(on: &shard) }
         }
-    }
-
-    private static func getFolder(
-        _ path: FilePath, target: FileTarget, for client: TransferClient, call: Call,
-        on shard: inout Shard
-    ) {
-        let fail: FileCompletion<Void> = call.onSuccess { _, _ in }
-        guard
-            let memory = TransferMemory.reserve(
-                forSize: 16 << 10, for: client.tenant, then: fail, on: &shard)
-        else { return }
-        let limit = min(target.limit, entriesMax)
-        FileTree.listFolder(
-            path, after: target.after, limit: limit, in: memory, as: client.credential, on: &shard,
-            then: call.onSuccess { shard, page in
-                replyFolderPage(page, limit: limit, memory: memory, to: call, on: &shard)
-            })
-    }
-
-    private static func replyFolderPage(
-        _ page: FolderPage, limit: Int, memory: TransferMemory, to call: Call, on shard: inout Shard
-    ) {
-        var listing = JSONText(["entries": page.entries.map { JSONText(unchecked: $0.json) }])
-        call.addHeader("Cache-Control", "no-store")
-        if let next = page.next {
-            var writer = shard.requestScratch
-            Cursor.write(next.bytes, into: &writer)
-            let cursor = String(decoding: writer.bytes())
-            listing = listing.addingFields(of: JSONText(["cursor": cursor]))
-            call.addHeader("Link", "<?limit=\(limit)&cursor=\(cursor)>; rel=\"next\"")
-        }
-        let json = listing.bytes
-        let text = memory.makePiece(json.count)
-        unsafe UnsafeMutableRawBufferPointer(mutating: text.bytes).copyBytes(from: json)
-        call.reply(.ok, length: json.count, as: "application/json") { connection, shard in
-            if !shard.appendOutput(connection, part: LongPart(text)) { shard.close(connection) }
-        }
-    }
-
-    private static func getFile(
-        _ path: FilePath, target: FileTarget, for client: TransferClient, call: Call,
-        on shard: inout Shard
-    ) {
-        let credential = client.credential
-        let found: FileCompletion<FileRecord> = call.onSuccess { shard, file in
-            try replyFile(file, at: path, target: target, for: client, to: call, on: &shard)
-        }
-        guard call.method == .head else {
-            return FileTree.findFile(path, as: credential, on: &shard, then: found)
-        }
-        Upload.fetchPartialSize(path, as: credential, on: &shard) { shard, result in
-            if case .success(let size?) = result { call.addHeader("Upload-Offset", "\(size)") }
-            FileTree.findFile(path, as: credential, on: &shard, then: found)
-        }
-    }
-
-    private static func replyFile(
-        _ file: FileRecord, at path: FilePath, target: FileTarget, for client: TransferClient,
-        to call: Call, on shard: inout Shard
-    ) throws {
-        let entry = file.entry
-        var status = HTTPStatus.ok
-        var range = 0..<entry.size
-        switch target.evaluateConditions(
-            size: entry.size, timeMs: entry.timeMs, version: file.version, stamp: file.stamp)
-        {
-        case .preconditionFailed: throw call.refusal(for: .changed)
-        case .notModified:
-            addHeaders(of: file, to: call)
-            return call.reply(.notModified)
-        case .rangeNotSatisfiable:
-            call.addHeader("Content-Range", "bytes */\(entry.size)")
-            throw call.refusal(for: .badOffset)
-        case .whole: break
-        case .part(let part):
-            status = .partialContent
-            range = part
-        }
-        func reply(with download: Download?) {
-            addHeaders(of: file, to: call)
-            if status == .partialContent {
-                let bytes = "\(range.lowerBound)-\(range.upperBound - 1)"
-                call.addHeader("Content-Range", "bytes \(bytes)/\(entry.size)")
-            }
-            call.reply(status, length: range.count, as: entry.type) {
-                download?.send(to: $0, on: &$1)
-            }
-        }
-        guard call.method != .head else { return reply(with: nil) }
-        Download.begin(
-            entry, range, at: path, for: client, on: &shard,
-            then: call.onSuccess { reply(with: $1) })
-    }
-
-    private static func addHeaders(of file: FileRecord, to call: Call) {
-        call.addHeader("ETag", String(decoding: file.tag, as: UTF8.self))
-        call.addHeader("Last-Modified", FileTarget.httpDate(epochMs: file.entry.timeMs))
-        call.addHeader("Cache-Control", "private, no-cache")
-        // The bytes come from the console's origin, so no browser may run them or guess their type.
-        call.addHeader("X-Content-Type-Options", "nosniff")
-        call.addHeader("Content-Security-Policy", "sandbox; default-src 'none'")
-        call.addHeader("Accept-Ranges", "bytes")
     }
 
     /// `POST /cluster/file`: another member asks for a piece.
@@ -198,6 +96,109 @@ enum FileRoutes {
             reply(piece.map { .success(port.encryptReply($0, to: query)) } ?? .failure(.notFound))
             memory.release(FileStore.pieceBytes, from: .backend)
         }
+    }
+}
+
+/// A GET or HEAD of a file or a folder.
+private struct FileRead {
+    private static var entriesMax: Int { 1000 }
+
+    let call: Call
+    let path: FilePath
+    let target: FileTarget
+    let client: TransferClient
+
+    private var limit: Int { min(target.limit, Self.entriesMax) }
+
+    func getFolder(on shard: inout Shard) {
+        let fail: FileCompletion<Void> = call.onSuccess { _, _ in }
+        guard
+            let memory = TransferMemory.reserve(
+                forSize: 16 << 10, for: client.tenant, then: fail, on: &shard)
+        else { return }
+        let then: FileCompletion<FolderPage> = call.onSuccess {
+            reply(with: $1, memory: memory, on: &$0)
+        }
+        FileCall.begin(as: client.credential, then: then, on: &shard)?.listFolder(
+            path, after: target.after, limit: limit, in: memory, on: &shard)
+    }
+
+    private func reply(with page: FolderPage, memory: TransferMemory, on shard: inout Shard) {
+        var listing = JSONText(["entries": page.entries.map { JSONText(unchecked: $0.json) }])
+        call.addHeader("Cache-Control", "no-store")
+        if let next = page.next {
+            var writer = shard.requestScratch
+            Cursor.write(next.bytes, into: &writer)
+            let cursor = String(decoding: writer.bytes())
+            listing = listing.addingFields(of: JSONText(["cursor": cursor]))
+            call.addHeader("Link", "<?limit=\(limit)&cursor=\(cursor)>; rel=\"next\"")
+        }
+        let json = listing.bytes
+        let text = memory.makePiece(json.count)
+        unsafe UnsafeMutableRawBufferPointer(mutating: text.bytes).copyBytes(from: json)
+        call.reply(.ok, length: json.count, as: "application/json") { connection, shard in
+            if !shard.appendOutput(connection, part: LongPart(text)) { shard.close(connection) }
+        }
+    }
+
+    func getFile(on shard: inout Shard) {
+        guard call.method == .head else { return findFile(on: &shard) }
+        let then: FileCompletion<Int?> = { shard, result in
+            if case .success(let size?) = result { call.addHeader("Upload-Offset", "\(size)") }
+            findFile(on: &shard)
+        }
+        FileCall.begin(as: client.credential, then: then, on: &shard)?.fetchPartialSize(
+            path, on: &shard)
+    }
+
+    private func findFile(on shard: inout Shard) {
+        let found: FileCompletion<FileRecord> = call.onSuccess { try replyFile($1, on: &$0) }
+        FileCall.begin(as: client.credential, then: found, on: &shard)?.findFile(path, on: &shard)
+    }
+
+    private func replyFile(_ file: FileRecord, on shard: inout Shard) throws {
+        let entry = file.entry
+        var status = HTTPStatus.ok
+        var range = 0..<entry.size
+        switch target.evaluateConditions(
+            size: entry.size, timeMs: entry.timeMs, version: file.version, stamp: file.stamp)
+        {
+        case .preconditionFailed: throw call.refusal(for: .changed)
+        case .notModified:
+            addHeaders(of: file)
+            return call.reply(.notModified)
+        case .rangeNotSatisfiable:
+            call.addHeader("Content-Range", "bytes */\(entry.size)")
+            throw call.refusal(for: .badOffset)
+        case .whole: break
+        case .part(let part):
+            status = .partialContent
+            range = part
+        }
+        func reply(with download: Download?) {
+            addHeaders(of: file)
+            if status == .partialContent {
+                let bytes = "\(range.lowerBound)-\(range.upperBound - 1)"
+                call.addHeader("Content-Range", "bytes \(bytes)/\(entry.size)")
+            }
+            call.reply(status, length: range.count, as: entry.type) {
+                download?.send(to: $0, on: &$1)
+            }
+        }
+        guard call.method != .head else { return reply(with: nil) }
+        Download.begin(
+            entry, range, at: path, for: client, on: &shard,
+            then: call.onSuccess { reply(with: $1) })
+    }
+
+    private func addHeaders(of file: FileRecord) {
+        call.addHeader("ETag", String(decoding: file.tag, as: UTF8.self))
+        call.addHeader("Last-Modified", FileTarget.httpDate(epochMs: file.entry.timeMs))
+        call.addHeader("Cache-Control", "private, no-cache")
+        // The bytes come from the console's origin, so no browser may run them or guess their type.
+        call.addHeader("X-Content-Type-Options", "nosniff")
+        call.addHeader("Content-Security-Policy", "sandbox; default-src 'none'")
+        call.addHeader("Accept-Ranges", "bytes")
     }
 }
 
