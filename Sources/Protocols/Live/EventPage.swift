@@ -127,8 +127,11 @@ struct EventPage {
     }
 
     /// Adds an event that is sent from shared memory: a `LongEvent`.
-    mutating func addLongEvent(for key: [UInt8], seq: UInt64? = nil, bytes event: SharedBytes) {
-        add(Entry(seq: seq ?? head.seq, key: key, text: [], long: event))
+    mutating func addLongEvent(
+        for key: [UInt8], seq: UInt64? = nil, logHead: LogEventHead? = nil, bytes event: SharedBytes
+    ) {
+        let text = logHead.map { [UInt8](capacity: LogEventHead.byteCount, writing: $0.write) }
+        add(Entry(seq: seq ?? head.seq, key: key, text: text ?? [], long: event))
     }
 
     /// Adds an event of a log, whose text has `count` bytes.
@@ -137,13 +140,6 @@ struct EventPage {
             text.logHead.write(into: &$0)
             unsafe text.write(into: &$0)
         }
-    }
-
-    mutating func addLongLogEvent(
-        for key: [UInt8], head logHead: LogEventHead, bytes event: SharedBytes
-    ) {
-        let text = [UInt8](capacity: LogEventHead.byteCount) { logHead.write(into: &$0) }
-        add(Entry(seq: head.seq, key: key, text: text, long: event))
     }
 
     /// Begins the page with the bytes of an `EntryRun`. They do not count towards the page's size.

@@ -1,6 +1,7 @@
 import Buffers
 import HTTPAPI
 import Keyspace
+import Pools
 import Safety
 import ShardRuntime
 import Storage
@@ -13,6 +14,7 @@ struct LogPages {
     private let reader: Message.CatchUpRequest.LogRequest
     private let topic: Topic
 
+    private var tenant: Tenant { request.head.tenant }
     private var hasRead: Bool { reader.from.offset ?? .zero != .zero }
 
     /// nil: the request wants no entries.
@@ -73,9 +75,7 @@ struct LogPages {
     private func addEntries(
         of log: Log, to page: inout EventPage, sharing runs: inout EntryRuns, in store: inout Store
     ) throws(PageDelay) -> Ending {
-        guard store.replyMemory.admits(EventPage.bytesMax, for: request.head.tenant) else {
-            throw .outOfMemory
-        }
+        guard store.replyMemory.admits(EventPage.bytesMax, for: tenant) else { throw .outOfMemory }
         var cursor = unsafe store.seek(log, from: reader.from)
         var floor = LogOffset.zero
         if cursor.state == .gone || cursor.state == .ahead {
@@ -139,7 +139,7 @@ struct LogPages {
         guard let renderer = shard[.live].entryRenderer, let offset = reader.from.offset else {
             return .entries(through: nil, endsStream: true)
         }
-        let lent = unsafe LentKey(reading: key, for: request.head.tenant)
+        let lent = unsafe LentKey(reading: key, for: tenant)
         switch renderer.render(lent, after: offset, cursor: reader.cursor, on: &shard) {
         case .ended: return .entries(through: nil, endsStream: true)
         case .missing: return try endForMissingWrites()
@@ -147,9 +147,7 @@ struct LogPages {
         case .page(let text, let end, let isUpToDate, let isFinal):
             if let text {
                 let bytes = max(text.count, EventPage.bytesMax)
-                guard shard.replyMemory.admits(bytes, for: request.head.tenant) else {
-                    throw .outOfMemory
-                }
+                guard shard.replyMemory.admits(bytes, for: tenant) else { throw .outOfMemory }
                 page.addEvent(for: topic.key, seq: 0, textCount: text.count, text.write)
             }
             return .entries(through: end, isLast: isUpToDate, endsStream: isFinal)
@@ -206,15 +204,12 @@ struct LogPages {
                 unsafe page.addLogEvent(for: topic.key, text: text, count: count)
                 return true
             }
-            event = store.replyMemory.sharedText(
-                name, count: LongEvent.byteCount(textBytes: count), for: request.head.tenant,
-                mayWait: true
-            ) { writer in
-                LongEvent.write(into: &writer) { unsafe text.write(into: &$0) }
+            event = request.shareEvent(name, count: count, in: &store) {
+                unsafe text.write(into: &$0)
             }
         }
         guard let event else { return false }
-        page.addLongLogEvent(for: topic.key, head: text.logHead, bytes: event)
+        page.addLongEvent(for: topic.key, logHead: text.logHead, bytes: event)
         return true
     }
 }

@@ -1,4 +1,3 @@
-import Buffers
 import Cluster
 import Keyspace
 import Pools

@@ -29,29 +29,6 @@ public enum PresentClients {
             terms: .init(principal: caller.principal, reach: reach, lingerMs: lingerMs))
     }
 
-    /// Begins the presences of a subscribe URL. The reply's head waits for them.
-    static func beginPresences(
-        of stream: SubscriberID, _ presences: [StreamPresence], on shard: inout Shard
-    ) {
-        for presence in presences {
-            presence.begin(for: stream, on: &shard) { shard, outcome, isWanted in
-                guard isWanted else { return }
-                guard let outcome else {
-                    Streams.sendHeadIfAuthorized(to: stream, on: &shard)
-                    return CatchUps.sendRequests(for: stream, on: &shard)
-                }
-                let refusal = unsafe RequestRefusal(outcome)
-                let connection = shard.transport.connection(shard[.subscribers][stream].connection)
-                guard let handler = shard.streamHandler(of: connection) else {
-                    return shard.requestServer.refuseStream(stream, with: refusal, on: &shard)
-                }
-                shard.recordForcedClose(of: connection, because: refusal.message.string)
-                let mayRetry = refusal.status == .serviceUnavailable
-                handler.endStream(because: "The key can't be held", mayRetry: mayRetry, on: &shard)
-            }
-        }
-    }
-
     /// Returns whether there was such a presence.
     @inline(never) @discardableResult
     public static func releasePresences(
@@ -121,6 +98,25 @@ extension StreamPresence {
             guard hasMemory else { return complete(&shard, PresentKey.tooManyPresences) }
             PresentKey(name, in: &shard.store)
                 .addClient(caller, terms: terms, on: &shard, then: complete)
+        }
+    }
+
+    /// Begins a presence of a subscribe URL. The reply's head waits for it.
+    func beginBeforeHead(of stream: SubscriberID, on shard: inout Shard) {
+        begin(for: stream, on: &shard) { shard, outcome, isWanted in
+            guard isWanted else { return }
+            guard let outcome else {
+                Streams.sendHeadIfAuthorized(to: stream, on: &shard)
+                return CatchUps.sendRequests(for: stream, on: &shard)
+            }
+            let refusal = unsafe RequestRefusal(outcome)
+            let connection = shard.transport.connection(shard[.subscribers][stream].connection)
+            guard let handler = shard.streamHandler(of: connection) else {
+                return shard.requestServer.refuseStream(stream, with: refusal, on: &shard)
+            }
+            shard.recordForcedClose(of: connection, because: refusal.message.string)
+            let mayRetry = refusal.status == .serviceUnavailable
+            handler.endStream(because: "The key can't be held", mayRetry: mayRetry, on: &shard)
         }
     }
 

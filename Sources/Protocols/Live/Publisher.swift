@@ -104,6 +104,7 @@ package struct Publisher<Page>: ~Copyable {
     }
 
     /// nil: there is no further page, it is not safe yet, or a change comes before it.
+    @inline(always)
     package mutating func nextPage(committedThrough limit: CommitPosition) -> PendingPage? {
         guard isPageDue, pages[deliveredPageCount].position <= limit else { return nil }
         deliveredPageCount += 1

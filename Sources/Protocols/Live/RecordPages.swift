@@ -33,6 +33,16 @@ extension PageRequest {
         }
     }
 
+    /// A `LongEvent` that other pages may have too. nil: there is no memory or time for it now.
+    func shareEvent(
+        _ name: SharedTexts.Name, count: Int, in store: inout Store,
+        text: (inout ByteWriter) -> Void
+    ) -> SharedBytes? {
+        store.replyMemory.sharedText(
+            name, count: LongEvent.byteCount(textBytes: count), for: head.tenant, mayWait: true
+        ) { LongEvent.write(into: &$0, text) }
+    }
+
     private func addRecord(to page: inout EventPage, in store: inout Store) throws(PageDelay)
         -> Ending
     {
@@ -141,11 +151,7 @@ extension PageRequest {
         }
         let name = SharedTexts.Name(
             form: .change, table: entry.table, hash: entry.hash, stamp: entry.seq)
-        let event = store.replyMemory.sharedText(
-            name, count: LongEvent.byteCount(textBytes: text.count), for: head.tenant, mayWait: true
-        ) { writer in
-            LongEvent.write(into: &writer) { unsafe $0.write(text) }
-        }
+        let event = shareEvent(name, count: text.count, in: &store) { unsafe $0.write(text) }
         guard let event else { return false }
         page.addLongEvent(for: key, seq: entry.seq, bytes: event)
         return true

@@ -1,6 +1,4 @@
 package import Buffers
-import Keyspace
-import Safety
 package import ShardRuntime
 public import Storage
 

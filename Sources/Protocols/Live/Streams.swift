@@ -142,7 +142,7 @@ public enum Streams {
             sendControlEvent(to: stream, named: "reset", on: &shard)
             shard.metrics.counters.streamsReset &+= 1
         }
-        PresentClients.beginPresences(of: stream, options.presences, on: &shard)
+        for presence in options.presences { presence.beginBeforeHead(of: stream, on: &shard) }
         setDeadline(connection, stream: stream, on: &shard)
         CatchUps.sendRequests(for: stream, on: &shard)
     }
