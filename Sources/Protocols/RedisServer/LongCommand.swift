@@ -443,13 +443,3 @@ enum LongCommands {
         }
     }
 }
-
-extension ReplyMemory {
-    /// Counts more bytes in `held`, at the cost of cached texts. False: client memory is full.
-    mutating func tryGrow(_ held: HeldBytes, by bytes: Int, isNeeded: Bool = false) -> Bool {
-        dropUnusedTexts(for: bytes)
-        if held.tryGrow(by: bytes, isNeeded: isNeeded) { return true }
-        signalMemoryPressure()
-        return false
-    }
-}

@@ -51,11 +51,7 @@ struct Subscriptions {
         else { return "ERR Too many subscriptions" }
         let held = held ?? HeldBytes(countedIn: memory.client, keptBy: client.tenant)
         self.held = held
-        memory.dropUnusedTexts(for: cost)
-        guard held.tryGrow(by: cost) else {
-            if !held.isOverShare { memory.signalMemoryPressure() }
-            return RedisError.outOfClientMemory
-        }
+        guard memory.tryGrow(held, by: cost) else { return RedisError.outOfClientMemory }
         if isGlobPattern, client.caller.isOrdinaryUser,
             !all.reserveGlobPattern(name, for: client.caller.principal)
         {

@@ -131,29 +131,16 @@ extension Scripts {
         // at once.
         let range = store.transactions.enter(0)
         defer { store.transactions.leave(for: range) }
-        let isStored = unsafe StoredSetting.functionsName.withUnsafeBytes { name in
-            unsafe RDBPayload.encode(libraries: next.texts).withUnsafeBytes { bytes in
-                let key = unsafe Key(
-                    ReservedTable.settings, name, hasher: store.keyspace.hasher)
-                let reach = unsafe store.writeAccess(to: ReservedTable.settings, for: .admin)
-                    .writableOwners(
-                        at: name.bytes)
-                let reply = unsafe store.execute(
-                    Command(
-                        .put, key, by: Caller.admin.author, writableOwners: reach,
-                        value: Value(.bytes, bytes)
-                    ))
-                guard reply.status == .created || reply.status == .updated else {
-                    out.writeError(
-                        RedisError.message(for: reply.status, isInCluster: store.isInCluster))
-                    return false
-                }
-                store.commitPoint.reveal(upTo: reply.position)
-                return true
-            }
+        let name = RecordName(table: ReservedTable.settings, key: StoredSetting.functionsName)
+        let status = store.writeInternalRecord(
+            name, RDBPayload.encode(libraries: next.texts), isBytes: true)
+        guard status.isStored else {
+            out.writeError(RedisError.message(for: status, isInCluster: store.isInCluster))
+            return false
         }
-        if isStored { libraries.withLock { [next] in $0 = next } }
-        return isStored
+        store.commitPoint.reveal(upTo: store.keyspace.position)
+        libraries.withLock { [next] in $0 = next }
+        return true
     }
 
     fileprivate func restoreLibraries(
