@@ -53,7 +53,7 @@ import Testing
         let slots = lines.filter { Tree.has($0, "unsafe Self(.") }.compactMap {
             $0.firstMatch(of: /unsafe Self\(\.(\w+)\)/)?.1
         }
-        #expect(slots.sorted() == ["http", "live", "redis", "routes", "sessions", "subscribers"])
+        #expect(slots.sorted() == ["http", "live", "redis", "routes", "subscribers"])
     }
 
     /// What the marked import adds counts too.
