@@ -102,16 +102,16 @@ enum LiveStreams: StreamServer {
         return shard[.subscribers].queues.hasResting ? shard.turn.nowMs + 1 : .max
     }
 
-    static func hasEventsToDeliver(on shard: inout Shard) -> Bool {
-        shard[.subscribers].hasPendingEvents
+    static func hasEventsToDeliver(in states: borrowing ModuleStates) -> Bool {
+        states[.subscribers].hasPendingEvents
     }
 
     static func queuedEventCount(in states: borrowing ModuleStates) -> Int {
         states[.subscribers].arrivals.count + states[.subscribers].queues.eventCount
     }
 
-    static func deliveryBudget(on shard: inout Shard) -> Int {
-        FanOut.sendBudget(of: shard.transport) * FanOut.cost(events: 1)
+    static func deliveryBudget(of transport: borrowing Transport) -> Int {
+        FanOut.sendBudget(of: transport) * FanOut.cost(events: 1)
     }
 
     static func hasPausedTopics(in states: borrowing ModuleStates) -> Bool {
@@ -224,10 +224,11 @@ enum LiveStreams: StreamServer {
 
     // MARK: Memory
 
-    static func isCharged(_ stream: SubscriberID, to tenant: Tenant, on shard: inout Shard) -> Bool
-    {
-        shard[.subscribers][stream].tenant == tenant
-            || shard[.subscribers].streams.topicMemory.payer(of: stream) == tenant
+    static func isCharged(
+        _ stream: SubscriberID, to tenant: Tenant, in states: borrowing ModuleStates
+    ) -> Bool {
+        states[.subscribers][stream].tenant == tenant
+            || states[.subscribers].streams.topicMemory.payer(of: stream) == tenant
     }
 
     static func countBuffers(

@@ -134,8 +134,8 @@ enum RESPConversation: CommandServer {
         return min(timeoutMs, shard[.redis].paused.dueMs(shard[.redis].shared) ?? .max)
     }
 
-    static func hasLongCommands(on shard: inout Shard) -> Bool {
-        !shard[.redis].longCommands.isEmpty
+    static func hasLongCommands(in states: borrowing ModuleStates) -> Bool {
+        !states[.redis].longCommands.isEmpty
     }
 
     // MARK: Keys and locks
@@ -245,8 +245,8 @@ enum RESPConversation: CommandServer {
         }
     }
 
-    static func hasLongWrite(since sinceMs: UInt64, on shard: inout Shard) -> Bool {
-        shard[.redis].longCommands.all.contains { $0.isWrite(since: sinceMs) }
+    static func hasLongWrite(since sinceMs: UInt64, in states: borrowing ModuleStates) -> Bool {
+        states[.redis].longCommands.all.contains { $0.isWrite(since: sinceMs) }
     }
 
     // MARK: Memory

@@ -304,7 +304,7 @@ extension Shard {
             condition = .finished(sinceMs: store.mapView == nil ? .max : turn.nowMs)
             return isBarrierReached(&condition)
         case .finished(let sinceMs):
-            guard commandServer?.hasLongWrite(since: sinceMs, on: &self) != true else {
+            guard commandServer?.hasLongWrite(since: sinceMs, in: states) != true else {
                 return false
             }
             condition = .sent(flushLongRecordChanges())

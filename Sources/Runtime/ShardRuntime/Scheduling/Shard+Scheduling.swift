@@ -56,7 +56,7 @@ extension Shard {
             if scheduler.hasReadyWork(where: \.isFromNewClient) { return 0 }
             let isAwaited =
                 scheduler.count > 0 || streamServer.hasPausedTopics(in: states) || hasSnapshotWork
-                || commandServer?.hasLongCommands(on: &self) == true
+                || commandServer?.hasLongCommands(in: states) == true
             return isAwaited ? Self.remainingMs(untilNs: untilNs) : nil
         }
         guard scheduler.hasReadyWork() else { return scheduler.cooldownEndNs.map(Self.remainingMs) }
@@ -74,9 +74,7 @@ extension Shard {
 
     /// Whether nobody has come in this turn, and nothing waits to be sent at its end.
     var isIdle: Bool {
-        mutating get {
-            turn.isIdle && transport.dirty.count == 0 && !streamServer.hasEventsToDeliver(on: &self)
-        }
+        turn.isIdle && transport.dirty.count == 0 && !streamServer.hasEventsToDeliver(in: states)
     }
 
     // MARK: Steps

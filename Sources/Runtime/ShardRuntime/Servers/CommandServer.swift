@@ -34,7 +34,7 @@ package protocol CommandServer: ConnectionServer, KeyFinder {
     /// When the server needs a turn, even without input; `.max` if it needs none.
     static func nextWorkDueMs(on shard: inout Shard) -> UInt64
     /// Whether commands run that take many turns.
-    static func hasLongCommands(on shard: inout Shard) -> Bool
+    static func hasLongCommands(in states: borrowing ModuleStates) -> Bool
 
     // MARK: Keys and locks
 
@@ -64,7 +64,7 @@ package protocol CommandServer: ConnectionServer, KeyFinder {
 
     static func handle(_ notice: CommandNotice, on shard: inout Shard)
     /// Whether a command that began before this time is still writing.
-    static func hasLongWrite(since sinceMs: UInt64, on shard: inout Shard) -> Bool
+    static func hasLongWrite(since sinceMs: UInt64, in states: borrowing ModuleStates) -> Bool
 
     // MARK: Memory
 

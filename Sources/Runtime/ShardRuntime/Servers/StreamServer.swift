@@ -40,11 +40,11 @@ package protocol StreamServer {
     /// When the server needs a turn, even without input; `.max` if it needs none.
     static func nextWorkDueMs(on shard: inout Shard) -> UInt64
     /// Whether events wait for the end of this turn.
-    static func hasEventsToDeliver(on shard: inout Shard) -> Bool
+    static func hasEventsToDeliver(in states: borrowing ModuleStates) -> Bool
     /// The events that have arrived on this shard and were not delivered yet.
     static func queuedEventCount(in states: borrowing ModuleStates) -> Int
     /// How much work `PacedTopic.deliverEvents` may do in this turn.
-    static func deliveryBudget(on shard: inout Shard) -> Int
+    static func deliveryBudget(of transport: borrowing Transport) -> Int
     /// Whether topics wait for the end of a pause for the CPU quota.
     static func hasPausedTopics(in states: borrowing ModuleStates) -> Bool
 
@@ -92,7 +92,9 @@ package protocol StreamServer {
     // MARK: Memory
 
     /// Whether a tenant has taken some of the stream's memory.
-    static func isCharged(_ stream: SubscriberID, to tenant: Tenant, on shard: inout Shard) -> Bool
+    static func isCharged(
+        _ stream: SubscriberID, to tenant: Tenant, in states: borrowing ModuleStates
+    ) -> Bool
     /// Counts the events that the stream has not sent yet.
     static func countBuffers(
         of stream: SubscriberID, into count: inout BufferCount, in states: borrowing ModuleStates)

@@ -145,7 +145,7 @@ extension Shard {
         if self.tenant(of: connection) == tenant { return true }
         if name == .connections || name == .http2Streams || name == .sessions { return false }
         if case .events(let number) = connection.stream {
-            return streamServer.isCharged(number, to: tenant, on: &self)
+            return streamServer.isCharged(number, to: tenant, in: states)
         }
         if let tenants = commandServer?.session(of: connection, in: states)?.tenants {
             return tenants.subscriptions == tenant || tenants.watchedKeys == tenant

@@ -62,7 +62,7 @@ extension Shard {
     @inline(never)
     mutating func distributeBandwidth() {
         let pacer: Pacer = transport.pacer
-        var work = streamServer.deliveryBudget(on: &self)
+        var work = streamServer.deliveryBudget(of: transport)
         while work > 0, let (sender, bytes) = pacer.nextSender(atNs: turn.startNs) {
             switch sender {
             case .connection(let number):
