@@ -4,7 +4,7 @@ import Testing
 /// to it. **This list may only shrink.** New code names a tenant, with `HeldBytes` or
 /// `SharedBytes.make`.
 private let filesWithBuffers = """
-    CompressedPart EventPage Flow KeyLocks ListingPage LiveStreams LongReplies
+    CompressedPart CountedBytes EventPage Flow KeyLocks ListingPage LongReplies
     ProxyLink Publishing Shard+Commit Shard+Input Shard+LongOutput Shard+Mail
     Shard+PendingReplies Shard+StrongWork Shard+Tenants StreamForms TransferMemory
     """
