@@ -123,7 +123,7 @@ enum RESPConversation: CommandServer {
 
     static func nextWorkDueMs(on shard: inout Shard) -> UInt64 {
         let hasWork =
-            hasLongCommands(on: &shard) && LongCommands.hasReadyLongCommand(on: &shard)
+            hasLongCommands(in: shard.states) && LongCommands.hasReadyLongCommand(on: &shard)
             || shard.transactions.hasUnfinishedWork || shard[.redis].parked.hasWoken
             || shard[.redis].waiting.hasWorkForNextTurn
             || shard[.redis].coordinator.hasFinishedCommit(in: shard.store)
