@@ -11,6 +11,14 @@ import Testing
         }
     }
 
+    @Test func `a percent-encoded v1 leads to no table and to no private space`() throws {
+        let server = try Server.start()
+        for path in ["/%761/kv", "/%761/kv/%7Bkey%7D", "/%761/subscribe"] {
+            let reply = try server.request("GET", path)
+            #expect(reply.status == 404 && reply.text.contains("try /v1/kv"), "\(path)")
+        }
+    }
+
     @Test(arguments: NodeConfig.allCases)
     func `a table is named by 1 to 128 of a small alphabet`(_ config: NodeConfig) throws {
         let node = try TableNode.shared(config)

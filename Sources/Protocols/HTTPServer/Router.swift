@@ -320,6 +320,12 @@ enum Router {
                     on: &shard)
             }
             if let route = Route.matchFixedPath(decoded.bytes) {
+                // `TablePath` and the rate limiter recognise only a literal `/v1/`.
+                if decoded.starts(with: "/v1/".utf8) {
+                    return connection.replyError(
+                        format, .notFound, message: "There is nothing at this path: try /v1/kv",
+                        on: &shard)
+                }
                 return serve(
                     route, for: connection, request: request, format: format, on: &shard)
             }

@@ -19,11 +19,6 @@ enum TableRoutes {
         var table: TableNumber?
         var unknownName: [UInt8]?
         if isPrivate {
-            // The rate limiter recognises only a literal `/v1/`, so a percent-encoded one is refused.
-            guard request.path.begins(with: "/v1/") else {
-                throw RequestRefusal(
-                    status: .notFound, message: "There is nothing at this path: try /v1/kv")
-            }
             let user = try Authorization.requireCaller(of: request, on: &shard).principal
             table = shard.privateTable(of: shard.store.owners.identifier(of: user.rawValue))
             if table == nil { throw .tooManyTables }
