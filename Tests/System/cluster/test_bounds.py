@@ -15,6 +15,32 @@ from harness.resp import Refusal
 pytestmark = pytest.mark.usefixtures("network")
 
 
+def test_the_new_expiry_of_a_long_string_reaches_members_with_and_without_the_value(home):
+    with members(home, 3, [*node_command(), "--ttl", "10s"]) as (writer, other, late):
+        writer.start().wait_ready()
+        for node in other, late:
+            node.start(writer).wait_ready()
+        await_replication([writer, other, late])
+        value, later, redis = "v" * 100_000, 4_000_000_000, Redis(writer)
+        redis.pipeline(("SET", "same", value), ("SET", "kept", value, "EX", 1000), ("SET", "older", "o" * 100_000))
+        assert redis("WAIT", 2, 0) == 2
+        redis.pipeline(("EXPIREAT", "same", later), ("PERSIST", "kept"))
+        assert redis("WAIT", 2, 0) == 2
+        late.kill()
+        assert redis.pipeline(("SET", "older", value), ("SET", "missed", value), ("WAIT", 1, 0))[-1] >= 1
+        redis.pipeline(("EXPIREAT", "older", later), ("EXPIREAT", "missed", later))
+        late.start().wait_ready()
+
+        def has_all(node):
+            expiries = {"same": later, "kept": -1, "older": later, "missed": later}
+            reader = Redis(node)
+            return all(
+                reader.pipeline(("GET", key), ("EXPIRETIME", key)) == [value, end] for key, end in expiries.items()
+            )
+
+        eventually(lambda: has_all(other) and has_all(late), "a member lacks a value or its expiry")
+
+
 def test_changes_behind_an_open_transaction_do_not_pile_up(home):
     with members(home, 2, [*node_command(), "--ttl", "10s"]) as (two, one):
         one.start(None, "--shards", "1").wait_ready()
