@@ -176,7 +176,10 @@ package final class TopicQueue {
     }
 
     // A call during any access to `events` makes the compiler check the exclusivity of every access.
-    // So the next two functions take the array out of the object first.
+    // So the next three functions take an event, or the array, out of the object first.
+
+    @inline(always)
+    func event(at index: Int) -> Event { events[index] }
 
     @inline(never)
     private func copyEvents() -> [Event] { events }

@@ -138,6 +138,14 @@ enum RESPConversation: CommandServer {
         !states[.redis].longCommands.isEmpty
     }
 
+    static func didWake(on shard: inout Shard) {
+        for (ticket, reply) in SaveCommands.takeReplies(
+            for: &shard.states[.redis].saves, in: &shard.storage.store)
+        {
+            Blocking.sendReply(ticket: ticket, reply, on: &shard)
+        }
+    }
+
     // MARK: Keys and locks
 
     static func keyDidChange(_ changed: ChangedKey, on shard: inout Shard) {
@@ -210,12 +218,6 @@ enum RESPConversation: CommandServer {
         case .secondBegan(let second, let elapsedS):
             shard.states[.redis].commandRate.update(
                 &shard.metrics.counters, overS: elapsedS, atS: second)
-        case .woken:
-            for (ticket, reply) in SaveCommands.takeReplies(
-                for: &shard.states[.redis].saves, in: &shard.storage.store)
-            {
-                Blocking.sendReply(ticket: ticket, reply, on: &shard)
-            }
         case .rulesChanged(let generation):
             // Any user can make a table ordered, which must not empty the caches of all clients.
             let tables = 0..<TableNumber(shard.store.tables.count)

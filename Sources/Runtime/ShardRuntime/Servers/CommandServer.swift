@@ -35,6 +35,8 @@ package protocol CommandServer: ConnectionServer, KeyFinder {
     static func nextWorkDueMs(on shard: inout Shard) -> UInt64
     /// Whether commands run that take many turns.
     static func hasLongCommands(in states: borrowing ModuleStates) -> Bool
+    /// Another thread has woken the shard. That is too frequent for a notice, which counts references.
+    static func didWake(on shard: inout Shard)
 
     // MARK: Keys and locks
 
@@ -80,8 +82,6 @@ package protocol CommandServer: ConnectionServer, KeyFinder {
 package enum CommandNotice {
     /// The shard has its first turn in this second. It was last awake `elapsedS` seconds before.
     case secondBegan(Int64, elapsedS: Int64)
-    /// Another thread has woken the shard.
-    case woken
     case rulesChanged(afterGeneration: Int)
     /// A snapshot keeps transactions from writing no longer.
     case writersUnblocked

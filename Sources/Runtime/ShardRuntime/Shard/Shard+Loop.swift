@@ -206,7 +206,7 @@ extension Shard {
             store.collectDiskJobs()
             if !mail.wakeWatchers.isEmpty { runWakeUpObservers() }
             if !inbox.isEmpty { inbox.runPendingSteps(on: &self) }
-            commandServer?.handle(.woken, on: &self)
+            commandServer?.didWake(on: &self)
         }
     }
 }
