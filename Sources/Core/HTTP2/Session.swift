@@ -1,6 +1,5 @@
 internal import CNghttp2
 internal import Glibc
-import Safety
 
 /// One HTTP/2 connection without its socket. Each stream looks like an HTTP/1.1 connection.
 ///

@@ -1,4 +1,3 @@
-import Safety
 public import Wire
 
 /// The body of `POST /{t}/append`: `{"keys":["a","b"],"value":V}`.

@@ -1,4 +1,3 @@
-import Safety
 public import Wire
 
 /// The one field that a request body must have, such as `value` in `{"value":V}`. Other fields

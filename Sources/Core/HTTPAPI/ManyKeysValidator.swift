@@ -1,5 +1,4 @@
 public import Keyspace
-import Safety
 public import Wire
 
 /// Runs a `ManyKeysParser` to its end, one item at a time, and finds the keys that the body

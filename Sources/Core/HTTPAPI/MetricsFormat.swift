@@ -1,5 +1,4 @@
 import Safety
-import Wire
 
 /// The format of `/metrics` that a client asks for in its `Accept` field (RFC 9110 12.5.1).
 ///

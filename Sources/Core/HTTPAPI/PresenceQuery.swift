@@ -1,6 +1,5 @@
 import Keyspace
 import Safety
-import Wire
 
 /// `?hold=` and `?linger=`: the records that a stream keeps alive.
 public struct PresenceQuery: Sendable {

@@ -1,4 +1,3 @@
-import Safety
 public import Wire
 
 /// The parameters that a request's query may have. All others are refused by name: if `?expires=5`

@@ -1,6 +1,5 @@
 public import Keyspace
 public import Safety
-import Wire
 
 /// The rules for table names: 1 to 128 of `A-Za-z0-9._-`, not beginning with `.` or `_`, and not a
 /// first path segment that the node uses itself.

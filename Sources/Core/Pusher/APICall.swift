@@ -1,4 +1,3 @@
-import Identity
 import Wire
 
 /// What a request of the HTTP API asks for. The node takes the census, then executes the writes,

@@ -1,6 +1,5 @@
 import Accounts
 import Buffers
-import Cluster
 import HTTPAPI
 import Keyspace
 import Safety

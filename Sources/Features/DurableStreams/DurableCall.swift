@@ -6,7 +6,6 @@ import Monitoring
 import Pools
 import ShardRuntime
 import Storage
-import Wire
 
 /// One request to `/{t}/log/{k}`, from its arrival to its reply. It is executed in steps, each on
 /// the shard of one log. Most requests take one step; a fork takes two for each slice.

@@ -3,7 +3,6 @@ import Buffers
 import Cluster
 import HTTPAPI
 import Keyspace
-import Live
 import Safety
 import ShardRuntime
 import Wire

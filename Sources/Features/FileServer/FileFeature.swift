@@ -1,5 +1,4 @@
 @_spi(Runtime) public import FeatureKit
-import HTTPAPI
 import HTTPServer
 import ShardRuntime
 

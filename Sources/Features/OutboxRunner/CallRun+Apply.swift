@@ -2,9 +2,7 @@ import HTTPAPI
 import Keyspace
 import Machine
 import Outbox
-import Safety
 import ShardRuntime
-import Storage
 import Wire
 
 extension HTTPStatus {

@@ -2,7 +2,6 @@ import Cluster
 import HTTPAPI
 import Keyspace
 import Outbox
-import Replication
 import Safety
 import ShardRuntime
 import Storage

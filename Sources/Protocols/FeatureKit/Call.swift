@@ -2,14 +2,11 @@ import Accounts
 import Buffers
 public import HTTPAPI
 import HTTPServer
-import Identity
 import Keyspace
 import Live
 import Monitoring
-import Pools
 import Safety
 public import ShardRuntime
-import Storage
 public import Wire
 
 /// One HTTP request, from its arrival to its reply. The connection's later requests wait for it.

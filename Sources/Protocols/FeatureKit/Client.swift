@@ -1,12 +1,10 @@
 public import Accounts
-import Buffers
 public import HTTPAPI
 import HTTPServer
 import Identity
 import Keyspace
 import Live
 import Machine
-import Pools
 import Safety
 public import ShardRuntime
 import Storage

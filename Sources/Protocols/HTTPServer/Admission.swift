@@ -1,9 +1,7 @@
 import Accounts
-import Buffers
 import Cluster
 import HTTPAPI
 import Keyspace
-import Live
 import Pools
 import Safety
 import ShardRuntime

@@ -3,7 +3,6 @@ public import Cluster
 import Compression
 public import HTTPAPI
 import Keyspace
-import Live
 import Monitoring
 import Safety
 public import ShardRuntime

@@ -1,6 +1,5 @@
 import Cluster
 import HTTPAPI
-import Safety
 import ShardRuntime
 import Wire
 

@@ -1,5 +1,3 @@
-import Buffers
-import HTTPAPI
 import Keyspace
 import Machine
 import Monitoring

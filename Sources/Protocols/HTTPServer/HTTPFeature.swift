@@ -1,4 +1,3 @@
-import Machine
 import Monitoring
 package import ShardRuntime
 

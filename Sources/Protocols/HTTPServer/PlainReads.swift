@@ -1,6 +1,5 @@
 import HTTPAPI
 import Keyspace
-import Machine
 import Monitoring
 import Safety
 import ShardRuntime

@@ -1,5 +1,4 @@
 import HTTPAPI
-import Machine
 import Pools
 import Safety
 import ShardRuntime

@@ -1,5 +1,4 @@
 import Accounts
-import Buffers
 public import HTTPAPI
 import Monitoring
 import Safety

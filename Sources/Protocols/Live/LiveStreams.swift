@@ -1,5 +1,4 @@
 import Buffers
-import Cluster
 import HTTP2
 import HookDelivery
 import Keyspace

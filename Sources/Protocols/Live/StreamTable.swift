@@ -1,5 +1,4 @@
 import Buffers
-import HTTPAPI
 import Keyspace
 import Pools
 import Safety

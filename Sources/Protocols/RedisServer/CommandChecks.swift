@@ -1,6 +1,5 @@
 import Cluster
 import Keyspace
-import Monitoring
 import RedisCommands
 import Safety
 import ShardRuntime

@@ -1,6 +1,5 @@
 import Buffers
 import Keyspace
-import Machine
 import Pools
 import RedisCommands
 import Safety

@@ -1,6 +1,5 @@
 import Cluster
 import Keyspace
-import Machine
 import Pools
 import RedisCommands
 import Safety

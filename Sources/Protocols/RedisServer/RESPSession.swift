@@ -1,6 +1,5 @@
 import Accounts
 import Buffers
-import Cluster
 import Keyspace
 import RedisCommands
 import Safety

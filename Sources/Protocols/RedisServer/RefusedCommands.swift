@@ -1,5 +1,4 @@
 import Monitoring
-import RedisCommands
 import Safety
 import ShardRuntime
 import Wire

@@ -1,7 +1,6 @@
 import Accounts
 import Identity
 import Keyspace
-import Machine
 import Monitoring
 import RedisCommands
 import Safety

@@ -1,7 +1,6 @@
 import Buffers
 import HTTPAPI
 import Keyspace
-import Pools
 import RedisCommands
 import Safety
 import ShardRuntime

@@ -1,7 +1,6 @@
 import Accounts
 import Buffers
 import Glibc
-import HTTP2
 import HTTPAPI
 import Keyspace
 import Machine

@@ -1,4 +1,3 @@
-import Cluster
 import Files
 import Glibc
 import Hooks

@@ -6,7 +6,6 @@ import Hooks
 import Journal
 import Keyspace
 import Machine
-import Options
 import Safety
 import Storage
 

@@ -1,4 +1,3 @@
-import Machine
 public import Pools
 import Safety
 public import Wire

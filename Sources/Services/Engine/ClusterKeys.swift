@@ -1,6 +1,5 @@
 internal import COpenSSL
 internal import Glibc
-internal import Machine
 import Safety
 internal import TLS
 

@@ -1,5 +1,4 @@
 public import Cluster
-internal import Identity
 import Wire
 
 /// Executes an `EarlyElection` over a connection to the engine's system account. No call blocks.

@@ -1,4 +1,3 @@
-import Buffers
 public import Hooks
 import Identity
 public import Keyspace

@@ -5,10 +5,8 @@ public import Hooks
 import Keyspace
 public import Machine
 public import Options
-import Pools
 import Pusher
 public import Replication
-import Safety
 public import Storage
 public import Synchronization
 

@@ -1,4 +1,3 @@
-import Accounts
 import Buffers
 public import HTTPAPI
 public import Hooks

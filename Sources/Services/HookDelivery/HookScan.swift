@@ -1,5 +1,4 @@
 import Buffers
-import Cluster
 import Hooks
 import Keyspace
 import Machine

@@ -6,7 +6,6 @@ public import Identity
 import Keyspace
 import Machine
 import Pools
-import Safety
 public import Storage
 import Synchronization
 

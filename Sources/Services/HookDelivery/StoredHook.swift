@@ -1,4 +1,3 @@
-import Cluster
 public import Hooks
 import Identity
 public import Keyspace

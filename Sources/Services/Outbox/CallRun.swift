@@ -1,5 +1,4 @@
 import Keyspace
-import Cluster
 
 /// Consecutive calls of one kind on one key. The key's shard executes them in one step.
 public struct CallRun: Sendable {

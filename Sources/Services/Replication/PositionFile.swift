@@ -1,6 +1,5 @@
 import Keyspace
 import Cluster
-import Glibc
 import Journal
 import Machine
 import Safety

@@ -1,6 +1,5 @@
 import Glibc
 import Machine
-import NodeAccess
 
 /// The entry point of `needletail-bench`: takes the arguments and returns the exit code.
 public enum Bench {

@@ -1,5 +1,3 @@
-import Machine
-
 /// Measures the round trip to a server before it is put under load.
 ///
 /// It times whole requests, because a tunnel or a proxy hides the rest of the way from TCP. Any

@@ -1,4 +1,3 @@
-import Machine
 import NodeAccess
 
 /// The running server of a command: the one on the command line, or else this machine's node.

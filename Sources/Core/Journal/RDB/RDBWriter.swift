@@ -1,5 +1,4 @@
 import Keyspace
-import Safety
 
 /// Writes an RDB file that Redis 7.0 and later load: strings, lists, collections and streams, with
 /// their expiries, of any number of databases.

@@ -2,7 +2,6 @@ import Accounts
 import Cluster
 @_spi(Runtime) import FeatureKit
 import HTTPAPI
-import HTTPServer
 import HookDelivery
 import Hooks
 import Identity

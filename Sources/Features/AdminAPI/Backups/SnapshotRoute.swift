@@ -1,7 +1,6 @@
 @_spi(Runtime) import FeatureKit
 import HTTPAPI
 import HTTPServer
-import Safety
 import ShardRuntime
 import Storage
 import Synchronization

@@ -6,7 +6,6 @@ import Identity
 import Machine
 import Monitoring
 import Replication
-import Safety
 import ShardRuntime
 import Wire
 

@@ -1,6 +1,5 @@
 @_spi(Runtime) import FeatureKit
 import HTTPAPI
-import HTTPServer
 import Keyspace
 import Live
 import ShardRuntime

@@ -2,7 +2,6 @@ import Cluster
 import Files
 import Keyspace
 import Replication
-import Safety
 import ShardRuntime
 import Storage
 

@@ -4,7 +4,6 @@ import Buffers
 import Files
 import HTTPAPI
 import HTTPServer
-import Identity
 import Pools
 import Replication
 import Safety

@@ -1,7 +1,6 @@
 import Cluster
 import HTTPAPI
 import HTTPServer
-import Options
 import Pusher
 import Safety
 import ShardRuntime

@@ -1,5 +1,4 @@
 import Accounts
-import Buffers
 import Cluster
 import HTTPServer
 import Identity

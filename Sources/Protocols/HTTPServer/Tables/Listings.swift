@@ -1,12 +1,9 @@
 public import Accounts
-import Buffers
-import Cluster
 public import HTTPAPI
 public import Keyspace
 import Machine
 import Safety
 public import ShardRuntime
-import Storage
 
 /// The listings in progress on one shard. A connection has at most one.
 public struct Listings: ~Copyable {

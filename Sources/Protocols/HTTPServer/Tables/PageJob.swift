@@ -1,6 +1,5 @@
 import Buffers
 import Cluster
-import HTTPAPI
 import Keyspace
 import Pools
 import Safety

@@ -2,7 +2,6 @@ import HTTPAPI
 import Safety
 import ShardRuntime
 import Storage
-import Wire
 
 /// The route of messages that are not stored.
 enum PublishRoute {

@@ -1,4 +1,3 @@
-import Cluster
 import HTTPAPI
 import Keyspace
 import Replication

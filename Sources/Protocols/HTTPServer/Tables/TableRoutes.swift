@@ -1,8 +1,6 @@
 import Accounts
-import Cluster
 import HTTPAPI
 import Keyspace
-import Replication
 import Safety
 import ShardRuntime
 import Storage

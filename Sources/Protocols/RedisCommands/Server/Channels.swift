@@ -1,6 +1,5 @@
 public import Safety
 public import Keyspace
-import Machine
 public import Pools
 
 /// The channels and patterns that a shard's connections are subscribed to.

@@ -1,4 +1,3 @@
-import Monitoring
 import RedisCommands
 import Safety
 import ShardRuntime

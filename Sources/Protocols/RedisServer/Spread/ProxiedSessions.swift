@@ -5,7 +5,6 @@ import Replication
 import Safety
 import ShardRuntime
 import Storage
-import Synchronization
 import Wire
 
 /// What a proxied session shares with its client's session.

@@ -1,11 +1,9 @@
 import Accounts
 import Identity
 import Keyspace
-import Machine
 import Safety
 import Storage
 import Synchronization
-import Wire
 
 /// Accounts in a cluster. They are guards, and their names and e-mail addresses must be unique.
 extension Shard {

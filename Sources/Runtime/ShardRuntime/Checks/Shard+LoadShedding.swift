@@ -1,6 +1,5 @@
 import Accounts
 import Glibc
-import Identity
 public import Keyspace
 import Machine
 import Monitoring

@@ -1,11 +1,9 @@
 import Cluster
 public import HTTPAPI
-import Identity
 import Journal
 import Keyspace
 import Machine
 import Pools
-import Safety
 import Storage
 import Wire
 

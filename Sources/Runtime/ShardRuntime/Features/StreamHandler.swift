@@ -3,7 +3,6 @@ public import HTTPAPI
 public import Keyspace
 import Safety
 import Storage
-import Wire
 
 /// A handler whose connection may carry a stream of events, and operations whose replies come in
 /// any order. The shard writes the events itself, and leaves the end of the stream to the handler.

@@ -1,4 +1,3 @@
-import Cluster
 package import HTTPAPI
 package import Keyspace
 import Replication

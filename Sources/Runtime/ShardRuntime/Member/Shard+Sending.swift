@@ -1,8 +1,6 @@
 import Monitoring
 import Replication
-import Safety
 import Storage
-import Cluster
 import Keyspace
 
 /// Passes the committed changes in the store's outbox to the cluster thread.

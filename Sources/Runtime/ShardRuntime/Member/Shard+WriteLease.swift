@@ -1,9 +1,7 @@
 public import Cluster
-import HTTPAPI
 import Keyspace
 import Machine
 package import Replication
-import Safety
 import Storage
 import Synchronization
 

@@ -1,7 +1,6 @@
 package import Accounts
 package import Cluster
 package import Keyspace
-import Machine
 package import Pools
 package import Storage
 

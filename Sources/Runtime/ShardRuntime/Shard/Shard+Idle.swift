@@ -1,7 +1,5 @@
-import Accounts
 import Buffers
 import Machine
-import Monitoring
 import Storage
 
 /// What a shard does between turns: it sleeps, and gives unused memory back.

@@ -4,7 +4,6 @@ import HookDelivery
 import Keyspace
 import Machine
 import Monitoring
-import Pools
 import Safety
 import Storage
 import Synchronization

@@ -1,4 +1,3 @@
-import Glibc
 public import Keyspace
 public import Machine
 public import Safety

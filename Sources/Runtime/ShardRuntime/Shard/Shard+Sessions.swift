@@ -1,4 +1,3 @@
-import Buffers
 import HTTPAPI
 import Safety
 import Wire

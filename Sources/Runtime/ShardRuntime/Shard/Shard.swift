@@ -1,5 +1,4 @@
 import Accounts
-import Buffers
 public import Files
 import Identity
 import Keyspace
@@ -9,7 +8,6 @@ public import Options
 import Replication
 public import Safety
 public import Storage
-import Synchronization
 public import Wire
 
 /// One thread of the node, with its own driver, connections and records.

@@ -1,4 +1,3 @@
-import Cluster
 import Compression
 import HTTPAPI
 import Identity

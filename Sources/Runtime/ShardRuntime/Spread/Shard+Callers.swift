@@ -1,4 +1,3 @@
-import Cluster
 public import Keyspace
 import Safety
 import Storage

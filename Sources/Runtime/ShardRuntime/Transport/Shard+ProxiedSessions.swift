@@ -1,5 +1,4 @@
 import Keyspace
-import Cluster
 import Safety
 import Synchronization
 

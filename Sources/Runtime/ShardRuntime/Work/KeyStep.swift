@@ -1,7 +1,6 @@
 public import HTTPAPI
 public import Keyspace
 import Pools
-import Safety
 import Storage
 import Wire
 

@@ -1,5 +1,4 @@
 import CPostgres
-import Machine
 public import Options
 import Safety
 

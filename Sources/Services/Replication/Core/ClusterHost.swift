@@ -1,4 +1,3 @@
-import Cluster
 import Engine
 import Machine
 import Options

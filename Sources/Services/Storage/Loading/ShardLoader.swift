@@ -1,4 +1,3 @@
-import Glibc
 public import Identity
 import Journal
 public import Keyspace

@@ -1,4 +1,3 @@
-import Machine
 import Safety
 
 /// The result of one call to a reply reader.

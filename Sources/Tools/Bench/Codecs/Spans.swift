@@ -1,5 +1,4 @@
 import Glibc
-import Machine
 import Safety
 
 // Searching and copying in bulk, at the speed of the C library. Each checks its bounds first.

@@ -1,5 +1,4 @@
 import Glibc
-import Machine
 
 /// Times TCP handshakes with the server while a run goes on.
 ///

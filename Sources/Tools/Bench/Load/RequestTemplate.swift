@@ -1,5 +1,4 @@
 import Safety
-import Machine
 
 /// A request prepared once: sending it is a copy and, where it has a key or a stamp, overwriting a
 /// few digits of fixed width.

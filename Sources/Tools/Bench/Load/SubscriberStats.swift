@@ -1,4 +1,3 @@
-import Machine
 import Safety
 
 /// The counters of one subscriber thread.

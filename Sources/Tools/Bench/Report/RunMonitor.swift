@@ -1,7 +1,6 @@
 import CMachine
 import Glibc
 import Machine
-import NodeAccess
 import Synchronization
 
 /// Runs on the main thread during a measurement. Shows progress, watches the link, and samples the
