@@ -296,7 +296,7 @@ let package = Package(
         tests("AccountsTests", ["Accounts"]),
         tests("OutboxTests", ["Outbox"]),
         tests("MonitoringTests", ["Monitoring", "Wire"]),
-        tests("NodeTests", ["FeatureKit", "Subcommands"]),
+        tests("NodeTests", ["FeatureKit", "Subcommands", "write-pages"]),
         tests("PoolsTests", ["Pools"]),
         tests("SafetyTests", ["Safety"]),
         tests("OptionsTests", ["Options"]),

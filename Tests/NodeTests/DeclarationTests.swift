@@ -3,6 +3,7 @@ import Options
 import Testing
 
 @_spi(Runtime) @testable import FeatureKit
+@testable import write_pages
 
 @Suite("What a feature declares") struct DeclarationTests {
     private struct Notes {
@@ -75,7 +76,7 @@ import Testing
         }
         #expect(
             help.contains("\n  --notes-keep N") && help.contains("Notes to keep. Default: 100."))
-        let page = OptionsText.markdown(with: notes.server.options)
+        let page = OptionsPage.markdown(with: notes.server.options)
         #expect(page.contains("`NEEDLETAIL_NOTES_LISTEN` | none: notes is off |"))
     }
 

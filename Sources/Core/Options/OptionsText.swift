@@ -1,4 +1,4 @@
-/// Generates the text of `--help`, `--help-all`, `--version` and docs/reference/options.md.
+/// Generates the text of `--help`, `--help-all` and `--version`.
 public enum OptionsText {
     /// Bumped by the commit that releases it; CHANGELOG.md has the same heading.
     public static let versionNumber = "1.3.0"
@@ -72,44 +72,7 @@ public enum OptionsText {
         return text
     }
 
-    /// The whole of docs/reference/options.md.
-    public static func markdown(with declared: [Option]) -> String {
-        var text = """
-            # Options
-
-            `./dev docs` generates this page from the option table in Sources/Core/Options, and from the options that features declare.
-
-            ```
-            needletail [LISTEN] [JOIN] [options]
-            \(Subcommand.allCases.map(\.usage).joined(separator: "\n"))
-            needletail help [COMMAND] | --help-all | version
-            ```
-
-            - `--flag value` and `--flag=value` are the same. If a flag is repeated, the last one wins. `--` ends the flags.
-            - A flag overrides the environment, which overrides the default. An empty variable counts as unset.
-            - Sizes are bytes, or have a unit. Units are always binary: `1GiB`, `1GB` and `1g` are the same.
-            - Durations are seconds, or have the unit `ms`, `s`, `m`, `h` or `d`. Decimals are allowed: `1.5s`.
-
-            An invalid value or an unknown option stops the node with exit code 64. One line on stderr names
-            the option, the value and the allowed range.
-            For `backup`, `restore` and `check` see [durability.md](durability.md).
-
-            """
-        for section in Option.Section.allCases {
-            text += "\n## \(section.rawValue)\n\n"
-            text +=
-                "| option | environment | default | allowed | meaning |\n|---|---|---|---|---|\n"
-            for option in options(in: section, with: declared) {
-                text +=
-                    "| \(usageCell(option)) | \(environmentCell(option)) | \(defaultCell(option)) "
-                text +=
-                    "| \(escapedForCell(option.parser.expects)) | \(escapedForCell(option.doc)) |\n"
-            }
-        }
-        return text
-    }
-
-    private static func options(in section: Option.Section, with declared: [Option] = [])
+    static func options(in section: Option.Section, with declared: [Option] = [])
         -> [Option]
     {
         (Option.table + declared).filter { $0.section == section }
@@ -149,29 +112,8 @@ public enum OptionsText {
         return lines + line + "\n"
     }
 
-    private static func synopsis(of option: Option) -> String {
+    static func synopsis(of option: Option) -> String {
         let takesValue = option.kind == .flag && option.parser.takesValue
         return takesValue ? "\(option.spelling) \(option.parser.placeholder)" : option.spelling
-    }
-
-    private static func usageCell(_ option: Option) -> String { markdownCode(synopsis(of: option)) }
-
-    private static func environmentCell(_ option: Option) -> String {
-        option.environment.map(markdownCode).joined(separator: ", ")
-    }
-
-    private static func defaultCell(_ option: Option) -> String {
-        switch option.default {
-        case .value(let text): markdownCode(text)
-        case .automatic(let text): escapedForCell(text)
-        case .none: "none"
-        }
-    }
-
-    private static func markdownCode(_ text: String) -> String { "`\(escapedForCell(text))`" }
-
-    /// A bar would end the table's cell, inside code marks too.
-    private static func escapedForCell(_ text: String) -> String {
-        text.split(separator: "|", omittingEmptySubsequences: false).joined(separator: "\\|")
     }
 }

@@ -12,7 +12,7 @@ import Wire
     static let paths = Paths.all(with: ServedRoute.declared.map(\.outline))
 
     static let pages = [
-        ("docs/reference/options.md", OptionsText.markdown(with: declarations.options)),
+        ("docs/reference/options.md", OptionsPage.markdown(with: declarations.options)),
         (MetricsPage.path, MetricsPage.markdown(with: declarations.metrics)),
         ("docs/reference/commands.md", CommandsPage.markdown),
         ("docs/reference/http.md", HTTPPage.markdown(of: paths)),

@@ -1,6 +1,8 @@
+import Wire
+
 /// docs/reference/commands.md, made from the command table.
-public enum CommandsPage {
-    public static let markdown: String = {
+enum CommandsPage {
+    static let markdown: String = {
         var text = """
             # Commands
 
@@ -50,10 +52,5 @@ public enum CommandsPage {
         case .server: "The server"
         case .cluster: "The cluster"
         }
-    }
-
-    /// A bar would end the table's cell, inside code marks too.
-    private static func escapedForCell(_ text: String) -> String {
-        text.split(separator: "|", omittingEmptySubsequences: false).joined(separator: "\\|")
     }
 }
