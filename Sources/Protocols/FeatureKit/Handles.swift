@@ -15,7 +15,7 @@ import Wire
 public struct RecordHandle {
     var key: KeyHandle
 
-    /// The same record with the admin's rights, whoever the client is. No rule protects it then.
+    /// The same record, accessed as the admin. This skips all access checks for the client.
     public var asAdmin: RecordHandle {
         var handle = self
         handle.key.isAdmin = true
@@ -30,7 +30,7 @@ public struct RecordHandle {
         }
     }
 
-    /// Stores a value. With `ttlMs` above 0, the record expires after so many milliseconds.
+    /// Stores a value. If `ttlMs` is above 0, the record expires after `ttlMs` milliseconds.
     public func put(_ value: JSON, ttlMs: Int = 0, then: @escaping () throws -> Void = {}) {
         key.submit(.put, value) { operation in
             guard (0...TTL.millisecondsMax).contains(Int64(ttlMs)) else {
@@ -76,8 +76,8 @@ public struct LogHandle {
 
     let key: KeyHandle
 
-    /// Appends an entry, and passes on its offset once it is safe. With `keep`, the log keeps so many
-    /// entries from now on. Otherwise its table's retention applies, and the writer's quota.
+    /// Appends an entry, and calls `then` with its offset once it is durable. `keep` sets how many
+    /// entries the log retains. Without it, the table's retention and the writer's quota apply.
     public func append(
         _ value: JSON, keep: Int? = nil, then: @escaping (_ offset: String) throws -> Void
     ) {
@@ -89,7 +89,7 @@ public struct LogHandle {
         }
     }
 
-    /// Appends with the admin's rights, whoever the client is. No rule protects the log then.
+    /// Appends an entry as the admin. This skips all access checks for the client.
     public func appendAsAdmin(_ value: JSON, then: @escaping (_ offset: String) throws -> Void) {
         var key = key
         key.isAdmin = true

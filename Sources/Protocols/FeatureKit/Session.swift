@@ -74,7 +74,7 @@ public final class Session: Client {
         }
     }
 
-    /// Reads so many bytes instead of the next line. More than `--max-value` end the session with 413.
+    /// Reads `count` bytes instead of a line. A count above `--max-value` ends the session with 413.
     public func readBytes(_ count: Int, then: @escaping ([UInt8]) throws -> Void) {
         enqueue { [self] connection, shard in
             let bytesMax = shard.store.limits.valueBytesMax
