@@ -324,7 +324,7 @@ import Wire
         for (read, write) in zip(ReadRule.allCases, [.owner] + WriteRule.allCases) {
             for consistency in [TableConsistency.eventual, .ordered, .strong] {
                 let shown = withExact(bytes("t.-1")) { name in
-                    written(TableSettingsBody.byteCountMax(name.bytes)) {
+                    written(name.count + 2 + TableSettingsBody.rulesBytesMax) {
                         TableSettingsBody.write(
                             name.bytes, rules: TableRules(read: read, write: write),
                             consistency: consistency, spread: false, into: &$0)

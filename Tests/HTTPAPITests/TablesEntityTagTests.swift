@@ -19,10 +19,9 @@ private let tag = "\"3-019abcdef0123401\""
         for _ in 0..<2000 {
             let version = UInt64.random(in: 1...Record.versionMax, using: &random)
             let stamp = Stamp(rawValue: random.next())
-            let written = written(EntityTag.byteCount(version: version)) {
+            let written = written(EntityTag.bytesMax) {
                 EntityTag.write(version: version, stamp: stamp, into: &$0)
             }
-            #expect(written.utf8.count == EntityTag.byteCount(version: version))
             #expect(written.utf8.count <= EntityTag.bytesMax)
             let isIts = withExact(bytes(written)) {
                 EntityTag.matches($0.bytes, version: version, stamp: stamp)

@@ -100,7 +100,7 @@ private func collect(_ inbox: CompletionInbox) -> [(sum: Int, outcome: Job.Outco
         #expect(results.map(\.sum) == [42])
         #expect(results.map(\.outcome) == [.finished])
         #expect(inbox.isEmpty && inbox.drain() == nil)
-        pool.shutdown(.finishQueued)
+        pool.shutdown()
         bell.destroy()
     }
 
@@ -132,7 +132,8 @@ private func collect(_ inbox: CompletionInbox) -> [(sum: Int, outcome: Job.Outco
             bell.wait()
             while pool.queuedCount > 0 { sched_yield() }
             #expect(pool.submit(refused.asJob))
-            pool.shutdown(.finishQueued)
+            while pool.queuedCount > 0 { sched_yield() }
+            pool.shutdown()
             #expect(collect(inbox).map(\.sum) == [1, 2, 3, 4])
         }
     }
@@ -141,16 +142,17 @@ private func collect(_ inbox: CompletionInbox) -> [(sum: Int, outcome: Job.Outco
         try withBusyWorker(queuedJobsMax: 10) { pool, inbox, bell, gate in
             for i in 2...9 { #expect(pool.submit(Addition.allocate(inbox, i, 0).asJob)) }
             gate.ring()
-            pool.shutdown(.finishQueued)
+            while pool.queuedCount > 0 { sched_yield() }
+            pool.shutdown()
             #expect(bell.pending == 1)
             #expect(collect(inbox).map(\.sum) == Array(1...9))
         }
     }
 
-    @Test func `a shutdown that cancels returns what waits unrun and finishes what runs`() throws {
+    @Test func `a shutdown returns what waits unrun and finishes what runs`() throws {
         try withBusyWorker(queuedJobsMax: 10) { pool, inbox, bell, gate in
             for i in 2...5 { #expect(pool.submit(Addition.allocate(inbox, i, 0).asJob)) }
-            let stopper = try Thread.start(name: "stopper") { pool.shutdown(.cancelQueued) }
+            let stopper = try Thread.start(name: "stopper") { pool.shutdown() }
             // The cancelled ones are back before the running one is let go.
             var results: [(sum: Int, outcome: Job.Outcome)] = []
             while results.count < 4 {
@@ -172,8 +174,8 @@ private func collect(_ inbox: CompletionInbox) -> [(sum: Int, outcome: Job.Outco
         let bell = Pipe()
         let inbox = ringing(bell)
         let pool = try WorkerPool.start(threads: 2)
-        pool.shutdown(.cancelQueued)
-        pool.shutdown(.finishQueued)
+        pool.shutdown()
+        pool.shutdown()
         let addition = Addition.allocate(inbox, 1, 1)
         #expect(!pool.submit(addition.asJob))
         addition.deallocate()
@@ -191,7 +193,7 @@ private func collect(_ inbox: CompletionInbox) -> [(sum: Int, outcome: Job.Outco
         }
         let sum = shard(pool, inboxes[0], bells[0], jobs: 5000)
         second.join()
-        pool.shutdown(.finishQueued)
+        pool.shutdown()
         #expect(sum == 12_502_500)
         #expect(sums.withLock { $0 } == [12_502_500])
         for bell in bells { bell.destroy() }

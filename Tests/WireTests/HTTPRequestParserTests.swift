@@ -87,7 +87,6 @@ import Testing
             (.idempotencyKey, "Idempotency-Key"),
         ]
         #expect(Set(names.map(\.0)) == Set(HTTPKnownField.allCases))
-        #expect(HTTPKnownField.allCases.count == HTTPKnownField.count)
         for (field, name) in names {
             for name in [name, name.lowercased(), name.uppercased()] {
                 let value =

@@ -102,7 +102,7 @@ func encoded(_ bytes: [UInt8]) -> String {
         while let item = items.next(in: bytes.span.bytes) {
             let value = item.hasValue ? "=\(text(item.value, bytes))" : ""
             found.append(text(item.name, bytes) + value)
-            #expect(item.hasValue || item.value.isEmpty)
+            #expect(item.hasValue || item.value.count == 0)
         }
         return found
     }

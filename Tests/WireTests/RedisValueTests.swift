@@ -47,15 +47,15 @@ import Testing
     }
 
     @Test func `fields overflow as they were asked to`() {
-        let byte = BitField(bits: 8, isSigned: false)
+        let byte = Array("u8".utf8).withUnsafeBytes { BitField($0.bytes)! }
         #expect(byte.sum(250, 10, overflow: .wrap) == 4)
         #expect(byte.sum(250, 10, overflow: .saturate) == 255)
         #expect(byte.sum(250, 10, overflow: .fail) == nil)
         #expect(byte.sum(5, -10, overflow: .saturate) == 0)
-        let signed = BitField(bits: 8, isSigned: true)
+        let signed = Array("i8".utf8).withUnsafeBytes { BitField($0.bytes)! }
         #expect(signed.sum(127, 1, overflow: .wrap) == -128)
         #expect(signed.sum(-128, -1, overflow: .saturate) == -128)
-        let long = BitField(bits: 64, isSigned: true)
+        let long = Array("i64".utf8).withUnsafeBytes { BitField($0.bytes)! }
         #expect(long.sum(.max, 1, overflow: .wrap) == .min)
         #expect(long.sum(.min, -1, overflow: .saturate) == .min)
         var text = [UInt8](repeating: 0, count: 10)

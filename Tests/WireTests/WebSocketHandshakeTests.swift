@@ -150,7 +150,6 @@ struct OpeningExample: CustomTestStringConvertible, Sendable {
         ] as [(Int, [UInt8])])
     func `have the shortest head there is, and no mask`(_ count: Int, _ head: [UInt8]) {
         #expect(written { WebSocketFrame.writeHead(.text, payloadCount: count, into: &$0) } == head)
-        #expect(WebSocketFrame.headBytes(payloadCount: count) == head.count)
     }
 
     @Test func `answer a ping with its own payload`() {

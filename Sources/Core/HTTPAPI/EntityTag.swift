@@ -62,12 +62,6 @@ public enum EntityTag {
 
     @inlinable public static var fieldBytes: Int { 31 }
 
-    /// How many bytes `write` writes.
-    @inlinable
-    public static func byteCount(version: UInt64) -> Int {
-        ByteWriter.decimalDigitCount(of: version) + bytesMax - 20
-    }
-
     /// The parsed meaning of a tag.
     enum Value: Equatable, Sendable, BitwiseCopyable {
         /// A complete tag of this node.

@@ -104,11 +104,6 @@ public enum TableSettingsBody {
     /// The most bytes of all members, without the table's name.
     public static var rulesBytesMax: Int { 192 }
 
-    /// The most bytes that `write` writes.
-    static func byteCountMax(_ table: RawSpan) -> Int {
-        LossyJSONString.encodedCount(table) + rulesBytesMax
-    }
-
     public static func write(
         _ table: RawSpan, rules: TableRules, consistency: TableConsistency,
         spread: Bool, retention: LogRetention = LogRetention(),

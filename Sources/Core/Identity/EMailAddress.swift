@@ -1,3 +1,5 @@
+import Safety
+
 /// An e-mail address that somebody signs up with.
 ///
 /// The node checks only the minimum: printable ASCII, one `@`, and a domain with a dot. Only
@@ -26,20 +28,12 @@ public struct EMailAddress: Hashable, Sendable {
             labels.count >= 2
             && labels.allSatisfy { label in
                 !label.isEmpty && label.first != UInt8(ascii: "-")
-                    && label.last != UInt8(ascii: "-") && label.allSatisfy(Self.isDomainCharacter)
+                    && label.last != UInt8(ascii: "-")
+                    && label.allSatisfy { $0.isAlphanumeric(or: "-") }
             }
         guard isPlain, isDomain else { return nil }
         self.text = text
         folded = text.map { $0 >= 0x41 && $0 <= 0x5a ? $0 | 0x20 : $0 }
-    }
-
-    private static func isDomainCharacter(_ byte: UInt8) -> Bool {
-        switch byte {
-        case UInt8(ascii: "a")...UInt8(ascii: "z"), UInt8(ascii: "A")...UInt8(ascii: "Z"),
-            UInt8(ascii: "0")...UInt8(ascii: "9"), UInt8(ascii: "-"):
-            true
-        default: false
-        }
     }
 
     public static func == (left: EMailAddress, right: EMailAddress) -> Bool {

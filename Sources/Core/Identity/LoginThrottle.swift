@@ -136,20 +136,13 @@ public struct LoginThrottle: ~Copyable {
     }
 
     private func key(for address: IPAddress) -> UInt64 {
-        hashed(address.customerBlock.high, address.customerBlock.low, kind: 1 << 62)
+        seed.hash(address.customerBlock.high, address.customerBlock.low, kind: 1 << 62)
     }
 
     private func keys(for user: UserName, from address: IPAddress) -> Keys {
         let userKey = user.hashed(with: seed)
         let addressKey = key(for: address)
         return Keys(
-            user: userKey, address: addressKey, pair: hashed(userKey, addressKey, kind: 1 << 63))
-    }
-
-    private func hashed(_ first: UInt64, _ second: UInt64, kind: UInt64) -> UInt64 {
-        var hasher = SipHash(seed)
-        hasher.mix(first)
-        hasher.mix(second)
-        return hasher.finish(kind)
+            user: userKey, address: addressKey, pair: seed.hash(userKey, addressKey, kind: 1 << 63))
     }
 }

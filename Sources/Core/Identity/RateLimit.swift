@@ -82,17 +82,10 @@ public struct RateBuckets: ~Copyable {
 
     private func key(of subject: RateSubject) -> UInt64 {
         switch subject {
-        case .user(let user): hashed(user.high, user.low, kind: 1)
+        case .user(let user): seed.hash(user.high, user.low, kind: 1)
         case .address(let address):
-            hashed(address.customerBlock.high, address.customerBlock.low, kind: 2)
+            seed.hash(address.customerBlock.high, address.customerBlock.low, kind: 2)
         }
-    }
-
-    private func hashed(_ first: UInt64, _ second: UInt64, kind: UInt64) -> UInt64 {
-        var hasher = SipHash(seed)
-        hasher.mix(first)
-        hasher.mix(second)
-        return hasher.finish(kind)
     }
 }
 

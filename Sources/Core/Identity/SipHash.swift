@@ -8,6 +8,13 @@ public struct SipKey: Sendable, BitwiseCopyable {
         self.low = low
         self.high = high
     }
+
+    func hash(_ first: UInt64, _ second: UInt64, kind: UInt64) -> UInt64 {
+        var hasher = SipHash(self)
+        hasher.mix(first)
+        hasher.mix(second)
+        return hasher.finish(kind)
+    }
 }
 
 /// SipHash-2-4 (Aumasson and Bernstein, 2012) over whole words.

@@ -18,14 +18,7 @@ public struct UserName: Hashable, Sendable, BitwiseCopyable {
         length = UInt8(range.count)
         for (position, index) in range.enumerated() {
             let byte = text[index]
-            switch byte {
-            case UInt8(ascii: "a")...UInt8(ascii: "z"), UInt8(ascii: "A")...UInt8(ascii: "Z"),
-                UInt8(ascii: "0")...UInt8(ascii: "9"):
-                break
-            case UInt8(ascii: "."), UInt8(ascii: "_"), UInt8(ascii: "-"):
-                if position == 0 { return nil }
-            default: return nil
-            }
+            guard byte.isAlphanumeric(or: position == 0 ? "" : "._-") else { return nil }
             words[position / 8] |= UInt64(byte) << UInt64(8 * (position % 8))
         }
     }

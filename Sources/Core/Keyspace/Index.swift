@@ -164,34 +164,20 @@ import Safety
 
     /// Updates the ref of a record that has moved.
     @unsafe mutating func replace(_ hash: UInt64, ref old: Ref, with new: Ref) {
-        let address = unsafe slotAddress(hash, ref: old)
+        let page = unsafe page(of: hash)
+        let (bucket, slot) = unsafe Index.locate(old, hash: hash, in: page)
+        let address = unsafe page + bucket << 6 + (16 + slot << 2)
         unsafe address.storeBytes(of: new, as: Ref.self)
     }
 
     @unsafe mutating func remove(_ hash: UInt64, ref: Ref, pages: inout Pages) {
         let page = unsafe page(of: hash)
-        var bucket = Index.homeBucket(hash)
-        while true {
-            let line = unsafe page + bucket << 6
-            var hits = unsafe Index.matchMask(in: line, tag: Index.tag(hash))
-            while hits != 0 {
-                let slot = Index.firstSlot(in: hits)
-                if unsafe Index.ref(in: line, slot: slot) == ref {
-                    unsafe line.storeBytes(of: 0, toByteOffset: slot, as: UInt8.self)
-                    unsafe Index.decrementOverflows(
-                        in: page, from: Index.homeBucket(hash), to: bucket)
-                    unsafe Index.setEntryCount(page, Index.entryCount(of: page) - 1)
-                    count -= 1
-                    unsafe mergePageIfSparse(of: hash, pages: &pages)
-                    return
-                }
-                hits &= hits &- 1
-            }
-            invariant(
-                unsafe line.load(fromByteOffset: 12, as: UInt8.self) != 0,
-                "a record to remove is not in the index")
-            bucket = (bucket + 1) & (Index.bucketsPerPage - 1)
-        }
+        let (bucket, slot) = unsafe Index.locate(ref, hash: hash, in: page)
+        unsafe (page + bucket << 6).storeBytes(of: 0, toByteOffset: slot, as: UInt8.self)
+        unsafe Index.decrementOverflows(in: page, from: Index.homeBucket(hash), to: bucket)
+        unsafe Index.setEntryCount(page, Index.entryCount(of: page) - 1)
+        count -= 1
+        unsafe mergePageIfSparse(of: hash, pages: &pages)
     }
 
     // MARK: Walking
@@ -469,22 +455,22 @@ import Safety
         }
     }
 
-    private func slotAddress(_ hash: UInt64, ref: Ref) -> UnsafeMutableRawPointer {
-        let page = unsafe page(of: hash)
+    @inline(__always)
+    private static func locate(_ ref: Ref, hash: UInt64, in page: UnsafeMutableRawPointer) -> (
+        bucket: Int, slot: Int
+    ) {
         var bucket = Index.homeBucket(hash)
         while true {
             let line = unsafe page + bucket << 6
             var hits = unsafe Index.matchMask(in: line, tag: Index.tag(hash))
             while hits != 0 {
                 let slot = Index.firstSlot(in: hits)
-                if unsafe Index.ref(in: line, slot: slot) == ref {
-                    return unsafe line + (16 + slot << 2)
-                }
+                if unsafe Index.ref(in: line, slot: slot) == ref { return (bucket, slot) }
                 hits &= hits &- 1
             }
             invariant(
                 unsafe line.load(fromByteOffset: 12, as: UInt8.self) != 0,
-                "a record to move is not in the index")
+                "a record is not in the index")
             bucket = (bucket + 1) & (Index.bucketsPerPage - 1)
         }
     }

@@ -1,3 +1,5 @@
+import Safety
+
 /// A valid name of a channel. Its prefix says who may subscribe, and what the channel remembers.
 public struct ChannelName: Hashable, Sendable {
     public enum Kind: Sendable { case open, `private`, encrypted, presence, user }
@@ -13,7 +15,7 @@ public struct ChannelName: Hashable, Sendable {
             guard (1...PusherLimits.userIDBytes).contains(user.count) else { return nil }
         } else {
             guard (1...PusherLimits.channelNameBytes).contains(bytes.count),
-                bytes.allSatisfy(Self.isValidByte)
+                bytes.allSatisfy({ $0.isAlphanumeric(or: "_-=@,.;") })
             else { return nil }
         }
     }
@@ -36,13 +38,6 @@ public struct ChannelName: Hashable, Sendable {
     }
 
     private func hasPrefix(_ prefix: String) -> Bool { bytes.starts(with: prefix.utf8) }
-
-    private static func isValidByte(_ byte: UInt8) -> Bool {
-        switch byte {
-        case 0x30...0x39, 0x41...0x5A, 0x61...0x7A: true
-        default: "_-=@,.;".utf8.contains(byte)
-        }
-    }
 }
 
 /// A key of the table `pusher`. The braces are a hash tag, so all keys of a channel are on one shard.

@@ -37,8 +37,6 @@ public struct ImmortalArray<Element: ~Copyable>: BitwiseCopyable {
         unsafe start = Immortal(pages).value.base.bindMemory(to: Element.self, capacity: count)
     }
 
-    @inlinable public var indices: Range<Int> { 0..<count }
-
     @inlinable @inline(always)
     public func entry(_ index: Int) -> Entry {
         checkIndex(index, count: count)

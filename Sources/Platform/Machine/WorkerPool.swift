@@ -53,13 +53,6 @@ import Safety
     /// Beyond that, it is better to ask the client to retry.
     public static let queuedJobsMaxDefault = 64
 
-    public enum ShutdownMode: Sendable {
-        /// All queued jobs are run first.
-        case finishQueued
-        /// Queued jobs come back as cancelled; the ones running are waited for.
-        case cancelQueued
-    }
-
     private let mutex: UnsafeMutablePointer<pthread_mutex_t>
     private let wakeUp: UnsafeMutablePointer<pthread_cond_t>
     private let threadCount: Int
@@ -87,7 +80,7 @@ import Safety
                 }
                 unsafe (pool.threads + index).initialize(to: thread)
             } catch {
-                pool.stopThreads(.cancelQueued, startedCount: index)
+                pool.stopThreads(startedCount: index)
                 throw error
             }
         }
@@ -146,21 +139,18 @@ import Safety
         return queued
     }
 
-    /// Ends the threads. When it returns, every job that was accepted has been put into its inbox,
-    /// and no worker touches anything any more. Not to be called on a worker.
-    public func shutdown(_ mode: ShutdownMode) { stopThreads(mode, startedCount: threadCount) }
+    /// Cancels the queued jobs, waits for the running ones, and ends the threads. Then every accepted
+    /// job is in its inbox, and no worker touches anything any more. Not to be called on a worker.
+    public func shutdown() { stopThreads(startedCount: threadCount) }
 
-    private func stopThreads(_ mode: ShutdownMode, startedCount started: Int) {
+    private func stopThreads(startedCount started: Int) {
         unsafe pthread_mutex_lock(mutex)
         let isFirst = !isShuttingDown
         isShuttingDown = true
-        var cancelled: UnsafeMutablePointer<Job>?
-        if isFirst && mode == .cancelQueued {
-            unsafe cancelled = first
-            unsafe first = nil
-            unsafe last = nil
-            queued = 0
-        }
+        var cancelled = unsafe first
+        unsafe first = nil
+        unsafe last = nil
+        queued = 0
         unsafe pthread_cond_broadcast(wakeUp)
         unsafe pthread_mutex_unlock(mutex)
         guard isFirst else { return }

@@ -31,18 +31,15 @@ extension Call {
         return true
     }
 
-    /// The key's record, which must be a string; nil if the key does not exist. If `isRefused` is
-    /// set, the error has been written.
-    func lookUpString(_ key: RawSpan, isRefused: inout Bool) -> Record? {
+    /// The key's record, which must be a string. nil: an error has been written. `.some(nil)`: the key
+    /// does not exist.
+    func lookUpString(_ key: RawSpan) -> Record?? {
         switch lookUp(key) {
-        case .refused:
-            isRefused = true
-            return nil
-        case .missing: return nil
+        case .refused: return nil
+        case .missing: return unsafe .some(nil)
         case .record(let record):
             guard unsafe record.kind.isString else {
                 out.writeError(RedisError.wrongType)
-                isRefused = true
                 return nil
             }
             return unsafe record
@@ -74,9 +71,7 @@ extension Call {
     }
 
     func replyWithStringLength() {
-        var isRefused = false
-        let record = unsafe lookUpString(arguments[1], isRefused: &isRefused)
-        if isRefused { return }
+        guard let record = unsafe lookUpString(arguments[1]) else { return }
         guard let record = unsafe record else { return out.writeInteger(0) }
         unsafe out.writeInteger(stringValue(of: record).count)
     }
@@ -85,9 +80,7 @@ extension Call {
         guard var start = parseInteger(arguments[2]), var end = parseInteger(arguments[3]) else {
             return
         }
-        var isRefused = false
-        let record = unsafe lookUpString(arguments[1], isRefused: &isRefused)
-        if isRefused { return }
+        guard let record = unsafe lookUpString(arguments[1]) else { return }
         guard let record = unsafe record else { return out.writeBulk("") }
         let text = unsafe stringValue(of: record)
         let count = Int64(text.count)
@@ -247,9 +240,7 @@ extension Call {
             }
             index += 1
         }
-        var isRefused = false
-        let record = unsafe lookUpString(arguments[1], isRefused: &isRefused)
-        if isRefused { return }
+        guard let record = unsafe lookUpString(arguments[1]) else { return }
         guard let record = unsafe record else { return out.writeNull() }
         var expiry = Expiry.keep
         if let lifetime {
@@ -325,9 +316,7 @@ extension Call {
     }
 
     func appendToString() {
-        var isRefused = false
-        let record = unsafe lookUpString(arguments[1], isRefused: &isRefused)
-        if isRefused { return }
+        guard let record = unsafe lookUpString(arguments[1]) else { return }
         let end = unsafe record.map { unsafe stringValue(of: $0).count } ?? 0
         let count = unsafe replaceBytes(
             end..<end, of: record, with: arguments[2], key: arguments[1], event: .append)
@@ -337,9 +326,7 @@ extension Call {
     func setStringRange() {
         guard let offset = parseInteger(arguments[2]) else { return }
         guard offset >= 0 else { return out.writeError("ERR offset is out of range") }
-        var isRefused = false
-        let record = unsafe lookUpString(arguments[1], isRefused: &isRefused)
-        if isRefused { return }
+        guard let record = unsafe lookUpString(arguments[1]) else { return }
         let end = unsafe record.map { unsafe stringValue(of: $0).count } ?? 0
         let added = arguments[3]
         if added.count == 0 { return out.writeInteger(end) }
@@ -375,9 +362,7 @@ extension Call {
     }
 
     func increment(by step: Int64) {
-        var isRefused = false
-        let record = unsafe lookUpString(arguments[1], isRefused: &isRefused)
-        if isRefused { return }
+        guard let record = unsafe lookUpString(arguments[1]) else { return }
         var value: Int64 = 0
         if let record = unsafe record {
             guard let number = unsafe parseInteger(stringValue(of: record)) else { return }
@@ -405,9 +390,7 @@ extension Call {
     }
 
     func incrementByFloat() {
-        var isRefused = false
-        let record = unsafe lookUpString(arguments[1], isRefused: &isRefused)
-        if isRefused { return }
+        guard let record = unsafe lookUpString(arguments[1]) else { return }
         var value: RESPNumber.Long = 0
         if let record = unsafe record {
             guard let number = unsafe RESPNumber.parseLongDouble(stringValue(of: record)) else {

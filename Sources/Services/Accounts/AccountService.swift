@@ -154,7 +154,7 @@ public enum LoginRoute: UInt8 {
 
     deinit {
         // Waits for the hash in progress, if any. After that nothing uses the job any more.
-        pool?.shutdown(.cancelQueued)
+        pool?.shutdown()
         _ = unsafe inbox.drain()
         if let job = unsafe job { unsafe LoginJob.free(job) }
     }

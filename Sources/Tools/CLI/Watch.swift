@@ -1,3 +1,4 @@
+import Safety
 import Glibc
 import NodeAccess
 
@@ -117,18 +118,8 @@ struct Watch {
     /// Percent-encodes a topic for a query. The slash and the star stay, because they are topic
     /// syntax.
     static func percentEncoded(_ topic: [UInt8]) -> String {
-        var text = ""
-        let digits = Array("0123456789ABCDEF")
-        for byte in topic {
-            switch byte {
-            case UInt8(ascii: "a")...UInt8(ascii: "z"), UInt8(ascii: "A")...UInt8(ascii: "Z"),
-                UInt8(ascii: "0")...UInt8(ascii: "9"), UInt8(ascii: "-"), UInt8(ascii: "."),
-                UInt8(ascii: "_"), UInt8(ascii: "~"), UInt8(ascii: "/"), UInt8(ascii: "*"):
-                text.append(Character(Unicode.Scalar(byte)))
-            default: text += "%\(digits[Int(byte >> 4)])\(digits[Int(byte & 15)])"
-            }
-        }
-        return text
+        let text = topic.flatMap { $0.isAlphanumeric(or: "-._~/*") ? [$0] : $0.percentEncoded }
+        return String(decoding: text, as: UTF8.self)
     }
 
     /// Waits; true when it was interrupted.

@@ -104,19 +104,9 @@ public struct ApplicationClaims: Equatable, Sendable {
     public static func userName(ofSubject subject: [UInt8]) -> [UInt8] {
         var output = Array("app:".utf8)
         for byte in subject {
-            switch byte {
-            case UInt8(ascii: "a")...UInt8(ascii: "z"), UInt8(ascii: "A")...UInt8(ascii: "Z"),
-                UInt8(ascii: "0")...UInt8(ascii: "9"), UInt8(ascii: "."), UInt8(ascii: "_"),
-                UInt8(ascii: "@"), UInt8(ascii: "|"), UInt8(ascii: "-"):
-                guard output.count < Self.nameBytesMax else { return output }
-                output.append(byte)
-            default:
-                guard output.count + 3 <= Self.nameBytesMax else { return output }
-                output.append(UInt8(ascii: "%"))
-                for digit in [byte >> 4, byte & 15] {
-                    output.append(digit + (digit < 10 ? UInt8(ascii: "0") : UInt8(ascii: "A") - 10))
-                }
-            }
+            let isPlain = byte.isAlphanumeric(or: "._@|-")
+            guard output.count + (isPlain ? 1 : 3) <= Self.nameBytesMax else { break }
+            if isPlain { output.append(byte) } else { output += byte.percentEncoded }
         }
         return output
     }

@@ -189,7 +189,7 @@ enum RDBPacked {
 
     // MARK: Numbers
 
-    private static func readUnsigned(_ bytes: [UInt8], at: Int, width: Int) -> UInt64 {
+    static func readUnsigned(_ bytes: [UInt8], at: Int, width: Int) -> UInt64 {
         var value: UInt64 = 0
         for index in 0..<width { value |= UInt64(bytes[at + index]) << UInt64(8 * index) }
         return value

@@ -1,5 +1,3 @@
-import Safety
-
 /// Reads an RDB file that arrives in chunks of any size, one entry at a time.
 ///
 /// The file is untrusted: each length is checked against the limits before allocating, and
@@ -665,8 +663,7 @@ extension RDBReader {
 
     private mutating func readUnsigned(width: Int) -> UInt64? {
         guard at + width <= bytes.count else { return nil }
-        var value: UInt64 = 0
-        for index in 0..<width { value |= UInt64(bytes[at + index]) << UInt64(8 * index) }
+        let value = RDBPacked.readUnsigned(bytes, at: at, width: width)
         at += width
         return value
     }

@@ -21,7 +21,6 @@ public struct ByteRange: Equatable, Sendable, BitwiseCopyable {
     }
 
     @inlinable public var end: UInt32 { start &+ count }
-    @inlinable public var isEmpty: Bool { count == 0 }
 }
 
 extension RawSpan {

@@ -31,9 +31,6 @@ public enum HTTPKnownField: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     case userAgent
     case idempotencyKey
 
-    /// The number of known fields. A head has a slot for each.
-    public static var count: Int { 29 }
-
     @inlinable @inline(__always)
     var bit: UInt32 { 1 &<< UInt32(rawValue) }
 

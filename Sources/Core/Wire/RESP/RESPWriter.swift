@@ -215,12 +215,6 @@ public struct RESPWriter: ~Copyable {
 
     public mutating func writeRaw(_ bytes: [UInt8]) { writeRaw(bytes.bytes) }
 
-    /// For stored bytes, which no span lends.
-    @inline(__always)
-    public mutating func writeRaw(_ stored: UnsafeRawBufferPointer) {
-        unsafe writeRaw(stored.bytes)
-    }
-
     public mutating func writeRaw(byte: UInt8) {
         if let destination = unsafe reserve(1) { unsafe destination[0] = byte }
     }

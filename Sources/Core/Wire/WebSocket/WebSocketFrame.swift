@@ -17,11 +17,6 @@ public enum WebSocketFrame {
     /// The longest control frame.
     public static let controlFrameBytesMax = 2 + WebSocketReader.controlBytesMax
 
-    @inlinable
-    public static func headBytes(payloadCount: Int) -> Int {
-        payloadCount < 126 ? 2 : payloadCount < 65536 ? 4 : 10
-    }
-
     /// The frame header of an unfragmented message. `count` bytes of payload follow.
     public static func writeHead(
         _ kind: Kind, payloadCount count: Int, into writer: inout ByteWriter

@@ -1,3 +1,4 @@
+import Safety
 import Wire
 
 /// Determines from a script's text whether it touches only the keys that its caller declares.
@@ -316,11 +317,11 @@ struct ScriptKeys {
                     .text(isPlain ? String(decoding: text[start..<at], as: UTF8.self) : ""))
                 at += 1
             case 0x30...0x39:
-                while isIdentifierByte(byte(at)) || byte(at) == UInt8(ascii: ".") { at += 1 }
+                while byte(at).isAlphanumeric(or: "_.") { at += 1 }
                 tokens.append(.number)
-            case _ where isIdentifierByte(first):
+            case _ where first.isAlphanumeric(or: "_"):
                 let start = at
-                while isIdentifierByte(byte(at)) { at += 1 }
+                while byte(at).isAlphanumeric(or: "_") { at += 1 }
                 tokens.append(.name(String(decoding: text[start..<at], as: UTF8.self)))
             default:
                 tokens.append(.symbol(first))
@@ -328,12 +329,5 @@ struct ScriptKeys {
             }
         }
         return tokens
-    }
-
-    private static func isIdentifierByte(_ byte: UInt8) -> Bool {
-        switch byte {
-        case 0x30...0x39, 0x41...0x5A, 0x61...0x7A, 0x5F: true
-        default: false
-        }
     }
 }

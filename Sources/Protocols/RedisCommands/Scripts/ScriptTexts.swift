@@ -134,13 +134,7 @@ public struct ScriptHeader: Sendable {
     public init() {}
 
     public static func isValidLibraryName(_ name: String) -> Bool {
-        !name.isEmpty
-            && name.utf8.allSatisfy { byte in
-                switch byte {
-                case 0x30...0x39, 0x41...0x5A, 0x61...0x7A, 0x5F: true
-                default: false
-                }
-            }
+        !name.isEmpty && name.utf8.allSatisfy { $0.isAlphanumeric(or: "_") }
     }
 
     /// Parses the first line. A failure carries the error text.

@@ -84,9 +84,7 @@ extension Call {
         guard let on = RESPNumber.parseInteger(arguments[3]), on == 0 || on == 1 else {
             return out.writeError("ERR bit is not an integer or out of range")
         }
-        var isRefused = false
-        let record = unsafe lookUpString(arguments[1], isRefused: &isRefused)
-        if isRefused { return }
+        guard let record = unsafe lookUpString(arguments[1]) else { return }
         let text = unsafe stringValueOrEmpty(of: record)
         let at = offset >> 3
         let mask = UInt8(0x80) >> UInt8(offset & 7)
@@ -350,9 +348,7 @@ extension Call {
 
     func runBitFieldOperations() {
         guard let operations = parseBitFieldOperations() else { return }
-        var isRefused = false
-        let record = unsafe lookUpString(arguments[1], isRefused: &isRefused)
-        if isRefused { return }
+        guard let record = unsafe lookUpString(arguments[1]) else { return }
         let text = unsafe stringValueOrEmpty(of: record)
         let end = text.count
         // Only the bytes that contain the fields are read and written.

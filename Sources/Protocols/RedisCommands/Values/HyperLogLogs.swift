@@ -1,4 +1,3 @@
-import Journal
 import Keyspace
 import Safety
 import Storage
@@ -41,9 +40,7 @@ extension Call {
 
     /// Writes only the bytes that change, to memory and to the journal.
     func addToHyperLogLog() {
-        var isRefused = false
-        let record = unsafe lookUpString(arguments[1], isRefused: &isRefused)
-        if isRefused { return }
+        guard let record = unsafe lookUpString(arguments[1]) else { return }
         let registers = (2..<arguments.count).map { HyperLogLog.register(for: arguments[$0]) }
         guard let record = unsafe record else {
             let value = HyperLogLog.encode(raising: registers)

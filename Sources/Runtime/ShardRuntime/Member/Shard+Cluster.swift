@@ -17,10 +17,6 @@ import Wire
 /// Handles the messages from the cluster thread. A record of another node is merged by its stamp,
 /// then journaled and published like any other change.
 extension Shard {
-    package var isStrongLogStalled: Bool {
-        peers.exchange.view.withLock { $0?.isLogStalled == true }
-    }
-
     /// When the shard next has cluster work to do; nil: it has none.
     var clusterDueMs: UInt64? {
         mutating get {

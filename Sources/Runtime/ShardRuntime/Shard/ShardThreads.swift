@@ -33,21 +33,19 @@ package struct ShardStart: @unchecked Sendable {
     package let exchange: ClusterExchange
 
     package init(
-        shardIndex: Int = 0, settings: ShardSettings, limits: StoreLimits,
+        settings: ShardSettings, limits: StoreLimits,
         state: Immortal<NodeState>, choice: IOProbe.Choice, slotCount: Int,
-        listenerFDs: [Int32?] = [], log: Logger, keyspace: Keyspace.Settings,
+        log: Logger, keyspace: Keyspace.Settings,
         registry: TableRegistry, owners: OwnerNumbers, contentTypes: ContentTypes,
         usage: UsageCounters, accounts: AccountSettings, rates: ServedRates,
         certificates: Certificates?, database: DatabaseExchange?, durability: Durability,
         exchange: ClusterExchange
     ) {
-        self.shardIndex = shardIndex
         self.settings = settings
         self.limits = limits
         self.state = state
         self.choice = choice
         self.slotCount = slotCount
-        self.listenerFDs = listenerFDs
         self.log = log
         self.keyspace = keyspace
         self.registry = registry

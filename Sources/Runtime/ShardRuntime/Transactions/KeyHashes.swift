@@ -15,7 +15,6 @@ package struct KeyHashes {
     }
 
     var isEmpty: Bool { all.isEmpty }
-    var count: Int { all.count }
 
     /// Reserves capacity for `count` hashes in an empty set. Otherwise the table would be rebuilt
     /// many times, which takes tens of milliseconds for half a million hashes. One call clears at

@@ -32,13 +32,6 @@ extension Shard {
         package let tenant: Tenant
         package let sinceMs: UInt64
 
-        package init(message: OwnedMessage, from: Int, tenant: Tenant, sinceMs: UInt64) {
-            self.message = message
-            self.from = from
-            self.tenant = tenant
-            self.sinceMs = sinceMs
-        }
-
         /// The hash of the key, if the message is a write.
         var writtenKey: UInt64? {
             guard message.view.kind == .work else { return nil }

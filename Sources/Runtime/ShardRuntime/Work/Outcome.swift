@@ -139,10 +139,6 @@ public import Wire
     /// Success, without a body.
     public static var ok: Outcome { Outcome(status: .ok, body: .none) }
 
-    /// Success, with a fixed body.
-    package static func ok(json: StaticString) -> Outcome {
-        Outcome(status: .ok, body: .text(json))
-    }
     /// The outcome for a key without a record.
     package static var keyNotFound: Outcome { .error(.notFound, "Key not found") }
 

@@ -1,7 +1,6 @@
 package import Compression
 package import HTTPAPI
 public import Keyspace
-import Safety
 public import Storage
 
 /// A request to the shard that owns a key: a command and its conditions. Only that shard can check
@@ -314,20 +313,8 @@ public struct ReplyExtras {
     /// For HEAD: the length of a long body that was not made.
     package internal(set) var headLength: UInt32 = 0
 
-    package init(
-        retryAfterS: UInt32 = 0, noStore: Bool = false, isCompressible: Bool = false,
-        heldCoding: ContentCoding = ContentCoding.identity, isStrong: Bool = false,
-        valueType: UInt16? = nil, isReplayed: Bool = false, quotaOwner: UInt32 = 0,
-        headLength: UInt32 = 0
-    ) {
+    package init(retryAfterS: UInt32 = 0, noStore: Bool = false) {
         self.retryAfterS = retryAfterS
         self.noStore = noStore
-        self.isCompressible = isCompressible
-        self.heldCoding = heldCoding
-        self.isStrong = isStrong
-        self.valueType = valueType
-        self.isReplayed = isReplayed
-        self.quotaOwner = quotaOwner
-        self.headLength = headLength
     }
 }

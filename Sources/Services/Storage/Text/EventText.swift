@@ -141,11 +141,6 @@ public enum LongEvent {
         HTTPChunkWriter.writeChunkEnd(into: &writer)
     }
 
-    /// The part that a stream of Server-Sent Events sends.
-    public static func dataRange(count: Int, isChunk: Bool) -> Range<Int> {
-        0..<(isChunk ? count : count - chunkEnd)
-    }
-
     /// The part that a WebSocket message contains.
     public static func jsonRange(count: Int) -> Range<Int> {
         dataPrefix..<(count - dataSuffix - chunkEnd)

@@ -60,16 +60,7 @@ struct SubscribeRequest: Sendable {
     }
 
     private static func percentEncoded(_ id: [UInt8]) -> [UInt8] {
-        var text: [UInt8] = []
-        for byte in id {
-            switch byte {
-            case 0x30...0x39, 0x41...0x5A, 0x61...0x7A, 0x2D, 0x2E, 0x5F, 0x7E: text.append(byte)
-            default:
-                let digits = Array("0123456789ABCDEF".utf8)
-                text += [0x25, digits[Int(byte >> 4)], digits[Int(byte & 15)]]
-            }
-        }
-        return text
+        id.flatMap { $0.isAlphanumeric(or: "-._~") ? [$0] : $0.percentEncoded }
     }
 }
 

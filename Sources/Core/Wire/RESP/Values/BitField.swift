@@ -20,11 +20,6 @@ public struct BitField: Equatable, Sendable {
         self.bits = Int(bits)
     }
 
-    public init(bits: Int, isSigned: Bool) {
-        self.bits = bits
-        self.isSigned = isSigned
-    }
-
     private var mask: UInt64 { bits == 64 ? .max : 1 << UInt64(bits) - 1 }
 
     /// Interprets the lowest bits of a word as this integer type.
