@@ -135,4 +135,126 @@ import Testing
         streams.didFinish(.replicaCheck, failure: nil)
         #expect(!streams.awaitsReplicas)
     }
+
+    /// The numbers of members for which the node asks for streams now.
+    private func provision(on node: TestMember) -> [Int] {
+        node.streams.provision()
+        var counts: [Int] = []
+        for case .provision(let count) in node.takeRequests() { counts.append(count) }
+        return counts
+    }
+
+    @Test func `the streams get a replica for each member, also after a join`() throws {
+        let node = try TestMember()
+        #expect(provision(on: node) == [])
+        try node.connect()
+        #expect(provision(on: node) == [3])
+        node.streams.didFinish(.provision(members: 3), failure: nil)
+        node.wait(ms: 1000)
+        #expect(provision(on: node) == [])
+        node.changeMembers { _ = $0.add(TestMember.member(4), at: 0) }
+        #expect(provision(on: node) == [4])
+    }
+
+    @Test func `a member makes the streams itself if the first one has not in five seconds`() throws
+    {
+        let node = try TestMember(as: 2)
+        try node.connect()
+        node.wait(ms: 5000)
+        node.hear(from: 1)
+        #expect(provision(on: node) == [])
+        node.wait(ms: 1)
+        #expect(provision(on: node) == [3])
+    }
+
+    @Test(arguments: [(false, 1000), (true, 20)])
+    func `a failed change is repeated, and sooner while a join waits for it`(
+        isJoin: Bool, pauseMs: Int64
+    ) throws {
+        let node = try TestMember()
+        try node.connect()
+        if isJoin { node.streams.didChangeMembers() }
+        #expect(provision(on: node) == [3])
+        node.streams.didFinish(.provision(members: 3), failure: "no leader")
+        node.wait(ms: pauseMs - 1)
+        #expect(provision(on: node) == [])
+        node.wait(ms: 1)
+        #expect(provision(on: node) == [3])
+    }
+
+    @Test func `a new member with shared engines has no replicas to wait for`() throws {
+        let node = try TestMember()
+        node.streams.awaitReplicas()
+        node.streams.checkReplicas()
+        #expect(!node.streams.awaitsReplicas)
+    }
+
+    @Test func `the chains are trimmed once a minute`() throws {
+        let node = try TestMember()
+        try node.connect()
+        let counts = [0, 59_999, 1].map { (ms: Int64) in
+            node.wait(ms: ms)
+            node.streams.trimChainsIfDue()
+            return node.takeRequests().count
+        }
+        #expect(counts == [1, 0, 1])
+    }
+}
+
+@Suite("Watching shared engines") struct EngineMonitorTests {
+    private let node: TestMember
+
+    init() throws { node = try TestMember(as: 2) }
+
+    private func poll(hearing origins: Origin...) {
+        node.wait(ms: 3000)
+        node.hear(from: origins)
+        node.monitor.poll()
+    }
+
+    @Test func `the oldest living member is the leader, and each change counts once`() throws {
+        try node.connect()
+        poll(hearing: 1, 3)
+        poll(hearing: 1, 3)
+        #expect(node.monitor.leader == "engine1" && !node.monitor.isLeader)
+        poll(hearing: 3)
+        #expect(node.monitor.isLeader && node.monitor.leaderChanges == 2)
+    }
+
+    @Test func `the engine is healthy only with its streams and a connection`() throws {
+        try node.connect()
+        poll()
+        #expect(!node.monitor.isHealthy)
+        node.streams.didFinish(.provision(members: 3), failure: nil)
+        poll()
+        #expect(node.monitor.isHealthy)
+        node.engine.didDisconnect(because: "it has crashed")
+        poll()
+        #expect(!node.monitor.isHealthy && node.monitor.leader.isEmpty)
+    }
+
+    @Test func `nobody may count on an engine whose log has brought nothing for five seconds`()
+        throws
+    {
+        try node.connect()
+        node.logWatch.recordProgress()
+        node.wait(ms: 5000)
+        #expect(node.monitor.logReport.isEngineCurrent && node.monitor.currentCount == 1)
+        node.wait(ms: 1)
+        #expect(!node.monitor.logReport.isEngineCurrent && node.monitor.currentCount == 0)
+    }
+
+    @Test func `a full disk is reported, so that nobody takes the stall for damage`() {
+        #expect(!node.monitor.logReport.isUnhealthy)
+        node.health.recordDisk(of: 0, isFull: true)
+        #expect(node.monitor.logReport.isUnhealthy)
+    }
+
+    @Test func `an engine that does not run is started, but only for a member`() {
+        poll()
+        #expect(node.engine.isStarted)
+        node.participation.endMembership()
+        poll()
+        #expect(!node.engine.isStarted)
+    }
 }
