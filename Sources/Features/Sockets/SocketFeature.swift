@@ -14,7 +14,7 @@ public enum SocketFeature: Feature {
         server.routeWithoutCall(
             .get, "/ws", summary: "Read, write and subscribe over one WebSocket",
             query: ["access_token"], body: .none, access: .anyone,
-            traits: [.upgrades, .servedWhileLoading, .servedWhileNotReady]
+            traits: [.upgrades, .servedWhileNotReady]
         ) { connection, request, format, shard in
             WebSocketUpgrade.open(
                 connection, request: request, format: format, for: .operations, on: &shard)

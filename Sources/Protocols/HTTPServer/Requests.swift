@@ -132,9 +132,14 @@ public enum Requests {
         let range = shard[.http].heads.current.path
         let raw = bytes.slice(range)
         let path = TablePath.parse(raw, scratch: shard.requestScratch)
-        if path.kind == .subscribe || path.kind == .privateStream || raw.equals("/subscribe") {
-            // While the node loads, other requests are refused. Browsers would not reconnect after
-            // a refusal, so a request for a stream waits.
+        var isStream =
+            path.kind == .subscribe || path.kind == .privateStream || raw.equals("/subscribe")
+        if case .open = WebSocketHandshake.validate(shard[.http].heads.current, in: bytes) {
+            isStream = true
+        }
+        if isStream {
+            // While the node loads, it knows no rules and no revocations, and refuses other requests.
+            // Browsers would not reconnect after a refusal, so a request for a stream waits.
             if shard.isLoading, !defersReplies, !shard.acceptsNoMoreRequests {
                 connection.flags.insert(.awaitsLoading)
             }

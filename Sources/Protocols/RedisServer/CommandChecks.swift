@@ -16,6 +16,8 @@ struct CommandChecks {
     let hasAdmin: Bool
     let mayEveryoneRunScripts: Bool
 
+    static var loadingError: StaticString { "LOADING Redis is loading the dataset in memory" }
+
     /// False: the error has been written.
     func admit(
         _ metadata: CommandMetadata, _ arguments: RESPArguments, _ connection: Connection,
@@ -26,7 +28,7 @@ struct CommandChecks {
             return false
         }
         if isLoading, !metadata.flags.contains(.loading) {
-            return refuse("LOADING Redis is loading the dataset in memory")
+            return refuse(Self.loadingError)
         }
         if let notReadyReason, Self.isRefused(metadata, because: notReadyReason) {
             redis.out.writeError("CLUSTERDOWN ", "\(notReadyReason.message)", tail: "")

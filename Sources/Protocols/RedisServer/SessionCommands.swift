@@ -106,6 +106,7 @@ enum SessionCommands {
         _ connection: Connection, _ session: RESPSessionID, apiKey: RawSpan,
         on shard: inout Shard
     ) {
+        if shard.isLoading { return shard[.redis].out.writeError(CommandChecks.loadingError) }
         let authentication = shard.authenticate(token: apiKey)
         guard case .user(let principal) = authentication,
             let table = shard.privateTable(of: principal.user)
@@ -156,6 +157,10 @@ struct PendingLogin {
         // No account has such a long name or secret, and it would not fit in the login message.
         guard user.count <= OwnerNumbers.nameBytesMax, secret.count <= Shard.secretBytesMax else {
             return shard[.redis].out.writeError(wrongPassword)
+        }
+        // Only the admin's password is known yet. Any other would count as a failed login.
+        if shard.isLoading, !shard.settings.hasAdmin || user != Self.admin.user {
+            return shard[.redis].out.writeError(CommandChecks.loadingError)
         }
         guard let slot = shard.replySlots.reserve(for: .request) else {
             return shard[.redis].out.writeError(RedisError.busy)

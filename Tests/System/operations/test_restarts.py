@@ -20,6 +20,7 @@ from harness.members import ADMIN, ENVIRONMENT, eventually
 from harness.node import Node, binary
 from harness.ports import free_port
 from harness.resp import Redis, Refusal, encoded
+from harness.subscribers import UPGRADE
 from harness.systemd import Service
 
 
@@ -214,6 +215,53 @@ def test_a_logout_that_is_refused_during_loading_changes_nothing(scene):
     assert (reply.status, reply.json) == (503, {"error": "The node is still loading"})
     scene.faults.disarm("sync")
     assert put(node.wait_ready(), token, "k").status == 201
+
+
+@pytest.mark.parametrize("path", ["/ws", "/%77s"])
+def test_a_websocket_waits_until_the_rules_are_loaded(scene, path):
+    """It used to be served by the default rules, so anybody could hear a private table's messages."""
+    environment = {"ADMIN_PASSWORD": ADMIN, **scene.faults.environment}
+    node = scene.enter_context(Node(binary(), scene.work + "/node", env=environment, port=free_port()))
+    token = admin_token(node.wait_ready())
+    assert node.request("PUT", "/private", {"read": "admin", "write": "admin"}, token).status == 200
+    node.drain()
+    scene.faults.arm("sync", HANG)
+    node.start()
+    until(lambda: scene.faults.hits("sync"), "the node does not load", node)
+    client = scene.enter_context(closing(Connection(node)))
+    client.send(encode_request("GET", path, None, None, UPGRADE))
+    # Both shards have had later turns, and answered other clients.
+    assert [node.request("GET", "/ready").status for _ in range(4)] == [503] * 4
+    assert not select.select([client.socket], [], [], 0)[0]
+    scene.faults.disarm("sync")
+    assert client.head().status == 101
+
+
+def test_a_redis_login_during_loading_is_no_wrong_password(scene):
+    """Each one used to count as failed, so clients that reconnected locked their account."""
+    environment = {"ADMIN_PASSWORD": ADMIN, **scene.faults.environment}
+    node = scene.enter_context(Node(binary(), scene.work + "/node", env=environment, port=free_port()))
+    with closing(Connection(node.wait_ready())) as connection:
+        token = connection.token("alice", "the secret of alice")
+    key = node.request("POST", "/apikeys", {"name": "app"}, token).json["key"]
+    node.drain()
+    scene.faults.arm("sync", HANG)
+    node.start()
+    until(lambda: scene.faults.hits("sync"), "the node does not load", node)
+    redis = Redis(node)
+    logins = [
+        ("AUTH", "alice", "the secret of alice"),
+        ("HELLO", 2, "AUTH", "alice", "the secret of alice"),
+        ("AUTH", key),
+    ]
+    for login in logins * 10:
+        with pytest.raises(Refusal, match="^LOADING"):
+            redis(*login)
+    assert redis("AUTH", ADMIN) == "OK"
+    scene.faults.disarm("sync")
+    node.wait_ready()
+    for login in logins:
+        assert redis(*login)
 
 
 def test_a_flood_of_connections_drops_no_waiting_client(scene):
