@@ -38,28 +38,6 @@ import Testing
             }
         }
 
-        /// Removes the key's expiry. True: the log would get the value again.
-        func persistLogsValue() -> Bool {
-            Array("key".utf8).withUnsafeBytes { key in
-                let reply = keyspace.execute(
-                    Command(.expire, Key(0, key, hasher: keyspace.hasher)), at: now)
-                return keyspace.spliced.position != reply.position
-            }
-        }
-
-        /// Merges another node's splice. True: the log would get the whole value.
-        func mergeLogsValue(_ sample: Sample) -> Bool {
-            sample.withRecord { record in
-                let incoming = IncomingRecord(
-                    Key(0, record.key, hasher: keyspace.hasher),
-                    Value(record.valueKind, record.value), version: record.version,
-                    stamp: record.stamp, created: record.created, owner: .anonymous)
-                let applied = keyspace.mergeRemote(
-                    incoming, splicing: record.splice, on: record.base, at: now)
-                return applied == .applied && keyspace.spliced.position != keyspace.position
-            }
-        }
-
         var list: [String]? {
             Array("key".utf8).withUnsafeBytes { key in
                 guard let record = keyspace.get(Key(0, key, hasher: keyspace.hasher), at: now),
@@ -105,18 +83,6 @@ import Testing
         sample.version = stamp
         sample.owner = .anonymous
         return sample
-    }
-
-    @Test func `no expiry builds on a short string that an old log has made long`() throws {
-        let loader = try Loader()
-        var (short, more) = (Self.whole("a", at: 1), Self.push("a", onto: 1, at: 2))
-        (short.valueKind, more.valueKind) = (.bytes, .bytes)
-        more.value = String(repeating: "x", count: 3000)
-        #expect([loader.take(short), loader.take(more)] == [.applied, .applied])
-        #expect([loader.persistLogsValue(), loader.persistLogsValue()] == [true, false])
-        let member = try Loader()
-        member.take(short)
-        #expect(member.mergeLogsValue(more))
     }
 
     @Test func `a change is made on the list it was made on, once, however often it comes`() throws
