@@ -178,7 +178,7 @@ package final class TopicQueue {
     // A call during any access to `events` makes the compiler check the exclusivity of every access.
     // So the next three functions take an event, or the array, out of the object first.
 
-    @inline(always)
+    @inline(never)
     func event(at index: Int) -> Event { events[index] }
 
     @inline(never)

@@ -138,6 +138,7 @@ enum RESPConversation: CommandServer {
     }
 
     static func didWake(on shard: inout Shard) {
+        guard !shard[.redis].saves.isEmpty else { return }
         for (ticket, reply) in SaveCommands.takeReplies(
             for: &shard.states[.redis].saves, in: &shard.storage.store)
         {

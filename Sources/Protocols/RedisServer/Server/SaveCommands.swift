@@ -38,7 +38,7 @@ enum SaveCommands {
     static func takeReplies(for saves: inout SaveWaiters, in store: inout Store) -> [(
         UInt64, String
     )] {
-        guard !saves.isEmpty, let dumper = store.durability.dumper else { return [] }
+        guard let dumper = store.durability.dumper else { return [] }
         let ended = store.durability.signals.dumpsEnded.load(ordering: .acquiring)
         let reply = dumper.metrics.lastFailed ? "-ERR\r\n" : "+OK\r\n"
         return saves.takeTickets(ofDumpsThrough: ended).map { ($0, reply) }

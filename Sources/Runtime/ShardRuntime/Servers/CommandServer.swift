@@ -34,7 +34,7 @@ package protocol CommandServer: ConnectionServer, KeyFinder {
     static func nextWorkDueMs(on shard: inout Shard) -> UInt64
     /// Whether commands run that take many turns.
     static func hasLongCommands(in states: borrowing ModuleStates) -> Bool
-    /// Another thread has woken the shard. That is too frequent for a notice, which counts references.
+    /// Another thread has woken the shard.
     static func didWake(on shard: inout Shard)
 
     // MARK: Keys and locks
