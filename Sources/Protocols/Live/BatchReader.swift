@@ -58,7 +58,7 @@ struct BatchReader {
         }
         let before = shard[.subscribers].output.pieces.last(of: shard[.subscribers][stream].output)
         let pushed = shard.metrics.counters.eventsPushed
-        for index in events { queue.event(at: index).deliver(to: visit.subscription, on: &shard) }
+        for index in events { queue.events[index].deliver(to: visit.subscription, on: &shard) }
         guard shard.metrics.counters.eventsPushed &- pushed == events.count,
             shard[.subscribers].isOpen(stream, in: shard.transport),
             log == nil || queue.events[events].allSatisfy({ $0.keepsLog }),

@@ -273,7 +273,7 @@ extension TopicQueue {
                 reader.deliver(visit, of: self, on: &shard)
             } else {
                 for index in visit.events {
-                    event(at: index).deliver(to: visit.subscription, on: &shard)
+                    events[index].deliver(to: visit.subscription, on: &shard)
                 }
             }
         }

@@ -107,7 +107,7 @@ final class LateTopic {
     ) -> Int {
         let (stream, subscription, events) = (visit.stream, visit.subscription, visit.events)
         let skipped = shard[.subscribers][stream].skipped
-        queue.event(at: events.lowerBound).deliver(to: subscription, isWithheld: true, on: &shard)
+        queue.events[events.lowerBound].deliver(to: subscription, isWithheld: true, on: &shard)
         let counted = shard[.subscribers][stream].skipped &- skipped
         if counted != 0, shard[.subscribers][subscription].state.isLive,
             let count = uniformMessageCount(of: events, in: queue)
@@ -115,11 +115,11 @@ final class LateTopic {
             shard[.subscribers][stream].skip(count &- counted)
             shard.metrics.counters.eventsConflated &+= UInt64(events.count - 1)
             shard[.subscribers].markReceived(
-                queue.event(at: events.upperBound - 1).frame, by: stream)
+                queue.events[events.upperBound - 1].frame, by: stream)
             return 2
         }
         for index in events.dropFirst() {
-            queue.event(at: index).deliver(to: subscription, isWithheld: true, on: &shard)
+            queue.events[index].deliver(to: subscription, isWithheld: true, on: &shard)
         }
         return 1 + events.count
     }

@@ -81,6 +81,9 @@ package final class TopicQueue {
     private var first = 0
     private var done = 0
     private(set) var roundEnd = 0
+    /// The order of the event before `roundEnd`. A visit that read it there would make the compiler
+    /// check every access to `events`.
+    private var lastInRound = EventOrder()
     private var bytesInRound = 0
     private var laterBytes = 0
     private var waitingMessageBytes = 0
@@ -176,10 +179,7 @@ package final class TopicQueue {
     }
 
     // A call during any access to `events` makes the compiler check the exclusivity of every access.
-    // So the next three functions take an event, or the array, out of the object first.
-
-    @inline(never)
-    func event(at index: Int) -> Event { events[index] }
+    // So the next two functions take the array out of the object first.
 
     @inline(never)
     private func copyEvents() -> [Event] { events }
@@ -231,6 +231,7 @@ package final class TopicQueue {
             guard roundEnd == first || fits else { return }
             bytesInRound += bytes
             laterBytes -= bytes
+            lastInRound = events[roundEnd].order
             roundEnd += 1
         }
     }
@@ -247,7 +248,7 @@ package final class TopicQueue {
         guard start < roundEnd else { return nil }
         return Visit(
             subscription: id, stream: subscription.stream, events: start..<roundEnd,
-            last: events[roundEnd - 1].order)
+            last: lastInRound)
     }
 
     /// Call before a subscription is removed: the round moves on to the next one.
