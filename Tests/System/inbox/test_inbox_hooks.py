@@ -1,5 +1,7 @@
 """What webhooks and pushes get of replaced, quiet, marked and removed entries."""
 
+import time
+
 import pytest
 
 from harness import until
@@ -51,9 +53,19 @@ class Hook:
     def sent(self):
         """Lets all entries become due, and returns those that have arrived since the last call."""
         self.notify(END)
-        if self.wait_s:
-            self.pass_time(self.wait_s)
-        self.wait_for(lambda: END in self.accepted(), "the last entry does not arrive")
+        passed_at = None
+
+        def has_arrived():
+            nonlocal passed_at
+            if END in self.accepted():
+                return True
+            # The hook may have known only an earlier entry when the time passed. Then the last one waits anew.
+            if self.wait_s and (passed_at is None or time.monotonic() - passed_at > 2) and self.shown()["owed"]:
+                self.site.node.advance_clock(self.wait_s)
+                passed_at = time.monotonic()
+            return False
+
+        self.wait_for(has_arrived, "the last entry does not arrive")
         self.wait_for(lambda: self.shown()["owed"] == 0, "entries stay pending")
         lengths = self.accepted()
         self.seen_count += len(lengths)
