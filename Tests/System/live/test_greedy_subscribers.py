@@ -450,12 +450,14 @@ def test_unfinished_http2_heads_and_trailers_of_many_times_the_limit_are_closed(
                         + frame(HEADERS, flags, 1, pieces[0])
                         + b"".join(frame(CONTINUATION, 0, 1, piece) for piece in pieces[1:])
                     )
-            until(
-                lambda: s.node.request("GET", "/metrics").json["connections"]["open"] < 20,
-                "they stay",
-                s.node,
-                pause=0.05,
-            )
+
+            def are_closed(node=s.node):
+                # This request has the address of the flood, so it may be closed too while the memory is full.
+                with suppress(ConnectionError):
+                    return node.request("GET", "/metrics").json["connections"]["open"] < 20
+                return False
+
+            until(are_closed, "they stay", s.node, pause=0.05)
             assert -16 * MIB <= s.node.test_counts()["heap_bytes"] - before <= 16 * MIB
             assert s.request("ann", "PUT", "/t/key/k", {"value": 1}).status == 201
 
