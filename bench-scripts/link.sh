@@ -11,6 +11,7 @@
 # The cases:
 #   push          each listener has its own key, and gets a write every five seconds
 #   broadcast     all listeners have one key, which is written once a second
+#   broadcast-raw the same with ?raw=true, so an event's data is only the value, as Nchan's always is
 #   busy          a flood of messages on one topic, beside GETs and a quiet topic
 #   busy-shards   the same with two shards, without Nchan; the second shard shares the client's CPU
 #   busy-tls      the same over TLS, without Nchan, which may answer no handshake during the flood
@@ -34,7 +35,7 @@ cd "$(dirname "$0")/.."
 REALTIME=${REALTIME:-1}
 . bench-scripts/servers.sh
 
-cases="push broadcast busy busy-shards busy-tls"
+cases="push broadcast broadcast-raw busy busy-shards busy-tls"
 servers="paced unpaced nchan"
 chosen=${*:-$cases}
 SERVERS=${SERVERS:-$servers}
@@ -171,7 +172,12 @@ push() {
 # broadcast RUN SERVER
 broadcast() {
     local path=/bench/subscribe/key00000000
-    [[ $2 != nchan ]] || path=/sub/key00000000
+    if [[ $2 == nchan ]]; then
+        path=/sub/key00000000
+    elif [[ $1 == broadcast-raw.* ]]; then
+        path+='?raw=true'
+        generator_options+=(--subscribe-path '/bench/subscribe/{key}?raw=true')
+    fi
     # One more subscriber shows an event's bytes. The link's counters would include those that were sent twice.
     curl -sN --raw -H 'Accept: text/event-stream' "http://127.0.0.1:${port[$2]}$path" >"$results/$1.stream" &
     pid[curl]=$!
@@ -234,7 +240,7 @@ for name in $chosen; do
             begin "$name" "$server"
             case $name in
                 push) push "push.$server.$round" ;;
-                broadcast) broadcast "$name.$server" "$server" ;;
+                broadcast*) broadcast "$name.$server" "$server" ;;
                 *) flood "$name.$server" "$server" ;;
             esac
             end "$name" "$server"

@@ -9,7 +9,8 @@
 #
 #   WORK          of these                                                         (all)
 #                   push      events to listeners, beside nginx with Nchan, ntfy and Pushpin; none of them writes to a disk.
-#                             Pushpin is several processes, so it is left out where no control group can be made
+#                             Pushpin is several processes, so it is left out where no control group can be made.
+#                             One row has messages that are not stored, beside Nchan with its buffer off
 #                   busy      one topic with 64 messages in flight, beside Nchan
 #                   idle      the memory of a listener, beside the same three; it needs a control group
 #                   http      GET, also over TLS and HTTP/2, beside nginx, which answers a constant
@@ -141,7 +142,16 @@ preset() {
 work_push() {
     need_pushers
     start_needletail needletail --shards 1
-    start_nchan nchan
+    # At /pub, Nchan keeps a channel's newest message, as a write keeps a key's state. Here it keeps none, as `publish` does.
+    start_nchan nchan '
+        location ~ ^/unstored-sub/(.+)$ {
+            nchan_subscriber eventsource; nchan_channel_id unstored-$1; nchan_store_messages off;
+            nchan_eventsource_ping_interval 0; nchan_subscriber_first_message newest;
+        }
+        location ~ ^/unstored-pub/(.+)$ {
+            nchan_publisher; nchan_channel_id unstored-$1; nchan_store_messages off;
+            client_body_buffer_size 64k;
+        }'
     start_ntfy ntfy
     sign_in needletail
     local rate=$((LISTENERS / 5)) servers=(needletail nchan ntfy)
@@ -162,8 +172,16 @@ work_push() {
             stop pushpin
         done
     }
+    # publish WORK ARGUMENTS…: both servers get the same POST, and pass it on without storing it. Only Needletail checks a token.
+    publish() {
+        local load=(--listeners "$LISTENERS" --duration $((SECONDS_EACH * 2)) --warmup 1s "${@:2}")
+        measure "$1" needletail push "$(at needletail)" "${auth[@]}" --messages --table unstored "${load[@]}"
+        measure "$1" nchan push "$(at nchan)" --peer nchan --subscribe-path '/unstored-sub/{key}' \
+            --publish-path '/unstored-pub/{key}' "${load[@]}"
+    }
     for _ in $(rounds); do
         push "Push of $rate writes a second to $LISTENERS keys" --keys "$LISTENERS" --rate $rate
+        publish "Publish of $rate messages a second to $LISTENERS keys" --keys "$LISTENERS" --rate $rate
         push "One write to $LISTENERS subscribers" --keys 1 --rate 2 --arrivals even
     done
     end_group pushpin
