@@ -167,10 +167,6 @@ enum SubscribeRoutes {
 }
 
 extension Connection {
-    /// The reconnect delay that the node sends to clients, and its jitter.
-    private static let retryMs: UInt64 = 2_000
-    private static let retrySpreadMs: UInt64 = 500
-
     /// Writes the head of a stream's reply, and how long to wait before reconnecting if it breaks.
     /// With `goesAway` the reply ends there. Its status is still 200, so that browsers reconnect.
     func writeStreamHead(_ format: ReplyFormat, goesAway: Bool = false, on shard: inout Shard) {
@@ -187,12 +183,10 @@ extension Connection {
         if isFramed { HTTPReplyHead.writeFramingField(.chunked, into: &writer) }
         HTTPReplyHead.writeEnd(into: &writer)
         if !format.contains(.headOnly) {
-            let isLeaving = goesAway && shard.refusesNewStreams
             let milliseconds =
                 goesAway
-                ? shard[.subscribers].reconnectDelayMs(isSoon: isLeaving)
-                : Self.retryMs - Self.retrySpreadMs
-                    + shard[.subscribers].jitter(below: 2 * Self.retrySpreadMs)
+                ? Streams.delayMsAfterGoodbye(to: self, on: &shard)
+                : Streams.delayMsAfterBreak(of: self, on: &shard)
             Self.writeRetry(milliseconds, isFramed: isFramed, into: &writer)
             if goesAway, isFramed { HTTPChunkWriter.writeLastChunk(into: &writer) }
         }

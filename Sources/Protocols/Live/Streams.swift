@@ -7,6 +7,7 @@ import Pools
 public import Safety
 public import ShardRuntime
 import Storage
+import Synchronization
 public import Wire
 
 /// The life of a stream: opened on a connection, kept alive, ended.
@@ -111,6 +112,7 @@ public enum Streams {
         }
         if format != .webSocket { connection.phase = .streaming }
         connection.stream = .events(stream)
+        if !shard.refusesNewStreams { shard[.subscribers].forgetLeavingClients() }
         shard.metrics.counters.streamsOpened &+= 1
         shard.metrics.counters.streamsOpen &+= 1
         if options.dialect != .poll { limitSendBuffer(of: connection, in: &shard.transport) }
@@ -246,13 +248,13 @@ public enum Streams {
             shard.requestServer.writeStreamHead(to: connection, format: format, on: &shard)
         }
         guard connection.state == .open else { return }
-        let isSoon = goesAway && shard.refusesNewStreams
-        let delayMs = shard[.subscribers].reconnectDelayMs(isSoon: isSoon)
+        let delayMs =
+            goesAway
+            ? delayMsAfterGoodbye(to: connection, on: &shard)
+            : delayMsAfterEnd(of: stream, on: &shard)
         shard.states[.subscribers].write(to: stream, via: &shard.transport) {
-            if goesAway {
-                $0.sendRetry(ms: delayMs, to: &$1)
-                $0.sendControlEvent(named: "bye", to: &$1)
-            }
+            if let delayMs { $0.sendRetry(ms: delayMs, to: &$1) }
+            if goesAway { $0.sendControlEvent(named: "bye", to: &$1) }
             $0.endReply(of: &$1, in: &shard.storage.store)
         }
         StreamTopics.removeAll(from: stream, on: &shard)
@@ -328,22 +330,68 @@ public enum Streams {
             of: connection, because: "A new read rule denies the stream one of its topics")
         // Only the refusal of its next request tells an EventSource why the stream has ended.
         if shard[.subscribers][stream].format != .webSocket {
-            let delayMs = shard[.subscribers].reconnectDelayMs(isSoon: true)
+            let delayMs = Self.delayMs(for: connection, after: .leaving, rank: 0, on: &shard)
             shard.states[.subscribers].write(to: stream, via: &shard.transport) {
                 $0.sendRetry(ms: delayMs, to: &$1)
             }
         }
         endStream(connection, on: &shard)
     }
+
+    // MARK: When clients come back
+
+    /// The `retry:` in the head of a stream.
+    package static func delayMsAfterBreak(of connection: Connection, on shard: inout Shard)
+        -> UInt64
+    {
+        let rank = connection.subscriber.map { shard[.subscribers].rank(ofNew: $0) } ?? 0
+        return delayMs(for: connection, after: .broken, rank: rank, on: &shard)
+    }
+
+    /// The `retry:` for a client that the node sends away.
+    package static func delayMsAfterGoodbye(to connection: Connection, on shard: inout Shard)
+        -> UInt64
+    {
+        guard shard.refusesNewStreams else {
+            return delayMs(for: connection, after: .refused, rank: 0, on: &shard)
+        }
+        let rank = shard[.subscribers].rankOfLeavingClient()
+        // A long drain spreads the crowd itself, as it ends one stream after another.
+        let isPaced =
+            connection.subscriber != nil
+            && shard.nodeState.stage.load(ordering: .relaxed) == .shedding
+        return delayMs(for: connection, after: .leaving, rank: isPaced ? 0 : rank, on: &shard)
+    }
+
+    /// A stream that ends alone, as when its token expires, must not wait for a crowd. nil: its head
+    /// has no long delay.
+    private static func delayMsAfterEnd(of stream: SubscriberID, on shard: inout Shard) -> UInt64? {
+        guard shard[.subscribers][stream].logs?.dialect ?? .events == .events else { return nil }
+        let connection = shard.transport.connection(shard[.subscribers][stream].connection)
+        let rule = reconnectDelay(for: connection, on: &shard)
+        if rule.isUsual(after: .broken, rank: Int(stream.rawValue)) { return nil }
+        return delayMs(for: connection, after: .broken, rank: 0, on: &shard)
+    }
+
+    private static func delayMs(
+        for connection: Connection, after cause: ReconnectDelay.Cause, rank: Int,
+        on shard: inout Shard
+    ) -> UInt64 {
+        let random = shard[.subscribers].jitter(below: .max)
+        return reconnectDelay(for: connection, on: &shard)
+            .ms(after: cause, rank: rank, random: random)
+    }
+
+    private static func reconnectDelay(for connection: Connection, on shard: inout Shard)
+        -> ReconnectDelay
+    {
+        ReconnectDelay(
+            shardCount: shard.shardCount, quotaThousandths: shard.nodeState.quota.thousandths,
+            isSecure: shard.transport.isSecure(connection))
+    }
 }
 
 extension Subscribers {
-    /// When a client should come back. At shutdown that is soon, because another node, or this one
-    /// after a restart, is available then. It is later when the node has no capacity for the stream.
-    package mutating func reconnectDelayMs(isSoon: Bool) -> UInt64 {
-        isSoon ? 200 + jitter(below: 1_800) : 1_000 + jitter(below: 9_000)
-    }
-
     /// nil: there are too many streams.
     fileprivate mutating func add(_ subscriber: Subscriber, in form: EventStreamFormat)
         -> SubscriberID?

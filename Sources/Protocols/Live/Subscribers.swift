@@ -18,6 +18,8 @@ public struct Subscribers: ~Copyable {
     var paused = PausedTopics()
     var withheld = WithheldStreams()
     var endedPolls = EndedPolls()
+    /// The most streams that the shard has had since the node began to send them away.
+    private var leavingCount = 0
     private var random = UInt64.random(in: 1 ... .max)
 
     init(origin: UInt64, for shard: borrowing Shard) {
@@ -67,12 +69,28 @@ public struct Subscribers: ~Copyable {
     }
 
     /// A random number below `bound`, for jitter.
-    package mutating func jitter(below bound: UInt64) -> UInt64 {
+    mutating func jitter(below bound: UInt64) -> UInt64 {
         random ^= random << 13
         random ^= random >> 7
         random ^= random << 17
         return bound == 0 ? 0 : random % bound
     }
+
+    /// The rank of a new stream, for `ReconnectDelay`. No two open streams have the same ID, and the
+    /// lowest IDs are in use, however many clients have come and gone.
+    mutating func rank(ofNew stream: SubscriberID) -> Int {
+        // After a crowd has left, its high IDs are reused first.
+        return stream.rawValue < count ? Int(stream.rawValue) : Int(jitter(below: UInt64(count)))
+    }
+
+    /// The rank of a client that a leaving node sends away. Those that have gone still count.
+    mutating func rankOfLeavingClient() -> Int {
+        leavingCount = max(leavingCount, count)
+        return Int(jitter(below: UInt64(leavingCount)))
+    }
+
+    /// The node takes streams again, so the clients that it has sent away count no more.
+    mutating func forgetLeavingClients() { leavingCount = 0 }
 
     func topic(of subscription: SubscriptionID) -> Topic { streams.topics.topic(of: subscription) }
 

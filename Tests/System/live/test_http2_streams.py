@@ -1,13 +1,20 @@
 """Many event streams on one HTTP/2 connection, frame by frame."""
 
 import collections
+import re
+import ssl
 import struct
 import subprocess
 import time
+from contextlib import ExitStack, contextmanager
+
+import pytest
 
 from harness import TIMEOUT_S, until
-from harness.http1 import Link
+from harness.ftp import make_certificate
+from harness.http1 import Link, Origin
 from harness.http2 import DATA, END_STREAM, RST_STREAM, WINDOW_UPDATE, frame, head, preface
+from harness.limits import limited
 from harness.node import Node, binary
 from harness.resp import Redis
 from harness.subscribers import Socket, Stream
@@ -207,3 +214,81 @@ def test_a_stalled_subscriber_holds_little_in_the_kernel_and_nothing_once_it_is_
             return all(kernel_row(node, link) is None for link in links.values())
 
         until(are_gone, "the kernel keeps a closed socket", seconds=20)
+
+
+# --- When a crowd returns. `ReconnectDelayTests` has the rule itself. ---
+
+
+@contextmanager
+def start_with_tls(home, launcher=()):
+    options = make_certificate(binary(), home)
+    context = ssl.create_default_context(cafile=home + "/ca.pem")
+    context.set_alpn_protocols(["h2"])
+    with Node(binary(), home + "/data", "--heartbeat", "1h", *options, shards=1, env=ENV, launcher=launcher) as node:
+        yield Origin(node.wait_ready(), "127.0.0.1", context)
+
+
+@pytest.fixture
+def origin(home):
+    """With TLS and one processor, each stream waits 2 ms longer than the one before it."""
+    with start_with_tls(home) as origin:
+        yield origin
+
+
+def has_head(body):
+    return b"retry:" in body
+
+
+def open_crowd(origin):
+    return [Streams(origin, 1000).read_until(has_head) for _ in range(3)]
+
+
+def delays_ms(link, ids):
+    return [int(re.findall(rb"retry: (\d+)", link.bodies[id])[-1]) for id in ids]
+
+
+def test_clients_that_replace_others_in_a_crowd_do_not_return_together(origin):
+    *_, link = crowd = open_crowd(origin)
+    new_ids = range(2001, 3001, 2)
+    for old, new in zip(link.ids, new_ids):
+        link.send(frame(RST_STREAM, 0, old, struct.pack(">I", 8)) + head(new, b"GET", b"/default/subscribe/k"))
+        link.read_until(has_head, [new])
+    delays = delays_ms(crowd[1], crowd[1].ids) + delays_ms(link, [*link.ids[len(new_ids) :], *new_ids])
+    assert min(delays) > 2500
+    assert len(set(delays)) == len(delays)
+
+
+def test_the_last_goodbyes_of_a_drain_are_spread_as_widely_as_the_first(origin):
+    crowd = open_crowd(origin)
+    origin.node.process.terminate()
+    for link in crowd:
+        link.read_until(lambda body: b"event: bye" in body)
+        delays = delays_ms(link, link.ids)
+        assert min(delays) < 2000 and max(delays) > 5000
+        link.close()
+    assert origin.node.process.wait(TIMEOUT_S) == 0
+
+
+def test_a_stream_whose_token_ends_does_not_wait_for_the_crowd(origin):
+    node = origin.node
+    token = node.request("POST", "/auth/admin", {"secret": PASSWORD}).json["token"]
+    node.request("PUT", "/private", {"read": "granted"}, token)
+    crowd = open_crowd(origin)
+    fields = [(b"authorization", b"Bearer " + token.encode())]
+    link = Streams(origin, 1, path=b"/private/subscribe/k", fields=fields).read_until(has_head)
+    assert delays_ms(link, [1])[0] > max(delays_ms(crowd[0], crowd[0].ids))
+    assert node.request("POST", "/logout", {}, token).status < 300
+    while not link.ended:
+        link.read_frame()
+    assert b"event: expired" in link.bodies[1] and delays_ms(link, [1])[0] < 2500
+
+
+@pytest.mark.root
+def test_a_cpu_quota_spreads_a_smaller_crowd(home):
+    with ExitStack() as stack:
+        try:
+            launcher, _ = stack.enter_context(limited("crowd", 0.25))
+        except OSError as error:
+            pytest.skip(f"it needs control groups: {error}")
+        link = Streams(stack.enter_context(start_with_tls(home, launcher)), 201).read_until(has_head)
+        assert max(delays_ms(link, link.ids)) == 1500 + 200 * 8

@@ -30,17 +30,25 @@ package final class SharedQuota: Sendable {
 
     private let state = Guarded(State())
     private let paces = Atomic(false)
+    private let limitThousandths = Atomic(0)
 
     init() { reloadCgroupQuota() }
 
     /// False without a quota, and with one that the node's processors can't use up.
     var isPacing: Bool { paces.load(ordering: .relaxed) }
 
+    /// The quota in thousandths of a processor. nil unless `isPacing`. It takes no lock.
+    package var thousandths: Int? {
+        let thousandths = limitThousandths.load(ordering: .relaxed)
+        return thousandths > 0 ? thousandths : nil
+    }
+
     /// Reads the cgroup's files again: an operator may change the quota at any time.
     package func reloadCgroupQuota() {
         let quota = CPUQuota.current()
         let throttling = quota?.readThrottling()
         let limit = quota.flatMap { $0.thousandths < 1000 * CPU.affinityCount() ? $0 : nil }
+        limitThousandths.store(limit?.thousandths ?? 0, ordering: .relaxed)
         state.withLock { state in
             if quota != nil { state.sampleCPUUsage(atNs: Clock.monotonicNs()) }
             if quota != state.quota {
