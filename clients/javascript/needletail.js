@@ -29,9 +29,11 @@ const BATCH_KEYS_MAX = 10_000
 const BATCH_BYTES_MAX = 16 * 1024 * 1024
 /** A node gives no longer page. */
 const PAGE_ENTRIES_MAX = 1000
-/** The longest time between two attempts to connect. A hidden page saves its battery. */
+/** The longest backoff between two attempts to connect. A hidden page saves its battery. */
 const RETRY_MS_MAX = 5000
 const HIDDEN_RETRY_MS_MAX = 30_000
+/** With a longer `retry:`, a node gives the client its place in a returning crowd. */
+const USUAL_ADVICE_MS_MAX = 2500
 /** A browser may keep six dead sockets to a host. A live one usually answers within this time. */
 const SOCKETS_MAX = 6
 const REPLY_MS = 500
@@ -1215,6 +1217,8 @@ class Feed {
   lastCredentials = null
   /** Failures since the feed was last live. */
   failures = 0
+  /** The node's last `retry:`. It outlasts attempts that fail. */
+  advisedMs = undefined
   /** When the first of these failures with a 401 came. */
   unauthorizedAt = null
   lastWarning = ''
@@ -1324,10 +1328,15 @@ class Feed {
     startTimer(delayMs, this.connection.signal, () => this.connect())
   }
 
-  /** `advisedMs` is the delay that the node has asked for, if any. */
-  retryLater(error, advisedMs) {
+  /** After a failure another node may serve at once, so only a crowd waits for the node's advice. */
+  delayMsAfter(error) {
     const limitMs = isHidden() && !this.holdsWhileHidden ? HIDDEN_RETRY_MS_MAX : RETRY_MS_MAX
-    const delayMs = retryDelayMs(error, this.failures, limitMs, advisedMs)
+    const backoffMs = retryDelayMs(error, this.failures, limitMs)
+    const isInCrowd = this.advisedMs > USUAL_ADVICE_MS_MAX
+    return isInCrowd ? Math.max(backoffMs, this.advisedMs) : backoffMs
+  }
+
+  retryLater(error, delayMs = this.delayMsAfter(error)) {
     this.failures += 1
     if (error?.status === 401) this.unauthorizedAt ??= Date.now()
     this.reportFailure(error)
@@ -1352,7 +1361,7 @@ class Feed {
     }
     this.state = FeedState.connecting
     const { signal } = this.connection
-    const stream = new EventStream()
+    const stream = new EventStream((advisedMs) => { this.advisedMs = advisedMs })
     this.checkForSilence(stream)
     try {
       const response = await this.firstResponse(signal)
@@ -1364,7 +1373,7 @@ class Feed {
       throwIfAborted(signal)
       const wasLive = this.state === FeedState.live
       const error = wasLive ? undefined : new Error('The node is full or stopping')
-      this.retryLater(error, stream.retryMs)
+      this.retryLater(error, this.advisedMs)
     } catch (error) {
       if (!signal.aborted) this.retryLater(error)
     }
@@ -1560,9 +1569,9 @@ class Feed {
 }
 
 /** The delay is random, so that the clients of a restarted node don't all return together. */
-function retryDelayMs(error, failures, limitMs, advisedMs) {
+function retryDelayMs(error, failures, limitMs) {
   const backoffMs = Math.random() * Math.min(limitMs, 1000 * 2 ** failures)
-  const delayMs = advisedMs ?? (error?.retryAfter ?? 0) * 1000 + backoffMs
+  const delayMs = (error?.retryAfter ?? 0) * 1000 + backoffMs
   return isVisible() && delayMs > RETRY_MS_MAX ? RETRY_MS_MAX * (1 + Math.random()) / 2 : delayMs
 }
 
@@ -1617,10 +1626,13 @@ function sleep(delayMs, signal) {
 class EventStream {
   receivedAt = Date.now()
   openedAt = undefined
-  /** How long the node wants the client to wait after the stream's end. */
-  retryMs = undefined
   /** The fields of the message that is arriving. */
   fields = {}
+
+  /** `onRetry` learns how long the node wants the client to wait after the stream's end. */
+  constructor(onRetry) {
+    this.onRetry = onRetry
+  }
 
   /** Calls `onMessage` with each message, until the stream ends or the signal is aborted. */
   async read(response, signal, onMessage) {
@@ -1651,7 +1663,7 @@ class EventStream {
     } else {
       const [name] = line.split(':', 1)
       const value = line.slice(`${name}: `.length)
-      if (name === 'retry') this.retryMs = Number(value)
+      if (name === 'retry') this.onRetry(Number(value))
       else this.fields[name] = value
     }
   }

@@ -358,19 +358,34 @@ const tests = {
     same(world.pauses, [4000, 5000, 64_000])
   },
 
-  async 'draws a delay of 2.5 to 5 s when the node advises a longer one'(world) {
+  async 'draws a delay of 2.5 to 5 s when Retry-After is longer'(world) {
     const draws = [0, 0.5, 0.2, 1]
     world.answer = (request) => {
       const draw = draws.shift()
       Math.random = () => draw
-      if (world.requests.length === 1) return request.refuse(429, 'Slow down', { 'Retry-After': '60' })
-      request.accept()
-      request.write('retry: 9000\n')
-      request.stream.close()
+      request.refuse(429, 'Slow down', { 'Retry-After': '60' })
     }
     await world.listen()
     await world.pass(10_000)
     same(world.pauses, [2500, 3750, 3000])
+  },
+
+  async 'keeps its place in a crowd after a goodbye or a crash, and while the node is down'(world) {
+    const advise = (ms, end) => (request) => {
+      request.accept()
+      request.write(`retry: ${ms}\n`)
+      setTimeout(() => end(request), 1000)
+    }
+    const crash = (request) => request.fail()
+    const answers = [
+      advise(9000, (request) => request.stream.close()), crash,
+      advise(20_000, crash), crash,
+      advise(2000, crash), (request) => request.accept(),
+    ]
+    world.answer = (request) => answers.shift()(request)
+    await world.listen()
+    await world.pass(70_000)
+    same(world.pauses, [1000 + 9000, 9000, 1000 + 20_000, 20_000, 1000 + 1000])
   },
 
   async 'retries beside a request that hangs, and still gets through a slow link'(world) {

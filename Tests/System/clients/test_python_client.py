@@ -378,6 +378,24 @@ def test_a_follower_goes_on_at_its_offset_and_returns_within_a_second_of_a_crash
     assert [call.args[0].url.params["from"] for call in send.call_args_list] == ["05"] * 3
 
 
+def test_a_stream_keeps_its_place_in_a_crowd_after_a_refusal_or_a_crash_and_while_the_node_is_down():
+    def crash(retry_ms):
+        yield b"retry: %d\n" % retry_ms
+        raise httpx.ReadError("killed")
+
+    down = httpx.ConnectError("refused")
+    bodies = [b"retry: 9000\n", down, crash(20_000), down, crash(2000), b'data: {"event":"Closed"}\n\n']
+    replies = [body if body is down else httpx.Response(200, content=body) for body in bodies]
+    with (
+        mock.patch.object(needletail, "time", wraps=time) as clock,
+        mock.patch.object(httpx.Client, "send", side_effect=replies),
+    ):
+        clock.sleep.return_value = None
+        assert list(Client().follow("t", "k", "05")) == []
+    *in_crowd, alone = [call.args[0] for call in clock.sleep.call_args_list]
+    assert (in_crowd, alone <= 5) == ([9, 9, 20, 20], True)
+
+
 def test_repeats_a_message_only_if_it_was_not_sent(kind):
     """A stand-in for the node, below a path prefix."""
 

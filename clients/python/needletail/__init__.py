@@ -57,8 +57,10 @@ _AsyncClient = TypeVar("_AsyncClient", bound="AsyncClient")
 
 _LOCAL_NODE = "http://127.0.0.1:6660"
 _PIECE_BYTES = 1 << 16
-# A stream is back this soon after its node, however long the node was down.
+# A stream is back this soon after its node, however long the node was down, unless it is part of a crowd.
 _BACKOFF_SECONDS_MAX = 5
+# With a longer `retry:`, a node gives the client its place in a returning crowd.
+_USUAL_ADVICE_MS_MAX = 2500
 # Idle connections go before the node ends them after 75 s. Their number has no limit, because each thread takes one.
 _LIMITS = httpx.Limits(max_connections=None, max_keepalive_connections=None, keepalive_expiry=30)
 # Each retry and each stream gets a new connection, so that a load balancer can choose another node.
@@ -548,6 +550,8 @@ class _Stream(Generic[_T]):
     def __init__(self) -> None:
         self.tries = 0
         self.is_over = False
+        #: The node's last `retry:`. It outlasts attempts that fail.
+        self.retry_ms: int | None = None
         self.begin(is_renewable=False)
 
     def lookup(self) -> _Call | None:
@@ -567,7 +571,6 @@ class _Stream(Generic[_T]):
         self.is_renewable, self.began = is_renewable, time.monotonic()
         self.unread = bytearray()
         self.message: dict[str, str] = {}
-        self.retry_ms: int | None = None
         self.must_disconnect = False
 
     def receive(self, piece: bytes) -> Iterator[_T]:
@@ -578,7 +581,9 @@ class _Stream(Generic[_T]):
         *lines, self.unread = self.unread.split(b"\n")
         for line in lines:
             name, colon, text = line.decode().partition(":")
-            if name:
+            if name == "retry":
+                self.retry_ms = int(text)
+            elif name:
                 self.message[name] = text[1:]
             elif colon:
                 yield from self.handle("heartbeat", {}, None)
@@ -589,11 +594,9 @@ class _Stream(Generic[_T]):
 
     def end_message(self) -> Iterator[_T]:
         message, self.message, self.tries = self.message, {}, 0
-        if "retry" in message:
-            self.retry_ms = int(message["retry"])
         # Tokens of a few seconds are left to end, or each connection would begin with this warning.
         if message.get("event") == "expiring" and self.is_renewable and time.monotonic() - self.began > 5:
-            self.retry_ms, self.must_disconnect = 0, True
+            self.must_disconnect = True
         else:
             yield from self.handle(message.get("event"), json.loads(message.get("data") or "{}"), message.get("id"))
 
@@ -608,13 +611,17 @@ class _Stream(Generic[_T]):
                 raise error
         elif error and _is_permanent(error):
             raise error
-        retry_ms, self.retry_ms = self.retry_ms, None
-        # The node's advice holds when it ends the stream itself. After a crash, another node can serve at once.
-        if retry_ms is not None and not error:
-            return retry_ms / 1000
+        if self.must_disconnect and not error:
+            return 0
+        if self.retry_ms is not None and not error:
+            return self.retry_ms / 1000
         self.tries += 1
         # After a restart of the node not all come back in the same moment.
-        return _retry_after(error) + random.random() * min(_BACKOFF_SECONDS_MAX, 1 << self.tries - 1)
+        backoff = _retry_after(error) + random.random() * min(_BACKOFF_SECONDS_MAX, 1 << self.tries - 1)
+        # After a failure another node may serve at once, so only a crowd waits for the node's advice.
+        if self.retry_ms is not None and self.retry_ms > _USUAL_ADVICE_MS_MAX:
+            return max(backoff, self.retry_ms / 1000)
+        return backoff
 
 
 class _Log(_Stream[Entry]):

@@ -16,6 +16,11 @@ struct Message {
 
 /// One HTTP response of Server-Sent Events. It is closed when nobody refers to it.
 final class Connection {
+    /// The client has closed the connection, because its reader was too slow.
+    struct Overrun: Error {}
+    /// The node has ended the response.
+    struct End: Error {}
+
     /// A reader that is this many pieces behind loses the connection, and resumes when it has caught up.
     private static let piecesMax = 1024
 
@@ -25,6 +30,8 @@ final class Connection {
     private var lineStart = 0
     private var searched = 0
     private let openedAt = Date()
+    /// The node's last `retry:`.
+    private(set) var retryMs: Int?
 
     var age: TimeInterval { Date().timeIntervalSince(openedAt) }
 
@@ -51,6 +58,7 @@ final class Connection {
             case "event": message.name = String(decoding: text, as: UTF8.self)
             case "id": message.id = String(decoding: text, as: UTF8.self)
             case "data": message.data.append(contentsOf: text)
+            case "retry": retryMs = Int(String(decoding: text, as: UTF8.self))
             default: break
             }
         }
@@ -64,9 +72,7 @@ final class Connection {
             }
             unread.removeFirst(lineStart)
             (lineStart, searched) = (0, unread.count)
-            guard let piece = try await pieces.next() else {
-                throw URLError(.networkConnectionLost)
-            }
+            guard let piece = try await pieces.next() else { throw End() }
             unread += piece
         }
     }
@@ -87,7 +93,7 @@ private final class Receiver: NSObject, URLSessionDataDelegate, @unchecked Senda
         if status(of: dataTask) != 200 {
             if refusalBody.count < 65_536 { refusalBody += data }
         } else if case .dropped = pieces.yield(data) {
-            pieces.finish()
+            pieces.finish(throwing: Connection.Overrun())
             dataTask.cancel()
         }
     }
