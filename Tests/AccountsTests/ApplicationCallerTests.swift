@@ -10,7 +10,7 @@ private let noonS = Int64(noonMs / 1000)
 /// Two shards of one node.
 private final class Doors {
     let shared = SharedCredentials()
-    let owners = OwnerNumbers.make()
+    let owners = OwnerNumbers.make(arrivalsPerRoundMin: 1)
     var here: TokenAuthenticator
     var there: TokenAuthenticator
 
@@ -69,6 +69,26 @@ private func signed(
         let narrow = doors.caller(signed("ops", read: ["a/b"], isAdmin: true))
         #expect(narrow.isAdmin && !narrow.mayAdminister && !narrow.rights.contains(.ownerless))
         #expect(doors.caller(signed("alice"), nowS: noonS + 60) == .nobody)
+    }
+
+    @Test
+    func `a forgotten user signs in again with a cached token, and the old credential is void`() {
+        let doors = Doors()
+        let token = signed("alice")
+        let old = Credential(caller: doors.caller(token))
+        #expect(!old.isRevoked(by: RevocationSet(), owners: doors.owners))
+        for stranger in ["one", "two"] {
+            _ = doors.caller(signed(stranger))
+            #expect(doors.owners.beginRound())
+            var cursor: Int? = 0
+            _ = doors.owners.forgetAbsentUsers(from: &cursor, count: 100, quota: nil)
+            doors.owners.endRound(work: 0)
+        }
+        _ = doors.here.takeNewOwner()
+        let returned = doors.caller(token)
+        #expect(returned.principal != old.principal && doors.name(returned) == "app:alice")
+        #expect(doors.here.takeNewOwner()?.name == Array("app:alice".utf8))
+        #expect(old.isRevoked(by: RevocationSet(), owners: doors.owners))
     }
 
     @Test func `topics go along with the caller, as one number for equal lists`() {

@@ -124,6 +124,15 @@ struct RecordTests {
         #expect(shard.count(of: 999_999) == 0)
     }
 
+    @Test(
+        arguments: [(0xFFF_FFFF, 0), (2, 0xF_FFFF), (0xA5A_5A5A, 0x5_A5A5)] as [(UInt32, UInt32)])
+    func `a record keeps every bit of its owner and its table`(owner: UInt32, table: UInt32) throws
+    {
+        let shard = try Shard()
+        shard.put("k", "1", table: table, by: owner)
+        #expect(shard.get("k", table: table).owner == owner)
+    }
+
     @Test func `keys from 1 to 1024 bytes are stored, others refused`() throws {
         let shard = try Shard()
         for count in [1, 2, 3, 4, 7, 8, 9, 15, 16, 17, 31, 32, 33, 1024] {

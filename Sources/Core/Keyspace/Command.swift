@@ -1,4 +1,4 @@
-/// The identity behind a command: the interned number of a name, or a built-in value. 24 bits.
+/// The identity behind a command: the interned number of a name, or a built-in value. 28 bits.
 public struct Principal: RawRepresentable, Hashable, Sendable, BitwiseCopyable {
     public var rawValue: UInt32
 
@@ -9,19 +9,57 @@ public struct Principal: RawRepresentable, Hashable, Sendable, BitwiseCopyable {
     /// The node itself and its admin. May overwrite any record; the record keeps its owner.
     @inlinable public static var system: Principal { Principal(rawValue: 1) }
     /// Owns what the admin creates over RESP. It has the highest number that a record can store.
-    @inlinable public static var hiddenAdmin: Principal { Principal(rawValue: 0xFF_FFFF) }
+    @inlinable public static var hiddenAdmin: Principal { Principal(rawValue: 0xFFF_FFFF) }
     /// `node:postgres` and `node:pusher`: parts of the node that write as backends. No token can
     /// name them. Until a table has a `read` rule, only the admin and backends read what they own.
-    @inlinable public static var postgres: Principal { Principal(rawValue: 0xFF_FFFE) }
-    @inlinable public static var pusher: Principal { Principal(rawValue: 0xFF_FFFD) }
+    @inlinable public static var postgres: Principal { Principal(rawValue: 0xFFF_FFFE) }
+    @inlinable public static var pusher: Principal { Principal(rawValue: 0xFFF_FFFD) }
     /// Names are numbered from here.
-    public static let firstNamed: UInt32 = 2
-    public static let principalsMax = 1 << 24 - 3
+    @inlinable public static var firstNamed: UInt32 { 2 }
 
+    /// Whether it is a user's number, and no built-in one.
+    @inlinable public var isNamed: Bool { rawValue >= Principal.firstNamed && !isHidden }
     /// Whether it is one of the three owners whose records need a `read` rule to be public.
     @inlinable public var isHidden: Bool { rawValue >= Principal.pusher.rawValue }
     /// Whether it is `postgres` or `pusher`.
     @inlinable public var isPartOfNode: Bool { self == .postgres || self == .pusher }
+}
+
+/// What is kept for each user lies in a **slot**. Users have a slot one after another, each under a
+/// new number, so no number ever names two users.
+///
+/// The numbers form eight ranges of 2^25. The first has 2^16 slots, with 512 numbers each. Each further
+/// range has twice the slots. So a node with few users needs few slots, and a large one has enough.
+extension Principal {
+    @inlinable static var rangeBits: UInt32 { 25 }
+    @inlinable static var slotsOfFirstRange: UInt32 { 1 << 16 }
+    @inlinable static var lastRange: UInt32 { 7 }
+    @inlinable public static var slotCount: Int { Int(slotsOfFirstRange) * 255 }
+
+    @inlinable var range: UInt32 { rawValue >> Self.rangeBits & Self.lastRange }
+    @inlinable var slotsOfRange: UInt32 { Self.slotsOfFirstRange &<< range }
+
+    /// The slot of a number that `isNamed`.
+    @inlinable public var slot: Int {
+        Int(slotsOfRange &- Self.slotsOfFirstRange &+ rawValue & (slotsOfRange &- 1))
+    }
+
+    /// The number of a slot's first user.
+    public init(firstIn slot: Int) {
+        let shifted = UInt32(slot) + Self.slotsOfFirstRange
+        let range = UInt32(
+            Self.slotsOfFirstRange.leadingZeroBitCount - shifted.leadingZeroBitCount)
+        rawValue = range << Self.rangeBits + shifted - Self.slotsOfFirstRange << range
+    }
+
+    /// The number of the slot's next user; nil if the slot has had all its numbers.
+    public var nextInSlot: Principal? {
+        let next = Principal(rawValue: rawValue + slotsOfRange)
+        return mayBeForgotten && next.range == range ? next : nil
+    }
+
+    /// The users of the last range stay, so that users who keep returning can't use up the numbers.
+    public var mayBeForgotten: Bool { range < Self.lastRange }
 }
 
 /// Names a record: its table, its key and their hash.

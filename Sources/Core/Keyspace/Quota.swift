@@ -98,6 +98,11 @@ import Safety
         return usage(of: owner)
     }
 
+    /// Whether nothing is counted or marked for an owner.
+    public func isUnused(by owner: Principal) -> Bool {
+        usage(of: owner) == Amount(keys: 0, bytes: 0) && !isBackend(owner)
+    }
+
     public func isBackend(_ owner: Principal) -> Bool {
         unsafe backendFlag(of: owner).map { unsafe keyspace_counter_load($0) != 0 } ?? false
     }
@@ -108,7 +113,7 @@ import Safety
 
     private func backendFlag(of owner: Principal) -> UnsafeMutablePointer<Int>? {
         guard unsafe usageCounters(of: owner) != nil else { return nil }
-        return unsafe counters + 2 * Self.ownersMax + Int(owner.rawValue)
+        return unsafe counters + 2 * Self.ownersMax + owner.slot
     }
 
     @inline(never)
@@ -155,8 +160,8 @@ import Safety
     }
 
     private func usageCounters(of owner: Principal) -> UnsafeMutablePointer<Int>? {
-        guard owner.rawValue >= Principal.firstNamed, !owner.isHidden else { return nil }
-        return unsafe counters + 2 * Int(owner.rawValue)
+        guard owner.isNamed else { return nil }
+        return unsafe counters + 2 * owner.slot
     }
 }
 

@@ -41,8 +41,8 @@ typealias Ref = UInt32
 ///  7  recency          u8, see `Keyspace.evictOne`
 ///  8  stamp            u64
 /// 16  version          lower 32 bits
-/// 20  owner            u24
-/// 23  table            u24
+/// 20  owner            28 bits
+///     table            20 bits
 /// 26  content type     u16, only of bytes
 ///     expiry           i64 ms, u32 next, u32 previous in the wheel: only with an expiry
 ///     creation stamp   u64, only when it differs from the stamp
@@ -98,10 +98,10 @@ typealias Ref = UInt32
 
     /// The interned number of the owner's name.
     @inlinable public var owner: Principal {
-        unsafe Principal(rawValue: read(at: 20, as: UInt32.self) & 0xFF_FFFF)
+        unsafe Principal(rawValue: read(at: 20, as: UInt32.self) & 0xFFF_FFFF)
     }
 
-    @inlinable public var table: TableNumber { unsafe read(at: 22, as: UInt32.self) >> 8 }
+    @inlinable public var table: TableNumber { unsafe read(at: 22, as: UInt32.self) >> 12 }
 
     @inlinable public var kind: ValueKind {
         @inline(__always) get {
@@ -289,8 +289,8 @@ extension Record {
         unsafe write(at: 7, recency)
         unsafe write(at: 8, head.stamp.rawValue)
         unsafe write(at: 16, UInt32(truncatingIfNeeded: head.version))
-        unsafe write(at: 20, head.owner.rawValue & 0xFF_FFFF | head.table << 24)
-        unsafe write(at: 24, UInt16(truncatingIfNeeded: head.table >> 8))
+        unsafe write(at: 20, head.owner.rawValue & 0xFFF_FFFF | head.table << 28)
+        unsafe write(at: 24, UInt16(truncatingIfNeeded: head.table >> 4))
         if head.kind == .bytes { unsafe write(at: Record.fixedBytes, head.contentType) }
         if hasExpiry {
             unsafe write(at: expiryAt, head.expiresAt)

@@ -9,6 +9,7 @@ public enum TestLimit: String, Sendable, CaseIterable {
     case turnRequests = "turn-requests"
     case turnBytes = "turn-bytes"
     case snapshotAfter = "snapshot-after"
+    case forgetAfter = "forget-after"
 
     /// Reads `NAME=VALUE`. The value is in milliseconds, in bytes, or a count.
     static func parse(_ text: String) -> (limit: TestLimit, value: Int)? {

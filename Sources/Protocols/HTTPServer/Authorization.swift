@@ -81,6 +81,7 @@ public enum Authorization {
         }
         var credential = shard.credential(of: authentication)
         if isLocalRequest(connection, request, on: &shard) { credential.addLocalRights() }
+        shard.keepUser(credential.principal, for: connection)
         return credential
     }
 
@@ -135,12 +136,15 @@ public enum Authorization {
             owners: shard.store.owners)
     }
 
-    /// Who has sent earlier requests with this section, unless the token has expired or may be revoked.
+    /// Who has sent earlier requests with this section, unless the token has expired or may be revoked,
+    /// or the user has been forgotten.
     @inline(__always)
     static func cachedCaller(of section: HTTPHeadCache.Section, on shard: inout Shard) -> Caller? {
-        shard[.http].callers.caller(
+        let caller = shard[.http].callers.caller(
             for: section, nowMs: shard.turn.wallMs,
             revocationCount: shard.accounts.authenticator.revocationCount)
+        guard let caller, shard.store.owners.keep(caller.principal) else { return nil }
+        return caller
     }
 
     /// Who sent a request, or nil if it has no valid credentials. Later requests with the same section

@@ -11,6 +11,7 @@ public enum QuotaFields {
         of owner: UInt32, into writer: inout ByteWriter, on shard: inout Shard
     ) {
         guard let quota = shard.store.limits.quota,
+            shard.store.owners.keep(RecordOwner(rawValue: owner)),
             let used = shard.peers.forwarding.replyUsage
                 ?? quota.usage(of: RecordOwner(rawValue: owner))
         else { return }

@@ -74,8 +74,8 @@ struct ReplyTemplates {
     }
 }
 
-/// The owner of the last record that was read, if the name needs no escapes. Owners' names are
-/// never removed, so the bytes stay valid.
+/// The owner of the last record that was read, if the name needs no escapes. The bytes stay valid,
+/// because each round of `OwnerNumbers` renews the templates.
 ///
 /// It is safe because it only keeps the pointer to the name, and each use of that is marked.
 @safe private struct OwnerNameCache {

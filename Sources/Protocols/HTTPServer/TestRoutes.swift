@@ -52,7 +52,8 @@ enum TestRoutes {
                 connection, format, ms: queryNumber(in: request, named: "ms"), on: &shard)
         case "counts":
             let sleepMs = shard.takeLongestSleepMs()
-            let body = debugCounters(of: shard.nodeState, shardSleepMs: sleepMs)
+            let body = debugCounters(
+                of: shard.nodeState, owners: shard.store.owners, shardSleepMs: sleepMs)
             return connection.replyJSON(format, body.bytes, on: &shard)
         case "stored":
             let body = storedBytes(in: &shard.store)
@@ -95,14 +96,17 @@ enum TestRoutes {
         connection.replyJSON(format, body.bytes, on: &shard)
     }
 
-    private static func debugCounters(of node: borrowing NodeState, shardSleepMs: UInt64) -> [UInt8]
-    {
+    private static func debugCounters(
+        of node: borrowing NodeState, owners: OwnerNumbers, shardSleepMs: UInt64
+    ) -> [UInt8] {
         let neverMs = UInt64(Int32.max)
         let sessionBytes = node.metrics.reduce(0) { $0 + $1.counters.sessionBytes }
         return json([
             "heap_bytes": UInt64(Memory.heapBytesInUse()),
             "charged_bytes": sessionBytes + UInt64(node.clientMemory.heldBytes),
             "rendered_bytes": UInt64(RecordText.renderedBytes),
+            "users": UInt64(owners.count),
+            "user_rounds": UInt64(owners.round),
             "shard_sleep_ms": min(shardSleepMs, neverMs),
             "main_sleep_ms": min(problems.takeLongestSleepMs(), neverMs),
         ])

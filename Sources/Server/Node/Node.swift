@@ -103,7 +103,9 @@ public struct Node {
         // Also without an app: the table may hold private events from an earlier start, and nobody
         // may put false members into it for a later one.
         registry.addChannelsTable(named: ChannelKey.table)
-        let owners = OwnerNumbers.make()
+        let owners = OwnerNumbers.make(
+            arrivalsPerRoundMin: configuration.testLimits[.forgetAfter]
+                ?? OwnerNumbers.arrivalsPerRoundMin)
         let usage = UsageCounters(shards: shardCount)
         let accounts = try setup.makeAccountSettings(isLocalMode: settings.isLocalMode)
         adminPassword = try AdminPassword(accounts, directory: setup.path, log: log)

@@ -116,6 +116,8 @@ struct Setup {
         case .turnBytes: settings.turnBytesMax = Int32(clamping: value)
         // `Durability` reads this one.
         case .snapshotAfter: break
+        // `OwnerNumbers` gets this one.
+        case .forgetAfter: break
         }
     }
 

@@ -39,8 +39,10 @@ public struct Credential: BitwiseCopyable, Sendable {
         if isLocal { addLocalRights() }
     }
 
+    /// Nobody can tell whose a forgotten number was, so any revocation ends it.
     public func isRevoked(by revocations: RevocationSet, owners: OwnerNumbers) -> Bool {
-        caller.isSignedIn
+        guard owners.keep(caller.principal) else { return true }
+        return caller.isSignedIn
             && revocations.covers(
                 login: login, of: owners.identifier(of: caller.principal.rawValue),
                 opensTopics: caller.rights.contains(.opensTopics), isPrivileged: caller.isPrivileged

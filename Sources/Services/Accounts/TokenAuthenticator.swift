@@ -62,7 +62,8 @@ public struct SharedCredentials: Sendable {
 
 /// Checks the credentials of one shard's requests.
 ///
-/// A token that was verified before is found in the cache. Any other token costs an HMAC or two: tokens
+/// A token that was verified before is found in the cache, unless its user has been forgotten since.
+/// Any other token costs an HMAC or two: tokens
 /// of our own are tried first, then those that the application signs. If it is valid, it also costs the locks
 /// of the registries of users and topics. Tokens that fail are not cached.
 public struct TokenAuthenticator: ~Copyable {
@@ -151,13 +152,17 @@ public struct TokenAuthenticator: ~Copyable {
         if shared.revocations.changes != revocationsSeen { evictRevokedTokens() }
         let nowS = UInt64(clamping: nowS)
         if token.byteCount <= cache.tokenBytesMax {
-            if let principal = cache.principal(for: token, nowS: nowS) {
+            if let principal = cache.principal(for: token, nowS: nowS),
+                owners.keep(RecordOwner(rawValue: principal.owner))
+            {
                 if principal.login == principal.credential {
                     recordKeyUse(by: principal, nowS: nowS)
                 }
                 return .user(principal)
             }
-        } else if let principal = longTokens.principal(for: token, nowS: nowS) {
+        } else if let principal = longTokens.principal(for: token, nowS: nowS),
+            owners.keep(RecordOwner(rawValue: principal.owner))
+        {
             return .user(principal)
         }
         return verifyUncached(token, nowS: nowS, owners: owners)
@@ -389,15 +394,15 @@ public struct TokenAuthenticator: ~Copyable {
 
     /// The public keys with which a worker must check the signature first, and their change
     /// counter. nil: the token is already known, or has no public-key signature.
-    public mutating func keysForSignatureCheck(_ token: RawSpan, nowS: Int64) -> (
-        PublicKeys, seen: Int
-    )? {
+    public mutating func keysForSignatureCheck(_ token: RawSpan, nowS: Int64, owners: OwnerNumbers)
+        -> (PublicKeys, seen: Int)?
+    {
         if shared.revocations.changes != revocationsSeen { evictRevokedTokens() }
         let nowS = UInt64(clamping: nowS)
-        let isKnown =
+        let cached =
             token.byteCount <= cache.tokenBytesMax
-            ? cache.principal(for: token, nowS: nowS) != nil
-            : longTokens.principal(for: token, nowS: nowS) != nil
+            ? cache.principal(for: token, nowS: nowS) : longTokens.principal(for: token, nowS: nowS)
+        let isKnown = cached.map { owners.keep(RecordOwner(rawValue: $0.owner)) } ?? false
         guard !isKnown, ApplicationVerifier.usesPublicKeyAlgorithm(token) else { return nil }
         reloadPublicKeysIfChanged()
         guard signatures.cachedVerdict(for: token) == nil, let keys = application.keys else {
@@ -414,10 +419,8 @@ public struct TokenAuthenticator: ~Copyable {
     private mutating func ownerNumber(
         of id: Identifier, name: [UInt8], in owners: OwnerNumbers
     ) -> UInt32? {
-        let known = owners.count
-        let owner = owners.number(adding: id, name: name.bytes)
-        // The count also grows if another shard has just added a different user. That does no harm.
-        if owner != nil, owners.count > known { newOwner = (id, name) }
-        return owner
+        guard let (number, isNew) = owners.signIn(id, name: name.bytes) else { return nil }
+        if isNew { newOwner = (id, name) }
+        return number
     }
 }

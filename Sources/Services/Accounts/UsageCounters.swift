@@ -35,6 +35,9 @@ public final class UsageCounters: Sendable {
         return sum
     }
 
+    /// The users who have unsaved counts on a shard.
+    public func users(on shard: Int) -> [UInt32] { pages[shard].withLock { Array($0.keys) } }
+
     func userCount(on shard: Int) -> Int { pages[shard].withLock { $0.count } }
 
     /// Removes some of a shard's counts. The caller must send them to their records.

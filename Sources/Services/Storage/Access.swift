@@ -123,10 +123,12 @@ extension Store {
         makeAccess(rules(of: table).readableOwners(for: caller), to: table, for: caller, use: .read)
     }
 
+    /// A forgotten user may change nothing: they would not find their record again.
     @inlinable @inline(__always)
     public mutating func writeAccess(to table: TableNumber, for caller: Caller) -> Access {
-        makeAccess(
-            rules(of: table).writableOwners(for: caller), to: table, for: caller, use: .write)
+        let reach =
+            owners.keep(caller.principal) ? rules(of: table).writableOwners(for: caller) : .nothing
+        return makeAccess(reach, to: table, for: caller, use: .write)
     }
 
     /// Whether the token's claim `mark` lets the caller mark the entries at this key.

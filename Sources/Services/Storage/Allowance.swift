@@ -6,11 +6,11 @@ import Machine
 /// The admin has no limit, and a backend may take the whole supply.
 @usableFromInline final class Allowance: Sendable {
     private let countMax: Int
-    private let counts: Guarded<(free: Int, ofUser: [UInt32: Int])>
+    private let counts: Guarded<(free: Int, ofUser: [UInt32: Int], newUsers: [Principal])>
 
     init(countMax: Int, supply: Int) {
         self.countMax = countMax
-        counts = Guarded((free: supply, ofUser: [:]))
+        counts = Guarded((free: supply, ofUser: [:], newUsers: []))
     }
 
     /// Counts one more. False: the user has reached the limit.
@@ -22,8 +22,12 @@ import Machine
                 return false
             }
             counts.ofUser[caller.principal.rawValue] = count + 1
+            if count == 0 { counts.newUsers.append(caller.principal) }
             counts.free -= 1
             return true
         }
     }
+
+    /// The users who have taken their first number since the last call.
+    func takeNewUsers() -> [Principal] { counts.withLock { exchange(&$0.newUsers, with: []) } }
 }

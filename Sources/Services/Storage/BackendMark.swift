@@ -16,5 +16,6 @@ extension Quota {
             let number = owners.number(adding: id, name: RawSpan())
         else { return }
         markBackend(RecordOwner(rawValue: number))
+        owners.keepForever(RecordOwner(rawValue: number))
     }
 }

@@ -34,7 +34,7 @@ import Safety
     ]
 
     /// New types per user.
-    private let allowance = Allowance(countMax: 256, supply: ContentTypes.countMax)
+    let allowance = Allowance(countMax: 256, supply: ContentTypes.countMax)
     private let names: Guarded<Names>
     private let texts: UnsafeMutablePointer<UnsafeRawBufferPointer>
 

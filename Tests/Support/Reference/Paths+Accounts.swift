@@ -285,7 +285,7 @@ extension Paths {
                     Reply(
                         status: 200,
                         text:
-                            "They are revoked. `known` is false if the node has never seen this user: check `sub` and `iss`.",
+                            "They are revoked. `known` is false if the node has not seen this user lately: check `sub` and `iss`.",
                         schema:
                             #"{"type":"object","required":["message","known"],"properties":{"message":{"type":"string"},"known":{"type":"boolean"}}}"#
                     ),

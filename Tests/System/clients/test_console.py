@@ -753,7 +753,7 @@ async def test_the_admin_revokes_the_tokens_of_an_applications_user(browser, nod
         await console.sees("Nobody has an account yet.")
         await console.fill("[name=sub]", "app:alice")
         await console.click("Revoke tokens")
-        await console.sees("never seen this user")
+        await console.sees("not seen this user lately")
         assert node.request("GET", "/hooks", None, token)[0] == 200
         await console.fill("[name=sub]", "alice")
         await console.click("Revoke tokens")

@@ -1,5 +1,6 @@
 import Accounts
 import Safety
+import Storage
 
 extension Shard {
     /// Whether a connection has to wait until a worker has checked this token's signature.
@@ -17,7 +18,7 @@ extension Shard {
         guard !token.isEmpty, let checks = accounts.signatures else { return false }
         guard
             let (keys, seen) = accounts.authenticator.keysForSignatureCheck(
-                token, nowS: turn.wallMs / 1000)
+                token, nowS: turn.wallMs / 1000, owners: store.owners)
         else { return false }
         connection.flags.insert(.awaitsSignature)
         unsafe checks.unsafeValue.submit(token, by: keys, keysSeen: seen, for: connection.number)

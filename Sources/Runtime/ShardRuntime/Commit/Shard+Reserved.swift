@@ -20,9 +20,11 @@ extension Shard {
     /// Marks a backend that writes, once. Only a node with a quota needs that.
     @inline(never)
     mutating func markOwnerAsBackend(_ owner: RecordOwner) {
-        guard let quota = store.limits.quota, quota.usage(of: owner) != nil, !quota.isBackend(owner)
+        guard let quota = store.limits.quota, quota.usage(of: owner) != nil,
+            !quota.isBackend(owner), store.owners.keep(owner)
         else { return }
         quota.markBackend(owner)
+        store.owners.keepForever(owner)
         let key = Quota.recordKey(ofBackend: store.owners.identifier(of: owner.rawValue))
         runLater(onShard: shardIndex) {
             $0.putInternalRecord(key: key, value: Array("true".utf8), in: ReservedTable.owners)

@@ -337,8 +337,10 @@ extension Shard {
         case (ReservedTable.accounts, let value?): peers.accounts.append(value)
         case (ReservedTable.owners, let value?):
             store.limits.quota?.markBackend(fromRecordKey: key.bytes, owners: store.owners)
-            guard let id = Identifier(key.bytes), value.count > 2 else { return }
-            _ = store.owners.number(adding: id, name: value.bytes.extracting(1..<value.count - 1))
+            guard let id = Identifier(key.bytes) else { return }
+            store.owners.addStoredName(json: value.bytes, of: id, isArrival: true)
+        case (ReservedTable.owners, nil):
+            if let id = Identifier(key.bytes) { restoreOwnerNameIfNeeded(of: id) }
         case (ReservedTable.logins, let value?):
             if let id = Identifier(key.bytes), let end = EndedLogins.End(id, encoded: value.bytes) {
                 applyRevocation(end)

@@ -100,7 +100,7 @@ extension Shard {
             metrics.published.recordPeak(bytes: metrics.counters.keyspaceBytes)
         }
         metrics.counters.keyspaceBytes = bytes
-        // A user who has gone keeps a record and a number. Both count against `--max-memory`.
+        // Until a user is forgotten, they have a record and a number. Both count against `--max-memory`.
         let users = store.keyspace.recordCount(of: ReservedTable.owners)
         let userBytes = users * OwnerNumbers.bytesOfUser
         store.setOutsideBytes(userBytes)
@@ -108,7 +108,7 @@ extension Shard {
             own - users - store.keyspace.recordCount(of: ReservedTable.logs)
             - store.keyspace.recordCount(of: ReservedTable.holds) + store.tables.count
         metrics.counters.indexBytes = UInt64(
-            clamping: memory.heapBytes + userBytes + indexed
+            clamping: memory.heapBytes + userBytes + store.owners.spareBytes / shardCount + indexed
                 * MemoryCheck.Allowance.indexEntry)
         store.clearMemoryLimitIfRecovered()
         store.sampleTableSizesIfNeeded(memoryBytes: memory.bytes)

@@ -63,6 +63,8 @@ public final class Flow {
     public var isPaused = false { didSet { sendCreditIfDue() } }
     /// The topic lists of the callers that have come with this flow.
     var grants: Set<GrantsNumber> = []
+    /// The user of the last caller, who counts as connected.
+    var user = Principal.anonymous
 
     private let table: FlowTable
     private let shard: UInt16

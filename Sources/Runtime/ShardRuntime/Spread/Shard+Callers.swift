@@ -24,6 +24,7 @@ extension Shard {
         let rights = Caller.Rights(rawValue: unpacker.read(UInt32.self))
         let topics = unpacker.readFlag() ? Grants(packed: unpacker.readBytes()) : nil
         guard let principal, unpacker.isValid else { return nil }
+        flow.user = principal
         guard let topics else { return Caller(principal, rights) }
         let registry = accounts.grants
         guard let grants = registry.retainedNumber(of: topics, nowS: UInt64(turn.wallMs / 1000))

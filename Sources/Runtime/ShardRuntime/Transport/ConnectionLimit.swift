@@ -96,6 +96,9 @@ struct ConnectionCharge {
     var tenant = Tenant.backend
     /// The memory of its TLS and HTTP/2 sessions.
     var sessionBytes: Int32 = 0
+    /// The number of the user whose request may still be waiting. A connection can carry the
+    /// requests of many users, and keep its tenant.
+    var requestUser: UInt32 = 0
     /// False: it was refused, or its charges were released.
     var isCounted = false
     var isSubscriber = false

@@ -143,6 +143,7 @@ extension Shard {
         _ work: TableWork, from connection: Connection? = nil, mayForward: Bool = true,
         ticket: (inout Shard, consuming SlotReservation) -> UInt64
     ) -> Submitted {
+        if let connection, work.kind != .get { keepUser(work.caller.principal, for: connection) }
         if store.isInCluster, mayForward, unsafe mustForward(work) {
             if unsafe isOrderedWrite(work) { connection?.flags.insert(.hasOrderedWrite) }
             return unsafe forwardWork(work, from: connection, ticket: ticket)

@@ -235,7 +235,7 @@ public final class DatabaseThread: @unchecked Sendable {
             // Bounded, because users go on making requests meanwhile.
             for _ in 0...(usage.userCount(on: shard) / Statements.pageRows) {
                 let fields = usage.takeCounts(from: shard, limit: Statements.pageRows).map {
-                    "\"\(mirror.owners.identifier(of: $0.owner).text)\":\(Self.utf8String($0.counts.encoded))"
+                    "\"\(mirror.owners.lockedIdentifier(of: $0.owner).text)\":\(Self.utf8String($0.counts.encoded))"
                 }
                 if fields.isEmpty { break }
                 batchCount += 1

@@ -182,10 +182,7 @@ public struct ShardLoader: ~Copyable {
         }
         forEachRecord(in: ReservedTable.owners, at: nowMs) { loader, key, value in
             loader.keyspace.quota?.markBackend(fromRecordKey: key, owners: loader.owners)
-            guard let id = Identifier(key), value.count > 2 else { return }
-            // The name is a JSON string of plain characters.
-            let name = value.extracting(1..<value.count - 1)
-            _ = loader.owners.number(adding: id, name: name)
+            if let id = Identifier(key) { loader.owners.addStoredName(json: value, of: id) }
         }
         // A clock that is ahead must not end a revocation.
         forEachRecord(in: ReservedTable.logins, at: min(nowMs, keyspace.agreedTimeMs)) {

@@ -108,7 +108,7 @@ function revocation() {
   async function revoke() {
     const whose = sub.value + (sid.value && ` on ${sid.value}`)
     const { known } = await request('POST', '/token/revoke', Object.fromEntries([...new FormData(form)].filter(([, value]) => value)))
-    setText(done, `The tokens of ${whose} are revoked.${known ? '' : ' But the node has never seen this user: check sub, without app:, and iss.'}`)
+    setText(done, `The tokens of ${whose} are revoked.${known ? '' : ' But the node has not seen this user lately: check sub, without app:, and iss.'}`)
     if (known) form.reset()
   }
   const onsubmit = (event) => {
