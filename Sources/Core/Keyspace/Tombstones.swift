@@ -29,10 +29,12 @@ struct Tombstones: ~Copyable {
         var bytes: Int { Int(packed & 2047) + 80 }
     }
 
+    private static let capacityMin = 64
+
     var entriesMax: Int
     private var bytesLeft: Int
     private var entries: UnsafeMutablePointer<Entry>
-    private var capacity = 64
+    private var capacity = capacityMin
     private var first = 0
     private(set) var count = 0
     /// The time of the newest one that was dropped.
@@ -56,7 +58,7 @@ struct Tombstones: ~Copyable {
 
     mutating func append(_ entry: Entry) {
         invariant(count < entriesMax, "a tombstone was added to a full list")
-        if count == capacity { grow() }
+        if count == capacity { resize(to: capacity * 2) }
         unsafe entries[(first + count) & (capacity - 1)] = entry
         count += 1
         bytesLeft -= entry.bytes
@@ -68,16 +70,17 @@ struct Tombstones: ~Copyable {
         bytesLeft += unsafe entries[first].bytes
         first = (first + 1) & (capacity - 1)
         count -= 1
+        if count < capacity / 4, capacity > Self.capacityMin { resize(to: capacity / 2) }
     }
 
-    private mutating func grow() {
-        let larger = UnsafeMutablePointer<Entry>.allocate(capacity: capacity * 2)
+    private mutating func resize(to newCapacity: Int) {
+        let moved = UnsafeMutablePointer<Entry>.allocate(capacity: newCapacity)
         for index in 0..<count {
-            unsafe larger[index] = entries[(first + index) & (capacity - 1)]
+            unsafe moved[index] = entries[(first + index) & (capacity - 1)]
         }
         unsafe entries.deallocate()
-        unsafe entries = larger
-        capacity *= 2
+        unsafe entries = moved
+        capacity = newCapacity
         first = 0
     }
 }
