@@ -29,6 +29,20 @@ private func refusal(
         #expect(!knows("alice") && knows("15000") && activity.byteCount <= 5 << 20)
     }
 
+    @Test func `a client is forgotten after a quiet week`() {
+        let dayMs: Int64 = 24 * 3_600_000
+        var (activity, expected) = (Activity(), Activity())
+        activity.add(refusal(of: "gone"), atMs: 0)
+        activity.add(refusal(from: 7), atMs: 0)
+        for (user, day) in [("lately", 2), ("today", 8)] {
+            activity.add(refusal(of: user), atMs: Int64(day) * dayMs)
+            expected.add(refusal(of: user), atMs: Int64(day) * dayMs)
+        }
+        let events = activity.events(matching: ClientSearch(), limit: 100)
+        #expect(events.map(\.user) == ["today", "lately"])
+        #expect(activity.byteCount == expected.byteCount)
+    }
+
     @Test func `ever new reasons leave a client's row with another status`() {
         var activity = Activity()
         activity.add(refusal(status: 401), atMs: 0)

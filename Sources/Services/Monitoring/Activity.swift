@@ -4,20 +4,30 @@ import Pools
 /// What went wrong lately, by client: see `GET /admin/activity`.
 ///
 /// A client is a user, or else a network. Each has a few rows, so a flood replaces only its own.
-/// When memory is used up, the clients that have been quiet for longest are forgotten. Anybody can
-/// have many addresses, so users and anonymous clients have separate memory.
+/// A client is forgotten after a quiet week, or earlier when memory is used up. Anybody can have
+/// many addresses, so users and anonymous clients have separate memory.
 public struct Activity: Sendable {
     private static let userBytesMax = 4 << 20
     private static let anonymousBytesMax = 1 << 20
+    /// Long enough for a complaint to reach the operator.
+    private static let quietMsMax: Int64 = 7 * 24 * 3_600_000
+    /// A sweep visits every client.
+    private static let sweepEveryMs: Int64 = 3_600_000
 
     private var users = Clients<String>(bytesMax: userBytesMax)
     private var anonymous = Clients<Tenant>(bytesMax: anonymousBytesMax)
+    private var nextSweepMs: Int64 = 0
 
     public init() {}
 
     public var byteCount: Int { users.byteCount + anonymous.byteCount }
 
     public mutating func add(_ event: ActivityEvent, atMs nowMs: Int64) {
+        if nowMs >= nextSweepMs {
+            nextSweepMs = nowMs + Self.sweepEveryMs
+            users.forget(quietSinceMs: nowMs - Self.quietMsMax)
+            anonymous.forget(quietSinceMs: nowMs - Self.quietMsMax)
+        }
         var event = event
         event.timeMs = nowMs
         if let user = event.user {
@@ -90,9 +100,14 @@ private struct Clients<Name: Hashable & Sendable> {
         if byteCount > bytesMax { evictOldest() }
     }
 
+    mutating func forget(quietSinceMs: Int64) {
+        all = all.filter { $0.value.lastMs > quietSinceMs }
+        byteCount = all.values.reduce(0) { $0 + $1.byteCount }
+    }
+
     /// Frees a sixteenth at once, so that sorting is rare.
     private mutating func evictOldest() {
-        let times = all.map { (name: $0.key, lastMs: $0.value.rows.last?.timeMs ?? 0) }
+        let times = all.map { (name: $0.key, lastMs: $0.value.lastMs) }
         for (name, _) in times.sorted(by: { $0.lastMs < $1.lastMs }) {
             guard byteCount > bytesMax - bytesMax / 16 else { return }
             byteCount -= all.removeValue(forKey: name)?.byteCount ?? 0
@@ -109,6 +124,8 @@ private struct ClientRows {
 
     private(set) var rows: [ActivityEvent] = []
     private(set) var byteCount = 0
+
+    var lastMs: Int64 { rows.last?.timeMs ?? 0 }
 
     mutating func add(_ event: ActivityEvent) {
         insertOrMerge(event)
