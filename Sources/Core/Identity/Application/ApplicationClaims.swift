@@ -101,8 +101,13 @@ public struct ApplicationClaims: Equatable, Sendable {
     /// letters, digits and `._@|-` is percent-encoded. A long name is cut between two characters.
     public var name: [UInt8] { Self.userName(ofSubject: subject) }
 
+    private static let namePrefix = Array("app:".utf8)
+
+    /// Whether this is the name of an application's user, and not of an account.
+    public static func isUserName(_ name: RawSpan) -> Bool { name.begins(with: namePrefix.bytes) }
+
     public static func userName(ofSubject subject: [UInt8]) -> [UInt8] {
-        var output = Array("app:".utf8)
+        var output = namePrefix
         for byte in subject {
             let isPlain = byte.isAlphanumeric(or: "._@|-")
             guard output.count + (isPlain ? 1 : 3) <= Self.nameBytesMax else { break }

@@ -9,6 +9,9 @@ import Wire
 extension Shard {
     /// Users whose counts are sent to their records in one turn.
     private static var savedPerTurn: Int { 64 }
+    /// The node can't know that an application's user has gone. So their history ends this long
+    /// after its last change, as a revocation does by default.
+    private static var applicationHistoryMs: Int64 { 30 * 24 * 3_600_000 }
 
     /// Counts a `/v1` request on the key's shard.
     mutating func countUsage(of work: TableWork, outcome: Outcome) {
@@ -64,30 +67,27 @@ extension Shard {
         guard accounts.database == nil else { return false }
         let taken = accounts.usage.takeCounts(from: shardIndex, limit: limit)
         for (owner, counts) in taken {
-            var id: [UInt8] = []
-            store.owners.identifier(of: owner).append(to: &id)
             accounts.usage.countSaveInFlight()
-            let isSent = unsafe id.withUnsafeBytes { id in
-                unsafe counts.encoded.withUnsafeBytes { unsafe submitUsage(userID: id, counts: $0) }
-            }
-            if isSent { continue }
+            if submitUsage(counts, of: owner) { continue }
             _ = accounts.usage.finishSaveAndCheckIfLast()
             _ = accounts.usage.add(counts, of: owner, on: shardIndex)
         }
         return taken.count == limit
     }
 
-    private mutating func submitUsage(
-        userID id: UnsafeRawBufferPointer, counts: UnsafeRawBufferPointer
-    ) -> Bool {
-        let work = unsafe TableWork(
-            kind: .addUse, caller: .forUser, table: ReservedTable.usage,
-            hash: store.keyspace.hasher.hash(ReservedTable.usage, id.bytes), key: id, value: counts
-        )
-        switch unsafe submitWork(
-            work,
-            ticket: { $0.mail.pending.makeTicket(in: $1) { shard, _ in shard.didSaveUsage() } })
-        {
+    private mutating func submitUsage(_ counts: UsageCounts, of owner: UInt32) -> Bool {
+        let id = Array(store.owners.identifier(of: owner).text.utf8)
+        let expires = ApplicationClaims.isUserName(store.owners.name(of: owner))
+        let text = counts.encoded
+        let submission = unsafe withWork(
+            .addUse, as: .forUser, in: ReservedTable.usage, key: id, value: text.bytes
+        ) { shard, work in
+            work.ttlMs = expires ? Self.applicationHistoryMs : 0
+            return unsafe shard.submitWork(
+                work,
+                ticket: { $0.mail.pending.makeTicket(in: $1) { shard, _ in shard.didSaveUsage() } })
+        }
+        switch submission {
         case .done: didSaveUsage()
         case .pending: break
         case .busy: return false
