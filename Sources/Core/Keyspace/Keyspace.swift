@@ -111,7 +111,8 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     var index: Index
     var wheel = ExpiryWheel()
     var tombstones: Tombstones
-    var tombstoneLifeMs: Int64
+    /// How long a tombstone is kept at most.
+    public internal(set) var tombstoneLifeMs: Int64
     /// The maximum length of a value after a write. The limit is lower in a cluster.
     var writtenBytesMax = Keyspace.valueBytesMax
     public internal(set) var clock: HybridClock

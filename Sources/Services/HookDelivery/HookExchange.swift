@@ -105,6 +105,13 @@ public final class HookExchange: @unchecked Sendable {
         isInUse ? min(nowMs, missedSinceMs.load(ordering: .relaxed)) - Self.tombstoneLifeMs : .max
     }
 
+    /// The same for tombstones of earlier runs too. However old they are, a start scans them for
+    /// changes that it has yet to send.
+    public func snapshotCutoffMs(at nowMs: Int64) -> Int64 {
+        let cutoffMs = tombstoneCutoffMs(at: nowMs)
+        return cutoffMs < startMs ? .min : cutoffMs
+    }
+
     /// Makes shard 0 run `runHookService`.
     public func wakeService() {
         guard !isServiceWoken.exchange(true, ordering: .sequentiallyConsistent) else { return }

@@ -1,3 +1,4 @@
+import HookDelivery
 import Monitoring
 import Storage
 import Synchronization
@@ -11,7 +12,8 @@ extension Shard {
     /// the snapshot needs that.
     mutating func continueSnapshots() {
         let startNs = store.continueSnapshot(
-            longWriters: transactions.longWriters, activeWriters: transactions.activeWriters)
+            longWriters: transactions.longWriters, activeWriters: transactions.activeWriters,
+            hooksCutoffMs: nodeState.hooks.snapshotCutoffMs(at: turn.wallMs))
         if let startNs { countSnapshotSlice(since: startNs) }
         if shardIndex == 0 { advanceBackupCut() }
         let blocks = store.snapshotBlocks

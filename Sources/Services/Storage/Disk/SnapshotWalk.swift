@@ -36,6 +36,8 @@ import Synchronization
     var number: UInt64 = 0
     var cursor: UInt64 = 0
     var isAtEnd = false
+    /// A single node's snapshot leaves out the tombstones up to this time.
+    var tombstoneCutoffMs = Int64.min
     var end: CommitPosition = 0
     /// The first segment of the journal that the snapshot does not replace.
     var segment: UInt32 = 0
@@ -68,8 +70,12 @@ import Synchronization
 extension Store {
     /// Does this turn's part of the running snapshot. Called at a moment when nothing else uses the
     /// keyspace, with the numbers of transactions that write on this shard. Returns when the scan of
-    /// records began; nil: there was none.
-    public mutating func continueSnapshot(longWriters: Int, activeWriters: Int) -> UInt64? {
+    /// records began; nil: there was none. Hooks need the tombstones after `hooksCutoffMs`.
+    public mutating func continueSnapshot(
+        longWriters: Int, activeWriters: Int, hooksCutoffMs: Int64
+    )
+        -> UInt64?
+    {
         if shard == 0, nowMs >= snapshot.nextMs { requestPeriodicSnapshot() }
         if snapshot.stage == .none {
             let latest = durability.signals.number.load(ordering: .relaxed)
@@ -100,7 +106,7 @@ extension Store {
         if snapshot.stage == .waiting,
             durability.signals.stage.load(ordering: .acquiring) == .walking
         {
-            beginSnapshotWalk(snapshotter)
+            beginSnapshotWalk(snapshotter, hooksCutoffMs: hooksCutoffMs)
         }
         let startNs = snapshot.stage == .walking ? Clock.monotonicNs() : nil
         if let startNs { continueSnapshotWalk(snapshotter, since: startNs) }
@@ -182,8 +188,9 @@ extension Store {
         return snapshot.stage == .walking && snapshot.canContinue
     }
 
-    private mutating func beginSnapshotWalk(_ snapshotter: Snapshotter) {
+    private mutating func beginSnapshotWalk(_ snapshotter: Snapshotter, hooksCutoffMs: Int64) {
         snapshot.stage = .walking
+        snapshot.tombstoneCutoffMs = min(wallMs - keyspace.tombstoneLifeMs, hooksCutoffMs)
         snapshot.cursor = 0
         snapshot.isAtEnd = false
         for _ in 0..<SnapshotWalk.rowsPerShard {
@@ -218,11 +225,19 @@ extension Store {
         let types = contentTypes
         // After a restart, other nodes must learn which keys an unfinished clearing has deleted.
         let withCleared = isInCluster
+        let cutoffMs = isInCluster ? nil : snapshot.tombstoneCutoffMs
         let isMore = unsafe ownKeyspace.scanRecords(
             &cursor, withCleared: withCleared, bytesMax: SnapshotWalk.stepBytesMax
         ) { record in
+            let (table, deletion) =
+                unsafe (record.table, record.isTombstone ? record.expiry ?? record.stamp : nil)
+            // A tombstone may name an erased user, and each start would begin its life again. Those
+            // of the node's own tables are only for other nodes: no client sees their versions.
+            if let deletion, let cutoffMs {
+                if table < ReservedTable.count || deletion.milliseconds <= cutoffMs { return }
+            }
             // As `ensureTableIsKnown` does, which cannot be called while the keyspace is borrowed.
-            if unsafe Int(record.table) >= tables.count { catalog.refresh() }
+            if Int(table) >= tables.count { catalog.refresh() }
             unsafe rows.add(
                 JournalRecord(walked: record, tables: tables, owners: owners, types: types))
         }
