@@ -28,7 +28,7 @@ NODE = sys.argv[2] if len(sys.argv) > 2 else "http://127.0.0.1:6660"
 SECRET = os.environ.get("JWT_SECRET") or sys.exit("Set JWT_SECRET to the secret that the node was started with.")
 
 # These limits bound each inbox. Ids and states need a `keep` of at most 1,000.
-RETENTION = {"keep": 100, "keep_for": "30d"}
+RETENTION = {"keep": 100, "keep_for": "30d", "ttl": "30d"}
 TEXT_LENGTH_MAX = 500
 
 User = namedtuple("User", "id name password is_staff")
