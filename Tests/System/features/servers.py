@@ -50,7 +50,7 @@ class Lines(Link):
 
     def line(self):
         while (end := self.unread.find(b"\n")) < 0:
-            self._more()
+            self.read_more()
         return self.read_exactly(end + 1)[:-1].decode()
 
     def ask(self, line):

@@ -48,14 +48,14 @@ class Link:
     def line(self):
         """The next line, without its end."""
         while (end := self.unread.find(b"\r\n")) < 0:
-            self._more()
+            self.read_more()
         line = bytes(self.unread[:end])
         del self.unread[: end + 2]
         return line
 
     def read_exactly(self, count):
         while len(self.unread) < count:
-            self._more()
+            self.read_more()
         data = bytes(self.unread[:count])
         del self.unread[:count]
         return data
@@ -63,7 +63,7 @@ class Link:
     def close(self):
         self.socket.close()
 
-    def _more(self):
+    def read_more(self):
         piece = self.socket.recv(1 << 18)
         if not piece:
             raise ConnectionError("closed")
@@ -112,7 +112,7 @@ class Connection(Link):
     def head(self):
         """The next reply without its body."""
         while (end := self.unread.find(b"\r\n\r\n")) < 0:
-            self._more()
+            self.read_more()
         lines = self.unread[:end].decode().split("\r\n")
         headers = {}
         for line in lines[1:]:
@@ -145,7 +145,7 @@ class Connection(Link):
     def _pieces(self):
         while True:
             if not self.unread:
-                self._more()
+                self.read_more()
             yield self.read_exactly(len(self.unread))
 
     def _chunks(self):
