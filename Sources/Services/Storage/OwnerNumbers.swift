@@ -285,7 +285,14 @@ public struct OwnerNumbers: @unchecked Sendable, BitwiseCopyable {
     /// The number of the round that is running, or was the last.
     public var round: UInt32 { state.value.round.load(ordering: .relaxed) }
 
-    /// Whether enough new users have come to pay for a round.
+    /// Makes a round due without new users, unless one is running.
+    public func requestRound() {
+        state.value.locked.withLock { locked in
+            if locked.arrivalsDue != nil { state.value.isRoundDue.store(true, ordering: .relaxed) }
+        }
+    }
+
+    /// Whether enough new users have come to pay for a round, or one was requested.
     public var isRoundDue: Bool { state.value.isRoundDue.load(ordering: .relaxed) }
 
     /// False: no round is due, or another shard has begun it. Otherwise the caller has every shard

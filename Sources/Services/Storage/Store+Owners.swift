@@ -4,17 +4,25 @@ import Safety
 
 /// A store's part in a round of `OwnerNumbers`.
 extension Store {
+    /// As long as a tombstone keeps its owner.
+    private static var replayedMs: UInt64 { 24 * 3_600_000 }
+
     /// Keeps the owners of a few hundred records and tombstones. `cursor` starts at 0. False: these
     /// were the last.
     package func keepOwnersOfRecords(_ cursor: inout UInt64) -> Bool {
         unsafe keyspace.scanRecords(&cursor, withCleared: true) { unsafe owners.keep($0.owner) }
     }
 
-    /// Keeps the users who may still get the events that they have missed.
-    package func keepOwnersOfRecentChanges() {
+    /// Keeps the users who may still get the events that they have missed. A quiet shard would
+    /// keep them for ever, so it gives up the replay of old changes.
+    package mutating func keepOwnersOfRecentChanges() {
         var cursor = events.recent.start
         while let change = events.recent.peek(at: &cursor) {
-            owners.keep(change.entry.owner)
+            if change.entry.atNs / 1_000_000 + Self.replayedMs < nowMs {
+                events.recent.forget(through: change.entry.seq)
+            } else {
+                owners.keep(change.entry.owner)
+            }
             events.recent.advance(&cursor, over: change)
         }
     }

@@ -41,7 +41,9 @@ def await_end_of_retention(node):
 
     node.advance_clock(RETENTION_DAYS * DAY_S)
     until(lambda: metric(node, "keys") == 0, "an inbox does not expire", seconds=LONG_TIMEOUT_S, pause=0.1)
-    until(is_empty_a_day_later, "tombstones remain", seconds=LONG_TIMEOUT_S)
+    # The node forgets a user in two hourly rounds, and the record of her name leaves a tombstone too.
+    for _ in range(3):
+        until(is_empty_a_day_later, "tombstones remain", seconds=LONG_TIMEOUT_S)
 
 
 def measure(node):

@@ -10,8 +10,8 @@ from harness.subscribers import make_token
 from needletail import Client
 
 from .sites import ROOT, TOKEN_S
+from .visitors import PUSH
 
-PUSH = ["--push-contact", "mailto:ops@example.org", "--push-allow", "127.0.0.0/8"]
 #: It has only the rights that the guide gives to the backend.
 GUIDES_BACKEND = make_token("backend", TOKEN_S, needletail="backend", write=["inbox/*"])
 ALICE, BOB = "id-of-alice", "id-of-bob"
@@ -130,7 +130,7 @@ def prepare_erasure(site):
 def check_erased(directory, hers, his):
     assert found_in(directory, hers) == set()
     assert found_in(directory, his) == set(his)
-    # The guide says that her id remains.
+    # The guide says that her id remains while she is revoked.
     assert found_in(directory, {"id": ALICE}) == {"id"}
 
 

@@ -162,7 +162,7 @@ public struct RecentChanges: ~Copyable {
     /// Drops the oldest fully published segments while the size exceeds `bytesMax`.
     public mutating func trim(publishedThrough seq: UInt64) {
         while heldBytes > bytesMax, let first = segments.first, first.lastSeq <= seq {
-            forgottenSeq = first.lastSeq
+            forget(through: first.lastSeq)
             heldBytes -= first.capacity
             if first.capacity == Self.segmentBytes, unsafe spare == nil {
                 unsafe spare = first.base
@@ -173,6 +173,9 @@ public struct RecentChanges: ~Copyable {
             firstSegment += 1
         }
     }
+
+    /// No subscriber can resume from before this change any more.
+    public mutating func forget(through seq: UInt64) { forgottenSeq = max(forgottenSeq, seq) }
 
     // MARK: Reading
 

@@ -14,12 +14,28 @@ extension Shard {
     /// How many entries of `OwnerNumbers` one turn examines.
     private static var entriesPerTurn: Int { 1024 }
 
+    /// An erased user must go even if no new user comes.
+    private static var roundEveryMs: UInt64 { 3_600_000 }
+
     /// A draining node begins no round, and leaves a running one unfinished.
     fileprivate var isServing: Bool { nodeState.stage.load(ordering: .relaxed) == .serving }
 
     /// The user counts as connected until the connection has another's request, or closes.
     package mutating func keepUser(_ user: RecordOwner, for connection: Connection) {
         if user.isNamed { transport.charges[Int(connection.number)].requestUser = user.rawValue }
+    }
+
+    /// All shards choose the same moment, so that one round serves them all.
+    mutating func scheduleTimedRound() {
+        accounts.roundDueMs = (turn.nowMs / Self.roundEveryMs + 1) * Self.roundEveryMs
+    }
+
+    /// The next measurement of the keyspace schedules another, if names are left.
+    @inline(never)
+    mutating func requestTimedRound() {
+        accounts.roundDueMs = nil
+        store.invalidateMetrics()
+        store.owners.requestRound()
     }
 
     @inline(never)

@@ -17,6 +17,8 @@ public struct ShardAccounts: ~Copyable {
     public let database: DatabaseExchange?
     /// When the shard next saves its usage counts.
     var usageDueMs: UInt64?
+    /// When the shard next asks for a round of `OwnerNumbers`. nil: it has no stored names.
+    var roundDueMs: UInt64?
     let trustedProxies: TrustedProxies
     /// Counts requests against `--rate`.
     package let rates: ServedRates
@@ -48,9 +50,9 @@ public struct ShardAccounts: ~Copyable {
         }
     }
 
-    /// When usage is next saved, or failed logins are summed up.
+    /// When usage is next saved, a round is requested, or failed logins are summed up.
     @inline(__always)
     var nextDueMs: UInt64? {
-        mutating get { earlier(usageDueMs, service?.value.summaryDueMs) }
+        mutating get { earlier(earlier(usageDueMs, roundDueMs), service?.value.summaryDueMs) }
     }
 }

@@ -102,6 +102,7 @@ extension Shard {
         metrics.counters.keyspaceBytes = bytes
         // Until a user is forgotten, they have a record and a number. Both count against `--max-memory`.
         let users = store.keyspace.recordCount(of: ReservedTable.owners)
+        if users > 0, accounts.roundDueMs == nil { scheduleTimedRound() }
         let userBytes = users * OwnerNumbers.bytesOfUser
         store.setOutsideBytes(userBytes)
         let indexed =

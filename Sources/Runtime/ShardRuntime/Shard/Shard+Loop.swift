@@ -85,6 +85,7 @@ extension Shard {
         checkConnectionTimeouts()
         unsafe accounts.service?.unsafeValue.logFailureSummaryIfNeeded(nowMs: turn.nowMs)
         saveUsageIfDue()
+        if let dueMs = accounts.roundDueMs, turn.nowMs >= dueMs { requestTimedRound() }
         if store.owners.isRoundDue { beginForgettingUsers() }
         if store.runUpkeep() { updateKeyspaceMetrics() }
         pollCluster()
