@@ -24,7 +24,7 @@ public struct Node {
     /// What the shards are given.
     private let shardStart: ShardStart
     private let database: DatabaseThread?
-    private let adminPassword: AdminPassword
+    private let adminPassword: AdminPassword?
     private let latch: ShardLatch
 
     private var log: Logger { setup.log }
@@ -66,9 +66,11 @@ public struct Node {
         try node.loadStoredData(signals)
         try node.openToCluster()
         try node.startFeatures()
+        node.waitUntilShardsHaveRecords()
         node.notifySystemd()
-        let signal = node.releaseHeldClients(signals) ?? node.waitForStopSignal(signals)
-        return node.stop(after: signal, signals: signals)
+        let earlySignal = node.releaseHeldClients(signals)
+        node.adminPassword?.check()
+        return node.stop(after: earlySignal ?? node.waitForStopSignal(signals), signals: signals)
     }
 
     /// Makes what the shards share.
@@ -108,7 +110,7 @@ public struct Node {
                 ?? OwnerNumbers.arrivalsPerRoundMin)
         let usage = UsageCounters(shards: shardCount)
         let accounts = try setup.makeAccountSettings(isLocalMode: settings.isLocalMode)
-        adminPassword = try AdminPassword(accounts, directory: setup.path, log: log)
+        adminPassword = AdminPassword(accounts, directory: setup.path, log: log)
         let wakers = (0..<shardCount).map { state.value.wakers[$0] }
         let database = try postgres.map {
             let mirror = AccountMirror(
@@ -178,12 +180,12 @@ public struct Node {
             policy: configuration.fsync,
             stampMin: (setup.cluster ?? setup.bootstrap.alone)?.reserved ?? Stamp(rawValue: 0))
         shardStart.accounts.shared.restore(from: loaded)
-        if adminPassword.revokeLoginsIfChanged(nowS: Clock.wallMs() / 1000) {
+        if let adminPassword {
             let store = state.value.inboxes[0].makeCallback {
                 (shard, revocation: AdminRevocation) in
                 revocation.persist(on: &shard)
             }
-            store(AdminRevocation(password: adminPassword))
+            adminPassword.didLoadRevocations { store(AdminRevocation(password: adminPassword)) }
         }
         if let conflict = configuration.applyClusterRules(
             setup.bootstrap.savedRules + loaded.found.rules)
@@ -232,10 +234,13 @@ public struct Node {
         for start in features.starts { try start(node) }
     }
 
+    /// Each shard takes its records over in its next turn. Until then /ready answers 503.
+    private func waitUntilShardsHaveRecords() {
+        while !shardStart.durability.isReady { usleep(200) }
+    }
+
     private func notifySystemd() {
         guard Systemd.isSupervising else { return }
-        // Each shard takes its records over in its next turn. Until then /ready answers 503.
-        while !shardStart.durability.isReady { usleep(200) }
         for case let fd? in setup.listeners.fds { Systemd.addToFDStore(listener: fd, log: log) }
         Systemd.notifyReady(status: "Listening on \(setup.listeners.main.address.text)", log: log)
     }

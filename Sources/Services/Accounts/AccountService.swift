@@ -345,7 +345,7 @@ public enum LoginRoute: UInt8 {
 
     private func makeLoginID(for user: Identifier, nowMs: UInt64) -> Identifier {
         let random = Randomness.identifier()
-        return settings.shared.revocations.withEndedLogins {
+        return settings.shared.revocations.withEndedLogins(of: user) {
             $0.makeLoginID(of: user, random: random, nowS: nowMs / 1000)
         }
     }
@@ -354,7 +354,7 @@ public enum LoginRoute: UInt8 {
         for id: Identifier, name: UserName, login: Identifier? = nil,
         use: TokenUse = .access, token: Identifier = Randomness.identifier(), nowMs: UInt64
     ) -> [UInt8] {
-        let nowS = settings.shared.revocations.withEndedLogins {
+        let nowS = settings.shared.revocations.withEndedLogins(of: id) {
             $0.issueTimeS(for: id, nowS: nowMs / 1000)
         }
         let lifetimeS = use == .access ? tokenLifetimeS : Self.refreshLifetimeS

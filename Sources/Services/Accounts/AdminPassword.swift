@@ -8,7 +8,10 @@ import Safety
 /// A node accepts only the logins with the tag of its own password, which needs no stored state.
 /// A change also revokes all logins of the admin. That reaches the other nodes of a cluster, and
 /// still holds if the old password comes back.
-public struct AdminPassword: Sendable {
+///
+/// The hash would be a fifth of a start, so the node is ready first. Whoever needs the admin's logins
+/// earlier waits for `check`.
+public final class AdminPassword: Sendable {
     /// The content of the file.
     private struct LastStart: Equatable {
         var tag: AdminPasswordTag
@@ -17,54 +20,89 @@ public struct AdminPassword: Sendable {
         var revokedUpToS: UInt64
     }
 
-    private let path: String
-    private let revocations: RevocationRegistry
-    private let log: Logger
-    /// Under the signing key, and then under `JWT_SECRET_OLD`. Empty without a password.
-    private var tags: [AdminPasswordTag] = []
-
-    /// From here on, the node accepts only those logins of the admin that this password has made.
-    public init(_ settings: AccountSettings, directory: String, log: Logger) throws(SystemError) {
-        path = directory + "/admin-tag"
-        revocations = settings.shared.revocations
-        self.log = log
-        guard let password = settings.adminPassword, let secret = Secret(password.bytes) else {
-            return
-        }
-        let cost = settings.logins.cost == .weakest ? .weakest : AdminPasswordTag.cost
-        for case let key? in [settings.jwtKey, settings.formerKey] {
-            guard let tag = try? AdminPasswordTag(of: secret, signingKey: key, cost: cost) else {
-                throw SystemError("hash ADMIN_PASSWORD", ENOMEM, hint: "give the node more memory")
-            }
-            tags.append(tag)
-        }
-        revocations.setAdminTags(tags)
+    private struct State {
+        /// Under the signing key, and then under `JWT_SECRET_OLD`. nil: not hashed yet.
+        var tags: [AdminPasswordTag]?
+        /// Set once the stored revocations are loaded, until the tags are compared with the last start's.
+        var storeRevocation: (@Sendable () -> Void)?
     }
 
-    /// Call when the stored revocations are loaded. True: the caller must store `revocation`.
-    public func revokeLoginsIfChanged(nowS: UInt64) -> Bool {
-        guard let tag = tags.first else { return false }
-        let last = readLastStart()
-        var start = LastStart(tag: tag, revokedUpToS: last?.revokedUpToS ?? 0)
-        if let last, tags.contains(where: { $0.hasSameKeyButOtherPassword(as: last.tag) }) {
-            log.info("ADMIN_PASSWORD has changed, so all logins of the admin end")
-            start.revokedUpToS = revocations.withEndedLogins {
-                $0.issueTimeS(for: .admin, nowS: nowS)
-            }
+    private let path: String
+    private let password: [UInt8]
+    private let signingKeys: [[UInt8]]
+    private let cost: PasswordHash.Cost
+    private let revocations: RevocationRegistry
+    private let log: Logger
+    private let state = Guarded(State())
+
+    /// From here on, the node accepts only those logins of the admin that this password has made.
+    /// nil: the node has no password.
+    public init?(_ settings: AccountSettings, directory: String, log: Logger) {
+        guard let password = settings.adminPassword else { return nil }
+        self.password = password
+        path = directory + "/admin-tag"
+        signingKeys = [settings.jwtKey, settings.formerKey].compactMap(\.self)
+        cost = settings.logins.cost == .weakest ? .weakest : AdminPasswordTag.cost
+        revocations = settings.shared.revocations
+        self.log = log
+        revocations.beforeEachLookupOfAdmin { [self] in check() }
+    }
+
+    /// Call when the stored revocations are loaded. If the password has changed, the next `check` calls
+    /// `storeRevocation`, on any thread.
+    public func didLoadRevocations(storeRevocation: @escaping @Sendable () -> Void) {
+        state.withLock { $0.storeRevocation = storeRevocation }
+        revocations.forgetVerifiedTokensOfAdmin()
+    }
+
+    /// Hashes the password, and revokes the admin's logins if it has changed. Each is done once; blocks.
+    public func check() {
+        state.withLock { state in
+            let tags = state.tags ?? hashPassword()
+            state.tags = tags
+            guard let store = state.storeRevocation.take() else { return }
+            if revokeLoginsIfChanged(to: tags, nowS: Clock.wallMs() / 1000) { store() }
         }
-        if start != last { write(start) }
-        guard start.revokedUpToS > revokedUpToS, start.revokedUpToS > nowS - Token.lifetimeMaxS
-        else { return false }
-        // The records that this makes needless expire by themselves.
-        _ = revocations.apply(.all(user: .admin, issuedUpToS: start.revokedUpToS), nowS: nowS)
-        return true
     }
 
     /// The latest revocation of all logins of the admin, which may be another node's by now.
-    public var revocation: EndedLogins.End { .all(user: .admin, issuedUpToS: revokedUpToS) }
+    public var revocation: EndedLogins.End {
+        .all(user: .admin, issuedUpToS: revocations.adminLoggedOutS)
+    }
 
-    private var revokedUpToS: UInt64 {
-        revocations.withEndedLogins { $0.era(of: .admin).loggedOutS }
+    /// Gives the tags to the registry too. Empty: the hash has failed.
+    private func hashPassword() -> [AdminPasswordTag] {
+        let tags = signingKeys.compactMap { [password] key -> AdminPasswordTag? in
+            guard let secret = Secret(password.bytes) else { return nil }
+            return try? AdminPasswordTag(of: secret, signingKey: key, cost: cost)
+        }
+        guard tags.count == signingKeys.count else {
+            log.error(
+                "ADMIN_PASSWORD could not be hashed, so the admin's earlier logins are refused",
+                ("hint", "give the node more memory, and restart it"))
+            let random = UInt32(truncatingIfNeeded: Randomness.identifier().low)
+            revocations.setAdminTags([AdminPasswordTag(key: 0, password: random)])
+            return []
+        }
+        revocations.setAdminTags(tags)
+        return tags
+    }
+
+    /// True: `revocation` must be stored.
+    private func revokeLoginsIfChanged(to tags: [AdminPasswordTag], nowS: UInt64) -> Bool {
+        guard let tag = tags.first else { return false }
+        let last = readLastStart()
+        let loggedOutS = revocations.adminLoggedOutS
+        var start = LastStart(tag: tag, revokedUpToS: last?.revokedUpToS ?? 0)
+        if let last, tags.contains(where: { $0.hasSameKeyButOtherPassword(as: last.tag) }) {
+            log.info("ADMIN_PASSWORD has changed, so all logins of the admin end")
+            start.revokedUpToS = max(nowS, loggedOutS + 1)
+        }
+        if start != last { write(start) }
+        guard start.revokedUpToS > loggedOutS, start.revokedUpToS > nowS - Token.lifetimeMaxS
+        else { return false }
+        revocations.endUnusedLoginsOfAdmin(issuedUpToS: start.revokedUpToS, nowS: nowS)
+        return true
     }
 
     private func readLastStart() -> LastStart? {

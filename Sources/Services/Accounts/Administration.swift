@@ -92,7 +92,7 @@ extension AccountService {
         case .renew(let claims):
             let nowS = nowMs / 1000
             let lifetimeS = Self.refreshLifetimeS
-            let renewal = settings.shared.revocations.withEndedLogins {
+            let renewal = settings.shared.revocations.withEndedLogins(of: claims.subject) {
                 $0.decideRenewal(claims, nowS: nowS, lifetimeS: lifetimeS)
             }
             switch renewal {
@@ -142,7 +142,7 @@ extension AccountService {
         caller: UInt64
     ) {
         let nowS = nowMs / 1000
-        let end = settings.shared.revocations.withEndedLogins {
+        let end = settings.shared.revocations.withEndedLogins(of: user) {
             $0.makeRevocation(login: login, of: user, nowS: nowS, lifetimeS: lifetimeS)
         }
         storeRevocation(end, nowS: nowS, isBan: isBan, then: reply, caller: caller)

@@ -68,6 +68,7 @@ public final class RevocationRegistry: Sendable {
         var droppedCount = 0
         /// The number of the last dropped revocation that each key stands for.
         var dropped: [RevocationEvent: Int] = [:]
+        var checkAdminPassword: (@Sendable () -> Void)?
     }
 
     private let state = Guarded(State())
@@ -76,8 +77,18 @@ public final class RevocationRegistry: Sendable {
     /// Increases with every revocation.
     @inlinable public var changes: Int { count.load(ordering: .acquiring) }
 
-    func withEndedLogins<Value: Sendable>(_ body: (borrowing EndedLogins) -> Value) -> Value {
-        state.withLock { body($0.ended) }
+    /// `body` may ask only about `user`.
+    func withEndedLogins<Value: Sendable>(
+        of user: Identifier, _ body: (borrowing EndedLogins) -> Value
+    ) -> Value {
+        prepareLookup(of: user)
+        return state.withLock { body($0.ended) }
+    }
+
+    private func prepareLookup(of user: Identifier) {
+        guard user == .admin else { return }
+        let checkAdminPassword = state.withLock { $0.checkAdminPassword }
+        checkAdminPassword?()
     }
 
     /// Returns the keys of the records that `end` makes needless. Only `AccountService` checks refresh
@@ -115,18 +126,14 @@ public final class RevocationRegistry: Sendable {
         }
     }
 
-    /// Call before any token is checked.
-    func setAdminTags(_ adminTags: [AdminPasswordTag]) {
-        state.withLock { $0.ended.setAdminTags(adminTags) }
-    }
-
     /// `session` is that of an application's token, or else the user.
     public func currentEra(
         of user: Identifier, session: Identifier, isPrivileged: Bool, nowS: UInt64
     )
         -> EndedLogins.Era
     {
-        state.withLock { state in
+        prepareLookup(of: user)
+        return state.withLock { state in
             let era = state.ended.era(of: user)
             let revokedS = state.revocations.revokedUpToS(
                 user: user, session: session, isPrivileged: isPrivileged, nowS: nowS)
@@ -194,6 +201,35 @@ public final class RevocationRegistry: Sendable {
             let new = state.recent.dropFirst(max(0, seen - state.droppedCount))
             guard new.contains(where: { $0.end == .user(user) }) else { return nil }
             return .all(user: user, issuedUpToS: state.ended.issueTimeS(for: user, nowS: 0) - 1)
+        }
+    }
+}
+
+// MARK: For `AdminPassword`
+
+extension RevocationRegistry {
+    /// Call before any token is checked.
+    func beforeEachLookupOfAdmin(_ check: @escaping @Sendable () -> Void) {
+        state.withLock { $0.checkAdminPassword = check }
+    }
+
+    func setAdminTags(_ adminTags: [AdminPasswordTag]) {
+        state.withLock { $0.ended.setAdminTags(adminTags) }
+    }
+
+    /// The admin's tokens up to this time are revoked.
+    var adminLoggedOutS: UInt64 { state.withLock { $0.ended.era(of: .admin).loggedOutS } }
+
+    func forgetVerifiedTokensOfAdmin() {
+        state.withLock { recordRevocation(.password(.admin), wider: .user(.admin), in: &$0) }
+    }
+
+    /// No shard is told, because none has accepted such a login since `forgetVerifiedTokensOfAdmin`.
+    /// It would end the session of the admin who is waiting for this.
+    func endUnusedLoginsOfAdmin(issuedUpToS: UInt64, nowS: UInt64) {
+        // The records that this makes needless expire by themselves.
+        state.withLock {
+            _ = $0.ended.apply(.all(user: .admin, issuedUpToS: issuedUpToS), nowS: nowS)
         }
     }
 }

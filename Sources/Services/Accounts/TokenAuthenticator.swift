@@ -274,7 +274,7 @@ public struct TokenAuthenticator: ~Copyable {
     }
 
     private func isInForce(_ claims: Claims) -> Bool {
-        shared.revocations.withEndedLogins { $0.isInForce(claims) }
+        shared.revocations.withEndedLogins(of: claims.subject) { $0.isInForce(claims) }
     }
 
     @inline(never)

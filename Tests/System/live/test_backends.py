@@ -15,6 +15,7 @@ from harness.members import ADMIN
 from harness.node import Node, binary
 from harness.ports import free_port
 from harness.receiver import PUSH_KEYS, Receiver
+from harness.resp import Redis
 from harness.spread import Spread
 from harness.subscribers import SIGNING_KEY, Socket, Stream, make_token
 
@@ -176,6 +177,23 @@ def test_another_admin_password_ends_the_admins_logins_for_good(scene):
     refusal = ask(node, 403, "POST", "/password", {"secret": ADMIN, "new_secret": "x"}, token)
     assert "another ADMIN_PASSWORD" in refusal.json["error"]
     node.drain()
+
+
+def test_the_first_sessions_with_another_admin_password_stay_open(scene):
+    """The node hashes the password after it is ready. These requests may come before that."""
+    node = scene.start()
+    stolen = log_in_as_admin(node, ADMIN)
+    del node.env["NEEDLETAIL_TEST_CHEAP_HASH"]
+    for password in "second password", "third password":
+        node.env["ADMIN_PASSWORD"] = password
+        restart(node)
+        with closing(Redis(node)) as redis:
+            assert redis("AUTH", password) == "OK"
+            check_ended(node, stolen)
+            stolen = log_in_as_admin(node, password)
+            assert is_accepted(node, stolen["access_token"]) is True
+            assert redis("PING") == "PONG"
+        assert "ADMIN_PASSWORD has changed" in node.log()
 
 
 def test_another_admin_password_ends_logins_that_the_directory_knows_nothing_of(scene):
