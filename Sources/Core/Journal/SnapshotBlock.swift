@@ -55,4 +55,7 @@ enum SnapshotBlock {
     /// The level of compression. Measured on word-like JSON in docs/internals/decisions/0007: higher ones
     /// cost more time than they save space.
     static let level: Int32 = 3
+    /// For a block that `WordCoding` has shrunk to two fifths. `level` would save another sixth, and
+    /// take over three times as long to unpack.
+    static let proseLevel: Int32 = -1
 }

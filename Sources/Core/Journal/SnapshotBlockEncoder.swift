@@ -21,8 +21,6 @@ struct SnapshotBlockEncoder: ~Copyable {
     init() {
         guard let made = unsafe ZSTD_createCCtx() else { fatalError("no memory for zstd") }
         unsafe context = made
-        unsafe _ = ZSTD_CCtx_setParameter(
-            context, ZSTD_c_compressionLevel, SnapshotBlock.level)
     }
 
     deinit { unsafe _ = ZSTD_freeCCtx(context) }
@@ -70,12 +68,12 @@ struct SnapshotBlockEncoder: ~Copyable {
     mutating func encode(
         _ rows: SnapshotRows, key: UInt32, at offset: UInt64
     ) -> (bytes: UnsafeRawBufferPointer, entry: SnapshotFooter.Block) {
-        let rawCount = encodeColumns(rows)
+        let (rawCount, level) = encodeColumns(rows)
         let bound = ZSTD_compressBound(rawCount)
         packed.ensureCapacity(SnapshotBlock.headBytes + bound)
         let base = unsafe packed.base
-        let count = unsafe ZSTD_compress2(
-            context, base + SnapshotBlock.headBytes, bound, raw.base, rawCount)
+        let count = unsafe ZSTD_compressCCtx(
+            context, base + SnapshotBlock.headBytes, bound, raw.base, rawCount, level)
         invariant(ZSTD_isError(count) == 0, "zstd refused to compress a block")
         let bytes = SnapshotBlock.headBytes + count
         packed.put(SnapshotBlock.magic, at: 0)
@@ -109,7 +107,8 @@ struct SnapshotBlockEncoder: ~Copyable {
         var valueBytes = 0
     }
 
-    private mutating func encodeColumns(_ rows: SnapshotRows) -> Int {
+    /// Returns the length of the block, and the level at which to compress it.
+    private mutating func encodeColumns(_ rows: SnapshotRows) -> (bytes: Int, level: Int32) {
         let count = rows.records
         var counts = Counts()
         numbers.ensureCapacity(count * 6)
@@ -131,10 +130,11 @@ struct SnapshotBlockEncoder: ~Copyable {
         let valuesAt = bytes - counts.valueBytes
         guard counts.valueBytes <= WordCoding.bytesMax,
             let shorter = wordCoding.encode(raw, range: valuesAt..<bytes, into: &coded)
-        else { return bytes }
+        else { return (bytes, SnapshotBlock.level) }
         raw.put(SnapshotBlock.Coding.words, at: 6)
         raw.put(coded.bytes(shorter), at: valuesAt)
-        return valuesAt + shorter
+        let isProse = valuesAt + shorter <= bytes * 2 / 5
+        return (valuesAt + shorter, isProse ? SnapshotBlock.proseLevel : SnapshotBlock.level)
     }
 
     /// First pass: collects the names and the counts.
