@@ -146,6 +146,7 @@ import Safety
         unsafe directory.deallocate()
         unsafe directory = .allocate(capacity: 1 << wanted)
         depth = wanted
+        pages.prefault(1 << wanted - 1)
         for entry in 0..<1 << wanted {
             let number = entry == 0 ? first : pages.allocatePage()
             unsafe Index.clear(pages.page(number), depth: wanted)

@@ -67,6 +67,22 @@ import Safety
         unsafe base + Int(number) << 9
     }
 
+    /// Maps the next `count` new pages in one step, because they are about to be allocated.
+    mutating func prefault(_ count: Int) {
+        open(upTo: min(used + count, pagesMax))
+        unsafe Region.prefault(base + used << 12, bytes: min(count, pagesMax - used) << 12)
+    }
+
+    /// Opening costs a system call but no memory, so it takes 4 MiB at a time.
+    private mutating func open(upTo end: Int) {
+        while opened < end {
+            let count = min(1024, pagesMax - opened)
+            let done = unsafe Region.makeAccessible(base + opened << 12, bytes: count << 12)
+            invariant(done, "the kernel refused to open reserved address space (overcommit?)")
+            opened += count
+        }
+    }
+
     /// Allocates an uninitialized page.
     mutating func allocatePage() -> UInt32 {
         inUse += 1
@@ -75,13 +91,7 @@ import Safety
             return unsafe free[freeCount]
         }
         invariant(used < pagesMax, "a page was taken without asking whether there is one")
-        if used >= opened {
-            // Opening costs a system call but no memory, so open 4 MiB at a time.
-            let count = min(1024, pagesMax - opened)
-            let done = unsafe Region.makeAccessible(base + opened << 12, bytes: count << 12)
-            invariant(done, "the kernel refused to open reserved address space (overcommit?)")
-            opened += count
-        }
+        open(upTo: used + 1)
         used += 1
         return UInt32(truncatingIfNeeded: used - 1)
     }
