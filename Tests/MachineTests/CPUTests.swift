@@ -83,7 +83,7 @@ import Testing
         let quota = try #require(CPUQuota.current { files[$0] })
         #expect(quota.quotaNs == 5_000_000 && quota.periodNs == 20_000_000)
         let throttling = quota.readThrottling { files[$0] }
-        #expect(throttling.count == 3 && throttling.ns == 7_000_000)
+        #expect(throttling.count == 3 && throttling.ns == 7_000_000 && throttling.periods == 9)
     }
 
     @Test func `finds at least one and no more than the machine has`() {

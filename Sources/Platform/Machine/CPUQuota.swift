@@ -7,6 +7,8 @@ public struct CPUQuota: Equatable, Sendable {
     public struct Throttling: Equatable, Sendable {
         public var count: UInt64 = 0
         public var ns: UInt64 = 0
+        /// The periods that have ended, with or without a stop; nil if the kernel does not tell.
+        public var periods: UInt64?
 
         public init() {}
     }
@@ -61,6 +63,7 @@ public struct CPUQuota: Equatable, Sendable {
             let fields = line.split(separator: " ")
             guard fields.count == 2, let value = UInt64(fields[1]) else { continue }
             switch fields[0] {
+            case "nr_periods": throttling.periods = value
             case "nr_throttled": throttling.count = value
             case "throttled_usec": throttling.ns = value &* 1000
             case "throttled_time": throttling.ns = value

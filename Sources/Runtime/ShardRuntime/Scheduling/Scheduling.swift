@@ -17,6 +17,8 @@ package struct Scheduling: ~Copyable {
     var connections = WaitingConnections()
     var mail = WaitingMail()
     var pause = QuotaPause()
+    /// An estimate of the kernel's time between the turns, while there is a CPU quota.
+    var kernelNs: UInt64 = 0
     /// The scheduler knows only its numbers. Each belongs to a connection or to a pending reply,
     /// and those have limits.
     private var work = Slab<ScheduledWork>(countMax: Int(Int32.max))

@@ -20,32 +20,45 @@ extension Shard {
     // MARK: Turns
 
     @inline(__always)
-    mutating func beginTurnScheduling(isIdle: Bool) {
+    mutating func beginTurnScheduling(completionCount: Int) {
         turn.startTicks = Clock.cycleCount()
-        turn.isIdle = isIdle
-        if scheduling.isActive || nodeState.quota.isPacing { updateSchedulerAndQuota() }
+        turn.isIdle = completionCount == 0
+        if scheduling.isActive || nodeState.quota.isPacing {
+            updateSchedulerAndQuota(completionCount: completionCount)
+        }
     }
 
     @inline(never)
-    private mutating func updateSchedulerAndQuota() {
-        let wasPaused = turn.isPaused
+    private mutating func updateSchedulerAndQuota(completionCount: Int) {
         let quota = nodeState.quota
         let nowNs = turn.startNs
+        var pause = QuotaPause()
         if quota.isPacing, !isLoading, !acceptsNoMoreRequests {
-            scheduling.pause.update(atNs: nowNs, workedNs: metrics.counters.turnNs) {
-                quota.bulkWorkPausedUntilNs(atNs: nowNs)
+            scheduling.kernelNs &+= UInt64(completionCount) &* Self.socketNs / 2
+            pause = scheduling.pause
+            pause.update(atNs: nowNs, workedNs: metrics.counters.turnNs &+ scheduling.kernelNs) {
+                quota.pausedUntilNs(for: isOnlyBroadcasting ? .broadcast : .other, atNs: nowNs)
             }
-        } else {
-            scheduling.pause = QuotaPause()
         }
-        turn.isPaused = scheduling.pause.untilNs != nil
-        if wasPaused, !turn.isPaused {
-            streamServer.handle(.pauseEnded, on: &self)
-        }
+        scheduling.pause = pause
+        let hasPauseEnded = turn.isPaused && !pause.isContinued
+        turn.isPaused = pause.untilNs != nil
+        if hasPauseEnded { streamServer.handle(.pauseEnded, on: &self) }
         // A pause is like one turn, or a flood of requests would use the time that it saves.
-        scheduling.scheduler.beginTurn(atNs: nowNs, renewsBudgets: !wasPaused || !turn.isPaused)
+        scheduling.scheduler.beginTurn(atNs: nowNs, renewsBudgets: !pause.isContinued)
         turn.isBusy = turn.isPaused || scheduling.scheduler.isActive
         scheduling.isActive = turn.isBusy
+    }
+
+    /// Whether a few events are all the work that earlier turns have left.
+    private var isOnlyBroadcasting: Bool {
+        !hasPausableWork && (1...4).contains(streamServer.queuedEventCount(in: states))
+    }
+
+    /// Work besides events that waits in a pause.
+    private var hasPausableWork: Bool {
+        scheduling.scheduler.count > 0 || hasSnapshotWork
+            || commandServer?.hasLongCommands(in: states) == true
     }
 
     /// In how many milliseconds the work that waits needs a turn; nil if none does.
@@ -54,9 +67,7 @@ extension Shard {
         let scheduler = scheduling.scheduler
         if let untilNs = scheduling.pause.untilNs {
             if scheduler.hasReadyWork(where: \.isFromNewClient) { return 0 }
-            let isAwaited =
-                scheduler.count > 0 || streamServer.hasPausedTopics(in: states) || hasSnapshotWork
-                || commandServer?.hasLongCommands(in: states) == true
+            let isAwaited = hasPausableWork || streamServer.hasPausedTopics(in: states)
             return isAwaited ? Self.remainingMs(untilNs: untilNs) : nil
         }
         guard scheduler.hasReadyWork() else { return scheduler.cooldownEndNs.map(Self.remainingMs) }

@@ -21,11 +21,11 @@ package final class SharedQuota: Sendable {
             sample = new
             sampledNs = nowNs
             usedNs += ns
-            pacer?.chargeCPUTime(ns, atNs: nowNs)
+            pacer?.chargeCPUTime(ns, atNs: nowNs) { [quota] in quota?.readThrottling().periods }
         }
     }
 
-    /// A sample takes one or two system calls, so short turns share one.
+    /// A sample takes one or two system calls, so shards share one.
     private static let sampleAgeNsMax: UInt64 = 200_000
 
     private let state = Guarded(State())
@@ -60,11 +60,11 @@ package final class SharedQuota: Sendable {
         }
     }
 
-    /// When to ask again. nil: bulk work may run now.
-    func bulkWorkPausedUntilNs(atNs nowNs: UInt64) -> UInt64? {
+    /// When to ask again. nil: the work may run now.
+    func pausedUntilNs(for work: QuotaPacer.Work, atNs nowNs: UInt64) -> UInt64? {
         state.withLock { state in
             if nowNs > state.sampledNs + Self.sampleAgeNsMax { state.sampleCPUUsage(atNs: nowNs) }
-            return state.pacer?.pausedUntilNs(atNs: nowNs)
+            return state.pacer?.pausedUntilNs(for: work, atNs: nowNs)
         }
     }
 

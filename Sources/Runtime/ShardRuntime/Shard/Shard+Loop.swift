@@ -22,7 +22,7 @@ extension Shard {
             let completions = unsafe transport.driver.waitForCompletions(timeoutMs: sleepMs)
             let batch = unsafe completions.span
 
-            beginTurn(isIdle: batch.isEmpty)
+            beginTurn(completionCount: batch.count)
             serveInput(batch)
             resumeWaitingWork()
             runUpkeep()
@@ -39,9 +39,9 @@ extension Shard {
     /// Reads the clock, and puts into effect what every request of the turn must see: loaded records,
     /// new rules and revocations, and expiry.
     @inline(always)
-    private mutating func beginTurn(isIdle: Bool) {
+    private mutating func beginTurn(completionCount: Int) {
         mail.doorbell.markAwake()
-        readClock(isIdle: isIdle)
+        readClock(completionCount: completionCount)
         if isLoading { installLoadedRecords() }
         beginTurnChecks()
         applyNewGuards()
@@ -123,12 +123,12 @@ extension Shard {
     // MARK: Their steps
 
     @inline(always)
-    private mutating func readClock(isIdle: Bool) {
+    private mutating func readClock(completionCount: Int) {
         turn.startNs = Clock.monotonicNs()
         turn.shareStartNs = turn.startNs
         turn.nowMs = turn.startNs / 1_000_000
         turn.number &+= 1
-        beginTurnScheduling(isIdle: isIdle)
+        beginTurnScheduling(completionCount: completionCount)
         mail.awaitsMailCapacity = false
         turn.wallMs = Int64(Clock.wallMs())
         if store.isInCluster { adjustTurnToClusterClock() }
