@@ -48,6 +48,8 @@ public struct DriverLimits: Sendable {
     /// The most completions in one batch. This bounds the length of a turn, and the number of
     /// replies buffered before the first is sent.
     public var batchMax: Int
+    /// How many accepted sockets a batch has, so that a crowd delays no other client.
+    static var acceptsPerTurn: Int { 64 }
 
     public static let receiveBuffersDefault = 512
 

@@ -12,8 +12,6 @@ import Safety
 /// It is safe because it owns its tables and buffers, and each call that takes or returns no
 /// pointer checks its index.
 @safe public struct EpollDriver: ~Copyable {
-    /// The most connections accepted in one turn before the rest of the batch is handled.
-    private static let acceptsPerTurn = 64
     private static let readable = UInt32(nt_epoll_in)
     private static let writable = UInt32(nt_epoll_out)
     /// RDHUP alone means only that the peer stopped sending. Retrying a blocked send is harmless
@@ -28,6 +26,8 @@ import Safety
     let waker: Waker
     /// The functions that run for each request index `base` without a check.
     private(set) var endpoints: PagedArray<Endpoint>
+    /// The endpoints beyond these were never opened, and reading them would map their memory.
+    private var usedEndpointCount = 0
 
     private let bufferPages: Pages
     private var freeBuffers: FreeList
@@ -74,7 +74,7 @@ import Safety
     }
 
     deinit {
-        for index in 0..<limits.socketsMax where endpoints[index].flags.contains(.open) {
+        for index in 0..<usedEndpointCount where endpoints[index].flags.contains(.open) {
             Glibc.close(endpoints[index].fd)
         }
         Glibc.close(epollFD)
@@ -97,6 +97,7 @@ import Safety
 
     mutating func adoptSocket(_ index: UInt32, fd: Int32) {
         invariant(!endpoints[Int(index)].flags.contains(.open), "slot \(index) is opened twice")
+        usedEndpointCount = max(usedEndpointCount, Int(index) + 1)
         endpoints[Int(index)].fd = fd
         endpoints[Int(index)].generation &+= 1
         endpoints[Int(index)].flags = endpoints[Int(index)].flags.intersection(.keptAfterClose)
@@ -314,7 +315,7 @@ import Safety
     private mutating func acceptBatch(listener: UInt32) {
         let fd = listenerFDs[Int(listener)]
         guard fd >= 0 else { return }
-        for _ in 0..<Self.acceptsPerTurn {
+        for _ in 0..<DriverLimits.acceptsPerTurn {
             let socket = nt_accept(fd)
             if socket >= 0 {
                 batch.append(Completion(.accepted, index: listener, result: socket))

@@ -13,6 +13,8 @@ import Safety
     private static let submissionsMax: UInt32 = 1024
     /// The size of the completion queue. On overflow the kernel uses a slower list.
     private static let completionsMax: UInt32 = 8192
+    /// The most accepted sockets that wait for their turn. Each has a descriptor that nobody counts yet.
+    private static let acceptedMax = 8192
     private static let bufferGroup: UInt16 = 1
     /// The most sends per submission while other threads need the processor.
     private static let sliceMax: UInt32 = 8
@@ -28,6 +30,8 @@ import Safety
     let waker: Waker
     /// The functions that run for each request index `base` without a check.
     private(set) var endpoints: PagedArray<Endpoint>
+    /// The endpoints beyond these were never opened, and reading them would map their memory.
+    private var usedEndpointCount = 0
 
     private let bufferPages: Pages
     private let ringPages: Pages
@@ -53,6 +57,9 @@ import Safety
     private var longSends: LongSends
     private var localCompletions: CompletionList
     private var batch: CompletionList
+    /// What the listeners have reported, in order. The kernel accepts a whole crowd at once, and the
+    /// completions of other clients must not wait until the owner has taken all of it.
+    private var accepted: [Completion] = []
     private let cqes: UnsafeMutablePointer<io_uring_cqe>
     private var listenerFDs = InlineArray<8, Int32>(repeating: -1)
     private let wakeCount: UnsafeMutablePointer<UInt64>
@@ -183,7 +190,7 @@ import Safety
     deinit {
         unsafe io_uring_queue_exit(ring)
         unsafe ring.deallocate()
-        for index in 0..<limits.socketsMax where endpoints[index].flags.contains(.open) {
+        for index in 0..<usedEndpointCount where endpoints[index].flags.contains(.open) {
             Glibc.close(endpoints[index].fd)
         }
         unsafe cqes.deallocate()
@@ -214,6 +221,7 @@ import Safety
 
     mutating func adoptSocket(_ index: UInt32, fd: Int32) {
         invariant(!endpoints[Int(index)].flags.contains(.open), "slot \(index) is opened twice")
+        usedEndpointCount = max(usedEndpointCount, Int(index) + 1)
         endpoints[Int(index)].fd = fd
         endpoints[Int(index)].generation &+= 1
         endpoints[Int(index)].flags = endpoints[Int(index)].flags.intersection(.keptAfterClose)
@@ -342,7 +350,8 @@ import Safety
         // block while it can arm more sockets.
         let hasMoreToArm = parked.count > 0 && buffersInUse < buffersOffered
         let timeout =
-            localCompletions.count > 0 || hasMoreToArm || !longSends.isEmpty ? 0 : timeoutNs
+            localCompletions.count > 0 || hasMoreToArm || !longSends.isEmpty || !accepted.isEmpty
+            ? 0 : timeoutNs
         if timeout == 0 {
             _ = unsafe io_uring_submit_and_get_events(ring)
         } else {
@@ -353,20 +362,40 @@ import Safety
         }
         localCompletions.removeAll()
 
-        let count = unsafe Int(nt_ring_pop_completions(ring, cqes, UInt32(limits.batchMax)))
-        isBehind = count == limits.batchMax
-        for index in 0..<count {
-            let cqe = unsafe cqes + index
-            unsafe handleCompletion(
-                Operation(rawValue: cqe.pointee.user_data), result: cqe.pointee.res,
-                flags: cqe.pointee.flags)
-        }
+        readCompletionQueue()
+        if !accepted.isEmpty { addAcceptedToBatch() }
         // Add the completions that the driver created itself, such as closes during this batch.
         for index in 0..<localCompletions.count {
             unsafe batch.append(localCompletions.base[index])
         }
         localCompletions.removeAll()
         return unsafe batch.all
+    }
+
+    /// Those of listeners take no space in the batch yet.
+    @inline(always)
+    private mutating func readCompletionQueue() {
+        var wanted = limits.batchMax
+        repeat {
+            let count = unsafe Int(nt_ring_pop_completions(ring, cqes, UInt32(wanted)))
+            let acceptedBefore = accepted.count
+            for index in 0..<count {
+                let cqe = unsafe cqes + index
+                unsafe handleCompletion(
+                    Operation(rawValue: cqe.pointee.user_data), result: cqe.pointee.res,
+                    flags: cqe.pointee.flags)
+            }
+            isBehind = count == wanted
+            wanted = min(accepted.count - acceptedBefore, wanted)
+        } while isBehind && wanted > 0 && accepted.count < Self.acceptedMax
+    }
+
+    @inline(never)
+    private mutating func addAcceptedToBatch() {
+        let excess = accepted.count - Self.acceptedMax
+        let count = min(accepted.count, max(DriverLimits.acceptsPerTurn, excess))
+        for completion in accepted.prefix(count) { batch.append(completion) }
+        accepted.removeFirst(count)
     }
 
     mutating func submit() { _ = unsafe io_uring_submit(ring) }
@@ -508,17 +537,17 @@ import Safety
     private mutating func handleAccept(listener: UInt32, result: Int32, more: Bool) {
         let fd = listenerFDs[Int(listener)]
         if result >= 0 {
-            batch.append(Completion(.accepted, index: listener, result: result))
+            accepted.append(Completion(.accepted, index: listener, result: result))
         }
         if more { return }
         switch result {
         case -EMFILE, -ENFILE, -ENOMEM, -ENOBUFS, -EBADF, -EINVAL, -ECANCELED:
-            batch.append(Completion(.acceptStopped, index: listener, result: result))
+            accepted.append(Completion(.acceptStopped, index: listener, result: result))
         default:
             if fd >= 0 {
                 startAccepting(listener: listener, fd: fd)
             } else {
-                batch.append(Completion(.acceptStopped, index: listener, result: -ECANCELED))
+                accepted.append(Completion(.acceptStopped, index: listener, result: -ECANCELED))
             }
         }
     }
