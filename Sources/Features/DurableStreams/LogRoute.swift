@@ -86,7 +86,7 @@ enum LogRoute {
             guard call.body != nil else { throw .retryLater(ErrorText(Outcome.outOfClientMemory)) }
         }
         if call.request.live != .no {
-            call.network = shard.clientAddress(of: request, on: connection).network
+            call.network = shard.clientNetwork(of: request, on: connection)
         }
         return call
     }

@@ -16,7 +16,7 @@ enum SubscribeRoutes {
         format: ReplyFormat, on shard: inout Shard
     ) throws(RequestRefusal) {
         let query = try SubscribeQuery(request, path)
-        let network = shard.clientAddress(of: request, on: connection).network
+        let network = shard.clientNetwork(of: request, on: connection)
         let (topics, authorized) = try authorizeTopics(
             connection, request: request, query: query, from: network,
             isPrivate: path?.kind == .privateStream, on: &shard)

@@ -51,7 +51,7 @@ enum Sessions {
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) {
         let context = shard[.redis].sessions[session].context
-        let network = PeerAddress.read(ofSocket: shard.transport.fd(of: connection)).network
+        let network = shard.peerNetwork(of: connection)
         shard.setTenant(Tenant(context.caller, network: network), of: connection)
         let location = ClientLocation(
             shard: shard.shardIndex, connection: connection.number, user: context.caller.principal)

@@ -112,6 +112,13 @@ public struct ShardMetrics: @unchecked Sendable {
         return counters
     }
 
+    /// One of the `counters`, without a copy of all.
+    @inlinable @inline(__always)
+    public func counter(_ name: KeyPath<ShardCounters, UInt64>) -> UInt64 {
+        let offset = MemoryLayout<ShardCounters>.offset(of: name)!
+        return words[Self.padding + offset / 8].load(ordering: .relaxed)
+    }
+
     func addTurnHistogram(to counts: inout [UInt64]) { addWords(from: Self.turnsAt, to: &counts) }
     func addSliceHistogram(to counts: inout [UInt64]) { addWords(from: Self.slicesAt, to: &counts) }
     func addPushHistogram(to counts: inout [UInt64]) { addWords(from: Self.pushesAt, to: &counts) }

@@ -38,7 +38,7 @@ enum FileRoutes {
         else { throw call.refusal(for: .badPath) }
         if let refusal = target.refusal { throw Refusal(.badRequest, refusal.string) }
         let credential = call.credential
-        let network = shard.clientAddress(of: request, on: connection).network
+        let network = shard.clientNetwork(of: request, on: connection)
         let tenant = Tenant(credential.caller(atMs: shard.turn.wallMs), network: network)
         let client = TransferClient(credential, tenant, on: &shard)
         let deleted: FileCompletion<Void> = call.onSuccess { shard, _ in

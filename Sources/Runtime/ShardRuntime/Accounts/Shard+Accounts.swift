@@ -98,6 +98,14 @@ extension Shard {
         clientAddress(of: request, from: PeerAddress.read(ofSocket: transport.fd(of: connection)))
     }
 
+    /// The `IPAddress.network` of that address.
+    public mutating func clientNetwork(of request: borrowing Request, on connection: Connection)
+        -> UInt64
+    {
+        isFromTrustedProxy(connection)
+            ? clientAddress(of: request, on: connection).network : peerNetwork(of: connection)
+    }
+
     /// Sends a login to `AccountService` on shard 0. False: the mailbox to that shard is full.
     public mutating func sendLogin(_ request: LoginRequest, ticket: UInt64) -> Bool {
         if let index = mail.pending.index(ofTicket: ticket) {

@@ -94,6 +94,8 @@ package struct ConnectionLimit {
 struct ConnectionCharge {
     /// The peer's address, until the client has identified itself.
     var tenant = Tenant.backend
+    /// See `IPAddress.network`. Asking the kernel again would take a system call.
+    var peerNetwork: UInt64 = 0
     /// The memory of its TLS and HTTP/2 sessions.
     var sessionBytes: Int32 = 0
     /// The number of the user whose request may still be waiting. A connection can carry the

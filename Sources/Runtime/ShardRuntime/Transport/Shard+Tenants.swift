@@ -16,6 +16,11 @@ extension Shard {
         transport.charges[Int(connection.number)].isProxied
     }
 
+    /// The `IPAddress.network` of the peer, which may be a proxy.
+    package mutating func peerNetwork(of connection: Connection) -> UInt64 {
+        transport.charges[Int(connection.number)].peerNetwork
+    }
+
     /// Counts a new connection: a socket, a stream of a `parentConnection`, or a proxied session,
     /// whose `fd` is -1. False: it is over the limit.
     mutating func chargeConnection(
@@ -27,10 +32,12 @@ extension Shard {
         if let parentConnection {
             charge = ConnectionCharge(
                 tenant: tenant(of: parentConnection),
+                peerNetwork: transport.charges[Int(parentConnection.number)].peerNetwork,
                 isProxied: isFromTrustedProxy(parentConnection))
         } else if fd >= 0 {
             let peer = PeerAddress.read(ofSocket: fd)
             charge.isProxied = isTrustedProxy(peer)
+            charge.peerNetwork = peer.network
             charge.tenant = .address(peer.network)
         }
         while transport.charges.count <= connection.number {
@@ -77,8 +84,7 @@ extension Shard {
         if tenant == .backend, transport.hasSocket(connection),
             !charge.isProxied || transport.isSecure(connection)
         {
-            let network = PeerAddress.read(ofSocket: transport.fd(of: connection)).network
-            nodeState.backendAddresses.insert(.address(network))
+            nodeState.backendAddresses.insert(.address(charge.peerNetwork))
         }
         forEachConnectionLimit(of: connection) { limit, amount in
             limit.transfer(amount, of: charge, to: tenant)
@@ -156,7 +162,7 @@ extension Shard {
         case .sessions:
             var others = clientMemory.heldBytes
             for shard in nodeState.metrics {
-                others += Int(shard.counters.keyspaceBytes + shard.counters.indexBytes)
+                others += Int(shard.counter(\.keyspaceBytes) + shard.counter(\.indexBytes))
             }
             let bytesMax = nodeState.sessionMemory.bytesMax(beside: others)
             return nodeState.sessions.withLock { limit in
