@@ -16,6 +16,9 @@ public final class Scheduler {
         case request
         /// The same for the first request of a connection.
         case firstRequest
+        /// A request for a stream. After a restart thousands come at once, and other requests must
+        /// not wait behind them.
+        case subscription
         /// Work that another shard has sent.
         case mail
         /// Mail of a user's transaction. Others may wait for its locks, so it must not wait behind
@@ -29,7 +32,9 @@ public final class Scheduler {
 
         /// Such work does not pause for a CPU quota. After a restart, that would only make all
         /// clients return later.
-        public var isFromNewClient: Bool { isHandshake || self == .firstRequest }
+        public var isFromNewClient: Bool {
+            isHandshake || self == .firstRequest || self == .subscription
+        }
 
         public var isMail: Bool { self == .mail || self == .lockingMail }
 
@@ -113,6 +118,9 @@ public final class Scheduler {
 
     /// Whether the next turn is busy from its start.
     public var isActive: Bool { count > 0 || !cooldowns.isEmpty || !blockCounts.isEmpty }
+
+    /// Whether the work that runs now has had to wait for its turn.
+    public var isGranting: Bool { grant != nil }
 
     /// Without `renewsBudgets`, the tenants go on with what is left of theirs.
     public func beginTurn(atNs nowNs: UInt64, renewsBudgets: Bool = true) {

@@ -37,7 +37,7 @@ public enum Admission {
             if !shard.isFromTrustedProxy(connection) { connection.flags.remove(.needsTenant) }
         } else if shard.isFromTrustedProxy(connection) || !shard.tenant(of: connection).isAddress {
             shard.setTenant(
-                .address(shard.clientAddress(of: request, on: connection).network), of: connection)
+                .address(shard.clientNetwork(of: request, on: connection)), of: connection)
             connection.flags.insert(.needsTenant)
         }
         return shard.tenant(of: connection)
@@ -102,9 +102,10 @@ public enum Admission {
         let tenant = unsafe resolveTenant(
             of: shard[.http].heads.request(raw), for: connection, on: &shard)
         if shard.isFromTrustedProxy(connection) {
-            return shard.postponeInputIfNeeded(of: connection)
+            return shard.postponeInputIfNeeded(raw, of: connection)
         }
-        return tenant != formerTenant && shard.postponeInputIfNeeded(of: connection, isFirst: true)
+        return tenant != formerTenant
+            && shard.postponeInputIfNeeded(raw, of: connection, isFirst: true)
     }
 
     /// Whether the request whose head is parsed has to wait for a write of another node, or was

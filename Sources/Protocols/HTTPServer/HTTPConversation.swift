@@ -124,6 +124,13 @@ enum HTTPConversation: RequestServer {
         return unsafe shard.store.keyspace.hasher.hash(shard[.http].tableCache.number, name.bytes)
     }
 
+    static func beginsSubscription(
+        _ input: RawSpan, on connection: Connection, in shard: inout Shard
+    ) -> Bool {
+        guard case .http = connection.session, connection.phase == .head else { return false }
+        return Requests.beginsSubscription(input, on: &shard)
+    }
+
     static func credential(of connection: Connection, on shard: inout Shard) -> Credential? {
         Listings.listing(of: connection, on: shard)?.credential
     }

@@ -129,15 +129,7 @@ public enum Requests {
         else {
             return false
         }
-        let range = shard[.http].heads.current.path
-        let raw = bytes.slice(range)
-        let path = TablePath.parse(raw, scratch: shard.requestScratch)
-        var isStream =
-            path.kind == .subscribe || path.kind == .privateStream || raw.equals("/subscribe")
-        if case .open = WebSocketHandshake.validate(shard[.http].heads.current, in: bytes) {
-            isStream = true
-        }
-        if isStream {
+        if isSubscription(bytes, on: &shard) {
             // While the node loads, it knows no rules and no revocations, and refuses other requests.
             // Browsers would not reconnect after a refusal, so a request for a stream waits.
             if shard.isLoading, !defersReplies, !shard.acceptsNoMoreRequests {
@@ -145,9 +137,28 @@ public enum Requests {
             }
             return true
         }
+        let raw = bytes.slice(shard[.http].heads.current.path)
+        let path = TablePath.parse(raw, scratch: shard.requestScratch)
         return defersReplies
             && (path.kind == .keys || path.kind == .store || path.kind == .privateKeys
                 || path.kind == .log)
+    }
+
+    /// See `RequestServer.beginsSubscription`.
+    static func beginsSubscription(_ input: RawSpan, on shard: inout Shard) -> Bool {
+        input.begins(with: "GET ")
+            && shard[.http].heads.parse(input, limits: shard.settings.limits) == .head
+            && isSubscription(input, on: &shard)
+    }
+
+    /// Whether the head that was just parsed asks for a stream of events, or for a WebSocket.
+    private static func isSubscription(_ bytes: RawSpan, on shard: inout Shard) -> Bool {
+        if case .open = WebSocketHandshake.validate(shard[.http].heads.current, in: bytes) {
+            return true
+        }
+        let raw = bytes.slice(shard[.http].heads.current.path)
+        let kind = TablePath.parse(raw, scratch: shard.requestScratch).kind
+        return kind == .subscribe || kind == .privateStream || raw.equals("/subscribe")
     }
 
     /// Answers one complete request.

@@ -153,12 +153,19 @@ extension Shard {
 
     /// Whether a connection's input has to wait for its tenant's turn. It stays unread until then.
     @inline(never)
-    package mutating func postponeInputIfNeeded(of connection: Connection, isFirst: Bool = false)
-        -> Bool
-    {
-        guard !scheduling.scheduler.hasBudget(tenant(of: connection)) || mustWaitForSessions()
-        else { return false }
-        if isFirst, transport.hasSocket(connection) {
+    package mutating func postponeInputIfNeeded(
+        _ input: RawSpan, of connection: Connection, isFirst: Bool = false
+    ) -> Bool {
+        let mustWait =
+            !scheduling.scheduler.hasBudget(tenant(of: connection)) || mustWaitForSessions()
+        let isSubscription =
+            (mustWait || isFirst || isFromTrustedProxy(connection))
+            && requestServer.beginsSubscription(input, on: connection, in: &self)
+        // Each client of a crowd has a budget of its own, so a subscription waits even with one.
+        guard mustWait || (isSubscription && !scheduling.scheduler.isGranting) else { return false }
+        if isSubscription {
+            postponeConnection(connection, as: .subscription)
+        } else if isFirst, transport.hasSocket(connection) {
             postponeConnection(connection, as: .firstRequest)
         } else {
             postponeConnection(connection, as: connection.isGreedy ? .bulk : .request)
@@ -243,9 +250,11 @@ extension Shard {
     mutating func runScheduledWork() {
         let scheduler = scheduling.scheduler
         let isPaused = turn.isPaused
+        // While new clients go on, a pause saves nothing. It would only put others' requests behind them.
+        if isPaused, !scheduler.hasReadyWork(where: \.isFromNewClient) { return }
         while scheduler.count > 0, !mustWaitForSessions(),
             let (number, tenant) = scheduler.grantNext(
-                isIdle: isIdle, where: { !isPaused || $0.isFromNewClient })
+                isIdle: isIdle, where: { !isPaused || $0 != .bulk })
         {
             beginTimedStep()
             performScheduledWork(scheduling.remove(number), for: tenant)

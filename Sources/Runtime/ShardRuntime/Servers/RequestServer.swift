@@ -11,6 +11,10 @@ package import Wire
 package protocol RequestServer: ConnectionServer, KeyFinder {
     // MARK: Connections
 
+    /// Whether the input begins with a whole request for a stream of events, or for a WebSocket.
+    static func beginsSubscription(
+        _ input: RawSpan, on connection: Connection, in shard: inout Shard
+    ) -> Bool
     /// Who gets the long reply that is in progress, if a revocation must end it.
     static func credential(of connection: Connection, on shard: inout Shard) -> Credential?
     /// The memory of the body that is arriving; nil if there is none.

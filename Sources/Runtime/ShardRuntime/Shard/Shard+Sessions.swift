@@ -10,7 +10,7 @@ extension Shard {
     /// up its share of the turn. So pipelined requests are answered in order, bounded, and fairly.
     @inline(always)
     mutating func serveInput(_ connection: Connection, _ input: RawSpan) -> Int {
-        if turn.isBusy, !isTenantUnknown(connection), postponeInputIfNeeded(of: connection) {
+        if turn.isBusy, !isTenantUnknown(connection), postponeInputIfNeeded(input, of: connection) {
             return 0
         }
         beginTimedStep()
@@ -31,7 +31,7 @@ extension Shard {
         if case .unknown = connection.session, count > 0 {
             if let used = detectProtocolAndBeginSession(connection, input) { return used }
             if turn.isBusy, !isTenantUnknown(connection),
-                postponeInputIfNeeded(of: connection, isFirst: true)
+                postponeInputIfNeeded(input, of: connection, isFirst: true)
             {
                 return 0
             }
