@@ -23,8 +23,8 @@ enum FanOut {
     private static let sendsWhenBehind = 32
     /// In the turn's budget, a long catch-up page counts as this many sends.
     private static let pageSends = 8
-    /// So many small pages for HTTP/2 streams are free in a turn, because they need no send of their
-    /// own. A turn opens hundreds of such streams, and events would wait behind their pages.
+    /// So many small pages that need no send of their own are free in a turn. A turn opens hundreds
+    /// of streams, and events would wait behind their pages.
     private static let freePagesPerTurn = 2048
     private static let smallPageBytesMax = 2048
 
@@ -71,7 +71,7 @@ enum FanOut {
                     let isDone = change.restartStreams(budget: &sends, on: &shard)
                     guard isDone else { return shard[.subscribers].arrivals.putBack(item) }
                 } else {
-                    if isSmall, freePages > 0, shard.transport.isStream(page.head.connection) {
+                    if isSmall, freePages > 0, shard.transport.sharesSend(page.head.connection) {
                         freePages -= 1
                         cost = 0
                     }

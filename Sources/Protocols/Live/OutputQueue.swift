@@ -13,7 +13,7 @@ package struct Piece {
     /// In a stream's first piece: its last one.
     fileprivate var last = PieceID.null
     /// The next piece belongs to the same message, so nothing may be sent between the two.
-    fileprivate let joinsNext: Bool
+    let joinsNext: Bool
 
     package init(_ frame: Frame, _ range: Range<Int>, joinsNext: Bool = false) {
         invariant(range.upperBound <= frame.count, "a piece lies outside its frame")

@@ -29,6 +29,7 @@ enum StreamSends {
                 if shard.turn.isPaused, shard.isNextSendBulkOutput(of: connection) {
                     return shard.postponeConnection(connection, as: .bulk)
                 }
+                if !output.isEmpty { joinEventsToReply(connection, stream: stream, on: &shard) }
                 isSent = shard.sendFirstBlock(connection)
             } else if !output.isEmpty, !shard[.subscribers][stream].headWaits {
                 isSent = sendFirstPiece(connection, stream: stream, on: &shard)
@@ -39,6 +40,27 @@ enum StreamSends {
             guard isSent else { return }
             if share <= 0 { return shard.scheduleFlush(connection) }
         }
+    }
+
+    /// Lets a few events leave in the send of the reply before them, such as the stream's head. A
+    /// second send would be a fifth of what a new subscriber costs.
+    @inline(never)
+    private static func joinEventsToReply(
+        _ connection: Connection, stream: SubscriberID, on shard: inout Shard
+    ) {
+        let output = shard[.subscribers][stream].output
+        guard output.heldBytes <= Pieces.coalescedBytesMax, !shard[.subscribers][stream].headWaits
+        else { return }
+        shard[.subscribers].output.coalesce(output, after: nil)
+        guard let piece = shard[.subscribers].output.pieces.onlyPiece(of: output, after: nil),
+            !piece.joinsNext
+        else { return }
+        let frame = piece.frame
+        guard shard.addToNextSend(frame.bytes.extracting(piece.range), of: connection) else {
+            return
+        }
+        shard.states[.subscribers].removeOutput(
+            output.heldBytes, of: stream, countingIn: &shard.metrics.counters)
     }
 
     /// True: the send completed at once.
@@ -107,8 +129,15 @@ extension Subscribers {
     fileprivate mutating func didSend(
         _ count: UInt32, of stream: SubscriberID, countingIn counters: inout ShardCounters
     ) {
-        output.pieces.didSend(count, of: &streams[stream].output)
+        removeOutput(count, of: stream, countingIn: &counters)
         counters.sentBytes &+= UInt64(count)
+    }
+
+    @inline(always)
+    fileprivate mutating func removeOutput(
+        _ count: UInt32, of stream: SubscriberID, countingIn counters: inout ShardCounters
+    ) {
+        output.pieces.didSend(count, of: &streams[stream].output)
         counters.streamBytes &+= UInt64(count)
     }
 }

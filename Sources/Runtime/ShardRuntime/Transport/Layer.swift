@@ -227,8 +227,12 @@ extension Transport {
         return unsafe streams[Int(connection.number)]
     }
 
-    package func isStream(_ number: UInt32) -> Bool {
-        unsafe number < streams.count && streams[Int(number)] != nil
+    /// Whether more output for a connection would join a send: it is an HTTP/2 stream, or has other
+    /// output in this turn.
+    package func sharesSend(_ number: UInt32) -> Bool {
+        guard Int(number) < slotCount else { return false }
+        let connection = connection(number)
+        return unsafe connection.flags.contains(.dirty) || stream(of: connection) != nil
     }
 
     /// The HTTP/2 connection that carries a connection; nil if the connection is no stream.
