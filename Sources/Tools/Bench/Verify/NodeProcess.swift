@@ -15,7 +15,8 @@ struct NodeProcess {
     private let logPath: String
 
     private static let readySecondsMax: UInt64 = 60
-    private static let pollUs: UInt32 = 500
+    /// Each question takes processor time from the start: at 0.5 ms, a tenth of it.
+    private static let pollUs: UInt32 = 2_000
     /// How long to wait for the node to exit. It promises to exit within 10 s of SIGTERM.
     private static let endSecondsMax: UInt64 = 15
 

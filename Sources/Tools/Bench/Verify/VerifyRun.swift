@@ -8,6 +8,8 @@ struct VerifyRun {
     let settings: Settings
 
     private static let restarts = 3
+    /// Under a CPU quota, a restart would otherwise pay for the end of the start before it.
+    private static let uptimeUs: UInt32 = 333_000
     private static let snapshotNsMax: UInt64 = 120_000_000_000
     /// A smoke run must hold on a busy machine, so it waits this long for replies and events.
     private static let smokeTimeoutMs = 30_000
@@ -257,6 +259,7 @@ struct VerifyRun {
     ) throws(RunError) -> Verdicts.Line {
         var times: [Double] = []
         for _ in 0..<Self.restarts {
+            if !settings.isSmoke { usleep(Self.uptimeUs) }
             node.stop()
             times.append(try node.start())
         }
@@ -356,7 +359,8 @@ struct VerifyRun {
         let subscribers = promise.subscribers
         var workload = makeWorkload(for: node, command: .push, token: token)
         workload.table = "verify-broadcast"
-        workload.rate = settings.isSmoke ? 20 : 1
+        // At exactly one a second, each write would meet a CPU quota at the same point of its period.
+        workload.rate = settings.isSmoke ? 20 : 1 / 1.038
         workload.arrivals = .even
         workload.subscribers = subscribers
         workload.keys = 1
