@@ -206,19 +206,21 @@ public final class Scheduler {
         count += 1
     }
 
-    /// The work of these kinds whose turn it is. The caller runs and charges it, and calls
-    /// `finishGrant`. nil: this turn's time for waiting work is used up, or nobody who waits may go
-    /// on.
-    public func grantNext(isIdle: Bool, where isWanted: (Kind) -> Bool = { _ in true })
-        -> (work: Work, tenant: Tenant)?
-    {
-        guard count > 0, resumedNs < Self.resumedNsMax else { return nil }
+    /// The work whose turn it is. The caller runs and charges it, and calls `finishGrant`. nil: this
+    /// turn's time for waiting work is used up, or nobody who waits may go on.
+    ///
+    /// A pause for the CPU quota leaves out bulk work. Its turns are also short: if the kernel stops
+    /// the node anyway, other clients need many round trips in the time that it runs.
+    public func grantNext(isIdle: Bool, isPaused: Bool = false) -> (work: Work, tenant: Tenant)? {
+        guard count > 0, resumedNs < (isPaused ? Self.quantumNs : Self.resumedNsMax) else {
+            return nil
+        }
         guard isIdle || !isYielding else { return nil }
         isYielding = false
         var tried: UInt32 = 0
         while let index = leastServedLane(excluding: tried) {
             tried |= 1 << index
-            guard isWanted(lanes[index].kind),
+            guard !isPaused || lanes[index].kind != .bulk,
                 let tenant = nextTenant(inLane: index, isIdle: isIdle),
                 let waiter = lanes[index].queue.popNextKeepingTurn()
             else { continue }

@@ -253,8 +253,7 @@ extension Shard {
         // While new clients go on, a pause saves nothing. It would only put others' requests behind them.
         if isPaused, !scheduler.hasReadyWork(where: \.isFromNewClient) { return }
         while scheduler.count > 0, !mustWaitForSessions(),
-            let (number, tenant) = scheduler.grantNext(
-                isIdle: isIdle, where: { !isPaused || $0 != .bulk })
+            let (number, tenant) = scheduler.grantNext(isIdle: isIdle, isPaused: isPaused)
         {
             beginTimedStep()
             performScheduledWork(scheduling.remove(number), for: tenant)
