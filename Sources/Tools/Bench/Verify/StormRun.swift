@@ -112,5 +112,10 @@ struct StormRun {
         let failed = sent.intended - min(sent.statuses[2], sent.intended)
         report.add("others_requests", sent.intended, note: "GETs of other clients during the storm")
         report.add("others_failed", failed, note: "of them were not answered with 200")
+        guard failed > 0 else { return }
+        report.cautions.append(
+            "of the others' GETs, \(sent.timedOut) timed out, \(sent.lost) lost their connection, and "
+                + "\(sent.unfinished) were not finished")
+        if let text = sent.refusedReads.text(of: "read") { report.cautions.append(text) }
     }
 }
