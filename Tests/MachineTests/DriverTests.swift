@@ -32,6 +32,32 @@ import Testing
         for peer in peers { peer.close() }
     }
 
+    /// With such short batches, accepting pauses and goes on several times.
+    @Test(arguments: DriverKind.allCases, [false, true])
+    func `a crowd is handed over in parts`(_ kind: DriverKind, stopsEarly: Bool) throws {
+        let rig = try DriverRig(kind, batch: 2)
+        defer { rig.end() }
+        let listener = try Listener.listen(on: .resolve(host: "127.0.0.1", port: 0))
+        var peers = (0..<120).map { _ in Peer.connect(to: listener.address) }
+        rig.driver.startAccepting(listener: 0, fd: listener.fd)
+        #expect(rig.until { !rig.accepted.isEmpty })
+        #expect(rig.accepted.count <= DriverLimits.acceptsPerTurn)
+        if !stopsEarly {
+            for _ in 0..<2 {
+                peers += (0..<80).map { _ in Peer.connect(to: listener.address) }
+                #expect(rig.until { rig.accepted.count == peers.count })
+            }
+        }
+        rig.driver.stopAccepting(listener: 0)
+        #expect(rig.until { !rig.acceptStops.isEmpty })
+        let count = rig.accepted.count
+        rig.runIdle()
+        #expect(rig.acceptStops == [-ECANCELED])
+        #expect(rig.accepted.count == count)
+        for fd in rig.accepted { Glibc.close(fd) }
+        for peer in peers { peer.close() }
+    }
+
     /// In a process of its own, since the limit is the process's.
     @Test(arguments: DriverKind.allCases)
     func `out of descriptors it stops, says so, and can go on`(_ kind: DriverKind) async {

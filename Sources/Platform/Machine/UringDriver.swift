@@ -13,8 +13,6 @@ import Safety
     private static let submissionsMax: UInt32 = 1024
     /// The size of the completion queue. On overflow the kernel uses a slower list.
     private static let completionsMax: UInt32 = 8192
-    /// The most accepted sockets that wait for their turn. Each has a descriptor that nobody counts yet.
-    private static let acceptedMax = 8192
     private static let bufferGroup: UInt16 = 1
     /// The most sends per submission while other threads need the processor.
     private static let sliceMax: UInt32 = 8
@@ -213,6 +211,10 @@ import Safety
 
     mutating func stopAccepting(listener: UInt32) {
         listenerFDs[Int(listener)] = -1
+        cancelAccept(listener: listener)
+    }
+
+    private mutating func cancelAccept(listener: UInt32) {
         let sqe = unsafe nextSubmission()
         let target = Operation(.accept, index: listener, generation: 0).rawValue
         unsafe io_uring_prep_cancel64(sqe, target, 0)
@@ -387,14 +389,20 @@ import Safety
             }
             isBehind = count == wanted
             wanted = min(accepted.count - acceptedBefore, wanted)
-        } while isBehind && wanted > 0 && accepted.count < Self.acceptedMax
+        } while isBehind && wanted > 0
     }
 
     @inline(never)
     private mutating func addAcceptedToBatch() {
-        let excess = accepted.count - Self.acceptedMax
-        let count = min(accepted.count, max(DriverLimits.acceptsPerTurn, excess))
-        for completion in accepted.prefix(count) { batch.append(completion) }
+        let count = min(accepted.count, DriverLimits.acceptsPerTurn)
+        for completion in accepted.prefix(count) {
+            let fd = listenerFDs[Int(completion.index)]
+            if completion.result == -ECANCELED, fd >= 0 {
+                startAccepting(listener: completion.index, fd: fd)
+            } else {
+                batch.append(completion)
+            }
+        }
         accepted.removeFirst(count)
     }
 
@@ -534,22 +542,17 @@ import Safety
         }
     }
 
+    /// An accept that ends without a lasting error counts as cancelled. Unless the owner has stopped
+    /// it, it begins again when the sockets before it have had their turn.
     private mutating func handleAccept(listener: UInt32, result: Int32, more: Bool) {
-        let fd = listenerFDs[Int(listener)]
         if result >= 0 {
             accepted.append(Completion(.accepted, index: listener, result: result))
+            if more, accepted.count >= limits.acceptedMax { cancelAccept(listener: listener) }
         }
         if more { return }
-        switch result {
-        case -EMFILE, -ENFILE, -ENOMEM, -ENOBUFS, -EBADF, -EINVAL, -ECANCELED:
-            accepted.append(Completion(.acceptStopped, index: listener, result: result))
-        default:
-            if fd >= 0 {
-                startAccepting(listener: listener, fd: fd)
-            } else {
-                accepted.append(Completion(.acceptStopped, index: listener, result: -ECANCELED))
-            }
-        }
+        let lasts = [-EMFILE, -ENFILE, -ENOMEM, -ENOBUFS, -EBADF, -EINVAL].contains(result)
+        accepted.append(
+            Completion(.acceptStopped, index: listener, result: lasts ? result : -ECANCELED))
     }
 
     // MARK: Parts
