@@ -19,6 +19,8 @@ public final class Scheduler {
         /// A request for a stream. After a restart thousands come at once, and other requests must
         /// not wait behind them.
         case subscription
+        /// The same as the first request of a socket.
+        case firstSubscription
         /// Work that another shard has sent.
         case mail
         /// Mail of a user's transaction. Others may wait for its locks, so it must not wait behind
@@ -33,7 +35,7 @@ public final class Scheduler {
         /// Such work does not pause for a CPU quota. After a restart, that would only make all
         /// clients return later.
         public var isFromNewClient: Bool {
-            isHandshake || self == .firstRequest || self == .subscription
+            isHandshake || self == .firstRequest || self == .firstSubscription
         }
 
         public var isMail: Bool { self == .mail || self == .lockingMail }

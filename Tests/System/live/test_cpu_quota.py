@@ -343,6 +343,23 @@ def test_new_subscribers_get_every_record_of_a_table(scene):
     stays_below_the_quota(scene, catch_up)
 
 
+@pytest.mark.gate
+@pytest.mark.measure
+def test_refused_subscriptions_on_open_connections_are_paced(scene):
+    """Only the first request of a connection passes a pause."""
+    with scene.preparing() as node:
+        links = [scene.keep(Connection(node)) for _ in range(200)]
+    request = encode_request("GET", "/subscribe")
+
+    def subscribe(_):
+        for link in links:
+            link.send(request)
+        for link in links:
+            assert link.socket.recv(4096).startswith(b"HTTP/1.1 400")
+
+    stays_below_the_quota(scene, subscribe)
+
+
 def store_long_value(scene):
     value = "".join(f"{number:07} " for number in range(250_000))
     with scene.preparing() as node:

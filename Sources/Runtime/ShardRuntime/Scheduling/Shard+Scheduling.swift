@@ -163,9 +163,10 @@ extension Shard {
             && requestServer.beginsSubscription(input, on: connection, in: &self)
         // Each client of a crowd has a budget of its own, so a subscription waits even with one.
         guard mustWait || (isSubscription && !scheduling.scheduler.isGranting) else { return false }
+        let isNewClient = isFirst && transport.hasSocket(connection)
         if isSubscription {
-            postponeConnection(connection, as: .subscription)
-        } else if isFirst, transport.hasSocket(connection) {
+            postponeConnection(connection, as: isNewClient ? .firstSubscription : .subscription)
+        } else if isNewClient {
             postponeConnection(connection, as: .firstRequest)
         } else {
             postponeConnection(connection, as: connection.isGreedy ? .bulk : .request)
