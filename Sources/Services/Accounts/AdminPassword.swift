@@ -48,11 +48,19 @@ public final class AdminPassword: Sendable {
         revocations.beforeEachLookupOfAdmin { [self] in check() }
     }
 
-    /// Call when the stored revocations are loaded. If the password has changed, the next `check` calls
-    /// `storeRevocation`, on any thread.
+    /// Call when the stored revocations are loaded. If the password has changed, this or the next
+    /// `check` calls `storeRevocation`, on any thread.
     public func didLoadRevocations(storeRevocation: @escaping @Sendable () -> Void) {
-        state.withLock { $0.storeRevocation = storeRevocation }
-        revocations.forgetVerifiedTokensOfAdmin()
+        state.withLock { state in
+            guard let tags = state.tags else {
+                state.storeRevocation = storeRevocation
+                return
+            }
+            // The admin has come during the loading, and may have sessions.
+            guard let end = revocationIfChanged(to: tags) else { return }
+            _ = revocations.apply(end, nowS: Clock.wallMs() / 1000)
+            storeRevocation()
+        }
     }
 
     /// Hashes the password, and revokes the admin's logins if it has changed. Each is done once; blocks.
@@ -60,8 +68,10 @@ public final class AdminPassword: Sendable {
         state.withLock { state in
             let tags = state.tags ?? hashPassword()
             state.tags = tags
-            guard let store = state.storeRevocation.take() else { return }
-            if revokeLoginsIfChanged(to: tags, nowS: Clock.wallMs() / 1000) { store() }
+            guard let store = state.storeRevocation.take(), let end = revocationIfChanged(to: tags)
+            else { return }
+            revocations.applyBeforeFirstLookup(end, nowS: Clock.wallMs() / 1000)
+            store()
         }
     }
 
@@ -88,9 +98,10 @@ public final class AdminPassword: Sendable {
         return tags
     }
 
-    /// True: `revocation` must be stored.
-    private func revokeLoginsIfChanged(to tags: [AdminPasswordTag], nowS: UInt64) -> Bool {
-        guard let tag = tags.first else { return false }
+    /// Notes the tags in the file. Returns a revocation that is not stored yet.
+    private func revocationIfChanged(to tags: [AdminPasswordTag]) -> EndedLogins.End? {
+        guard let tag = tags.first else { return nil }
+        let nowS = Clock.wallMs() / 1000
         let last = readLastStart()
         let loggedOutS = revocations.adminLoggedOutS
         var start = LastStart(tag: tag, revokedUpToS: last?.revokedUpToS ?? 0)
@@ -100,9 +111,8 @@ public final class AdminPassword: Sendable {
         }
         if start != last { write(start) }
         guard start.revokedUpToS > loggedOutS, start.revokedUpToS > nowS - Token.lifetimeMaxS
-        else { return false }
-        revocations.endUnusedLoginsOfAdmin(issuedUpToS: start.revokedUpToS, nowS: nowS)
-        return true
+        else { return nil }
+        return .all(user: .admin, issuedUpToS: start.revokedUpToS)
     }
 
     private func readLastStart() -> LastStart? {

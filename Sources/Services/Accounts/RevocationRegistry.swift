@@ -220,16 +220,10 @@ extension RevocationRegistry {
     /// The admin's tokens up to this time are revoked.
     var adminLoggedOutS: UInt64 { state.withLock { $0.ended.era(of: .admin).loggedOutS } }
 
-    func forgetVerifiedTokensOfAdmin() {
-        state.withLock { recordRevocation(.password(.admin), wider: .user(.admin), in: &$0) }
-    }
-
-    /// No shard is told, because none has accepted such a login since `forgetVerifiedTokensOfAdmin`.
-    /// It would end the session of the admin who is waiting for this.
-    func endUnusedLoginsOfAdmin(issuedUpToS: UInt64, nowS: UInt64) {
+    /// No shard is told, because none has accepted a login of the admin yet. It would end the session
+    /// of the admin who is waiting for this.
+    func applyBeforeFirstLookup(_ end: EndedLogins.End, nowS: UInt64) {
         // The records that this makes needless expire by themselves.
-        state.withLock {
-            _ = $0.ended.apply(.all(user: .admin, issuedUpToS: issuedUpToS), nowS: nowS)
-        }
+        state.withLock { _ = $0.ended.apply(end, nowS: nowS) }
     }
 }

@@ -260,8 +260,26 @@ def test_a_redis_login_during_loading_is_no_wrong_password(scene):
     assert redis("AUTH", ADMIN) == "OK"
     scene.faults.disarm("sync")
     node.wait_ready()
+    assert redis("PING") == "PONG", "the admin's session outlasts the loading"
     for login in logins:
         assert redis(*login)
+
+
+def test_an_old_login_is_refused_during_loading_and_after_the_password_has_returned(scene):
+    environment = {"ADMIN_PASSWORD": ADMIN, **scene.faults.environment}
+    node = scene.enter_context(Node(binary(), scene.work + "/node", env=environment, port=free_port()))
+    stolen = admin_token(node.wait_ready())
+    node.drain()
+    scene.faults.arm("sync", HANG)
+    node.env["ADMIN_PASSWORD"] = "another password"
+    node.start()
+    until(lambda: scene.faults.hits("sync"), "the node does not load", node)
+    assert node.request("GET", "/admin/users", None, stolen).status == 401
+    scene.faults.disarm("sync")
+    node.wait_ready().drain()
+    node.env["ADMIN_PASSWORD"] = ADMIN
+    node.start()
+    assert node.wait_ready().request("GET", "/admin/users", None, stolen).status == 401
 
 
 def test_a_flood_of_connections_drops_no_waiting_client(scene):
