@@ -1,6 +1,7 @@
 import Files
 import Glibc
 import Hooks
+import Identity
 import Keyspace
 import Machine
 import Options
@@ -23,6 +24,7 @@ final class RestoreUpload {
     /// The markers of present keys. With them, each linger begins anew, as after a restart.
     private var markers: [[UInt8]] = []
     private var hooks: [[UInt8]] = []
+    private var ownerNames: [[UInt8]] = []
     private(set) var count = 0
     private(set) var lostFiles = 0
     private(set) var pendingChanges = 0
@@ -65,6 +67,11 @@ final class RestoreUpload {
                     hook.map { record.with(value: $0.encoded) } ?? bytes, space: .shared,
                     table: ReservedTable.name(of: ReservedTable.hooks))
             }
+            // A node forgets the name of a user who owns nothing.
+            for bytes in ownerNames {
+                try addToBatch(
+                    bytes, space: .shared, table: ReservedTable.name(of: ReservedTable.owners))
+            }
             try flush()
         } catch {
             guard hasBegun else { throw error }
@@ -106,6 +113,8 @@ final class RestoreUpload {
         else { return record.bytes }
         switch reserved {
         case ReservedTable.holds: markers.append(record.bytes)
+        case ReservedTable.owners where record.key.count == Identifier.textCount:
+            ownerNames.append(record.bytes)
         case ReservedTable.hooks:
             // The node has made Pusher's hook from its own PUSHER_WEBHOOK_URL.
             if case .hook = HookRecord(record.key), Hook(encoded: record.value)?.isForPusher != true

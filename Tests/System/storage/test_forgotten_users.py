@@ -1,12 +1,15 @@
 """The node forgets users who have left. Nobody else notices, and nobody gets what was theirs."""
 
 import itertools
+import subprocess
 from contextlib import ExitStack, closing
+from pathlib import Path
 
 import pytest
 
 from harness import until
 from harness.http1 import Connection, encode_request
+from harness.members import ADMIN
 from harness.node import Node, binary
 from harness.resp import Redis
 from harness.spread import LONG_TIMEOUT_S, Spread
@@ -180,3 +183,20 @@ def test_members_forget_visitors_and_keep_the_names_that_any_of_them_needs(home)
         for node in nodes:
             until(lambda node=node: node.request("GET", "/notes/key/f", None, ROOT).status == 200, "the record")
             assert (owner_of(node, key), owner_of(node, "f")) == ("app:eve", "app:fay")
+
+
+def test_a_restore_into_a_running_node_keeps_the_names_of_owners(home):
+    """The names used to come first, and were forgotten before their records arrived."""
+    users = [f"user{number}" for number in range(300)]
+    with start(home) as node, closing(Connection(node.wait_ready())) as http:
+        # Each table is a request of the restore, so rounds pass between them.
+        for number, user in enumerate(users):
+            http.expect(201, "PUT", f"/notes{number % 30}/key/{user}", {"value": 1}, make_token(user))
+        Path(home, "backup").write_bytes(expect(node, 200, "GET", "/admin/backup").body)
+    secrets = {"JWT_SECRET": SIGNING_KEY, "ADMIN_PASSWORD": ADMIN}
+    with Node(binary(), home + "/restored", *OPTIONS, env=secrets) as node:
+        url = f"http://127.0.0.1:{node.wait_ready().port}"
+        subprocess.run([binary(), "restore", home + "/backup", url], env=secrets, check=True)
+        records = [expect(node, 200, "GET", f"/notes{number}/store").json for number in range(30)]
+        owners = {key: record["owner"] for table in records for key, record in table.items()}
+        assert owners == {user: f"app:{user}" for user in users}
