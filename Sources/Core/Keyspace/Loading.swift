@@ -129,8 +129,6 @@ struct LoadedEntries: ~Copyable {
 
     /// Above this many records, the entries are collected at the end despite the cache misses.
     static let capacityMax = 1 << 24
-    /// The memory of so many entries is mapped in one step.
-    private static var prefaultedCount: Int { 1 << 13 }
 
     private let entries: Part
     /// The number of entries, or -1 once they no longer match the records.
@@ -146,23 +144,12 @@ struct LoadedEntries: ~Copyable {
     mutating func add(_ ref: Ref, _ record: Record) {
         guard count >= 0 else { return }
         guard unsafe count < entries.count else { return invalidate() }
-        if count % Self.prefaultedCount == 0 { prefaultNextEntries() }
         unsafe entries.initializeElement(
             at: count,
             to: KeyOrder.Entry(
                 sortKey: record.sortKey(skipping: 0), nextSortKey: record.sortKey(skipping: 8),
                 ref: ref, table: record.table))
         count += 1
-    }
-
-    private func prefaultNextEntries() {
-        let bytes =
-            unsafe min(Self.prefaultedCount, entries.count - count)
-            * MemoryLayout<KeyOrder.Entry>.stride
-        let next = unsafe UnsafeMutableRawPointer(entries.baseAddress! + count)
-        // The kernel takes only the start of a page.
-        let pageStart = unsafe next - Int(bitPattern: next) % Pages.pageBytes
-        unsafe Region.prefault(pageStart, bytes: next + bytes - pageStart)
     }
 
     mutating func invalidate() { count = -1 }

@@ -22,8 +22,7 @@ struct Region: ~Copyable {
         let flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE
         let base = unsafe mmap(nil, bytes, PROT_NONE, flags, -1, 0)
         guard let base = unsafe base, unsafe base != MAP_FAILED else { return nil }
-        unsafe _ = madvise(base, bytes, MADV_NOHUGEPAGE)
-        unsafe _ = madvise(base, bytes, MADV_DONTDUMP)
+        for advice in [MADV_NOHUGEPAGE, MADV_DONTDUMP] { unsafe _ = madvise(base, bytes, advice) }
         return unsafe base
     }
 

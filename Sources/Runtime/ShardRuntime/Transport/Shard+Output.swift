@@ -278,17 +278,12 @@ extension Shard {
         }
     }
 
-    /// Copies bytes behind the output, if that is one block with space for them. The caller sends it.
+    /// Copies bytes behind the output, if that is one block with space for them.
     /// Under `--bandwidth` a reply must not carry what waits for its turn on the link.
     package mutating func addToNextSend(_ bytes: RawSpan, of connection: Connection) -> Bool {
         let block = connection.firstBlock
-        guard block == connection.lastBlock, Int(block) < transport.pool.capacity,
-            !connection.flags.contains(.paced), lastBlockHasCapacity(connection, for: bytes.count)
-        else { return false }
-        var writer = unsafe lastBlockWriter(for: connection)
-        writer.write(bytes)
-        transport.pool[link: block].end += UInt32(writer.count)
-        return true
+        return block == connection.lastBlock && Int(block) < transport.pool.capacity
+            && !connection.flags.contains(.paced) && copyToLastBlock(connection, bytes)
     }
 
     /// Sends the first block. True: the send completed at once. False: it is in flight, or waits
