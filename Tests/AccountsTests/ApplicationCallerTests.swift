@@ -164,7 +164,7 @@ private func signed(
         func logOut(_ login: UInt64, of user: Identifier) {
             let id = Identifier(high: 9, low: login)
             _ = ends.apply(
-                ends.withEndedLogins {
+                ends.withEndedLogins(of: user) {
                     $0.makeRevocation(login: id, of: user, nowS: 1, lifetimeS: 9)
                 }, nowS: 1)
         }
