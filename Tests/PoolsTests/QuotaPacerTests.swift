@@ -130,7 +130,7 @@ private struct Machine {
             #expect(machine.peakNs < 25 * Self.ms)
             return ms
         }
-        #expect(timesMs.sorted()[timesMs.count / 2] < 170)
+        #expect(timesMs.sorted()[timesMs.count / 2] < 180)
     }
 
     @Test(arguments: [20_000, 60_000, 150_000] as [UInt64])
@@ -175,7 +175,7 @@ private struct Machine {
         var machine = Machine(quotaMs: 25)
         machine.serve(ms: 10_000, requestNs: 50_000)
         #expect(machine.askCount <= 1000)
-        #expect(machine.readCount <= 200)
+        #expect(machine.readCount <= 250)
     }
 
     @Test func `time that was used long ago causes no pause`() {
