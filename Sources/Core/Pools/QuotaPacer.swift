@@ -18,7 +18,7 @@ public struct QuotaPacer: Sendable {
     private static let burstPercent: UInt64 = 30
     private static let burstPercentMin: UInt64 = 8
     private static let periodPercent: UInt64 = 88
-    /// What the node has used in each of so many periods, it will use in the next.
+    /// The lowest use in this many periods predicts the use in the next one.
     private static let steadyPeriods = 5
     /// The kernel's timer may be late, so the next period is looked for this much earlier.
     private static let earlyNs: UInt64 = 1_000_000

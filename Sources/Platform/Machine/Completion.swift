@@ -50,7 +50,7 @@ public struct DriverLimits: Sendable {
     public var batchMax: Int
     /// How many accepted sockets a batch has, so that a crowd delays no other client.
     static var acceptsPerTurn: Int { 64 }
-    /// Accepting pauses when so many sockets wait for a batch. Nobody counts their descriptors yet.
+    /// The most sockets that wait for a batch before accepting pauses. No limit counts them yet.
     var acceptedMax: Int { 32 * batchMax }
 
     public static let receiveBuffersDefault = 512

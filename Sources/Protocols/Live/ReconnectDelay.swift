@@ -68,7 +68,7 @@ package struct ReconnectDelay {
         neededMs(by: rank) < cause.usualMs.count
     }
 
-    /// How long so many clients on each shard need to return, with half of the node's time.
+    /// The time in which `clients` on each shard return, if they use half of the node's time.
     private func neededMs(by clients: Int) -> UInt64 {
         let costUs = isSecure ? Self.secureCostUs : Self.plainCostUs
         return 2 * UInt64(clients) * shardCount * costUs / thousandths

@@ -9,8 +9,8 @@ import Safety
 /// A change also revokes all logins of the admin. That reaches the other nodes of a cluster, and
 /// still holds if the old password comes back.
 ///
-/// The hash would be a fifth of a start, so the node is ready first. Whoever needs the admin's logins
-/// earlier waits for `check`.
+/// The node hashes the password after it is ready, because that shortens the start. A lookup of the
+/// admin's logins waits for `check`.
 public final class AdminPassword: Sendable {
     /// The content of the file.
     private struct LastStart: Equatable {

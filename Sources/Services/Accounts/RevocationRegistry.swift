@@ -220,8 +220,8 @@ extension RevocationRegistry {
     /// The admin's tokens up to this time are revoked.
     var adminLoggedOutS: UInt64 { state.withLock { $0.ended.era(of: .admin).loggedOutS } }
 
-    /// No shard is told, because none has accepted a login of the admin yet. It would end the session
-    /// of the admin who is waiting for this.
+    /// Revokes without notifying the shards, which have not accepted a login of the admin yet. A
+    /// notification would end the admin's new session.
     func applyBeforeFirstLookup(_ end: EndedLogins.End, nowS: UInt64) {
         // The records that this makes needless expire by themselves.
         state.withLock { _ = $0.ended.apply(end, nowS: nowS) }

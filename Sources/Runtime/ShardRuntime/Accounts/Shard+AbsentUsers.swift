@@ -67,7 +67,7 @@ extension Shard {
     }
 
     /// Another member has deleted a user's name. It can't know who is connected here, or which
-    /// records this node has under a map. Whoever stores the name again also deletes it later.
+    /// records this node has under a map. The member that stores the name again deletes it later.
     mutating func restoreOwnerNameIfNeeded(of id: Identifier) {
         guard let name = store.owners.nameToRestore(of: id) else { return }
         runLater(onShard: shardIndex) { $0.storeOwnerName(id: id, name: name) }
