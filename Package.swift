@@ -107,7 +107,7 @@ func tests(_ name: String, _ uses: [Target.Dependency], exclude: [String] = []) 
 /// Tests of the real binary over real sockets. There are four such targets, because the compiler reads
 /// all files of a target for each file that it compiles. They don't depend on the executable, so they
 /// compile while the runtime does.
-func serverTests(_ name: String, also: [Target.Dependency] = []) -> Target {
+func endToEndTests(_ name: String, also: [Target.Dependency] = []) -> Target {
     tests(name, ["TestClient", "Wire", "leash"] + also)
 }
 
@@ -302,10 +302,10 @@ let package = Package(
         tests("OptionsTests", ["Options"]),
         tests("CLITests", ["CLI", "Wire", "TestClient", "leash"]),
         tests("TidyTests", ["write-pages"]),
-        serverTests("HTTPServerTests", also: ["COpenSSL", "CNghttp2"]),
-        serverTests("RedisServerTests"),
-        serverTests("LiveServerTests"),
-        serverTests("NodeServerTests", also: ["ServedRoutes"]),
+        endToEndTests("HTTPEndToEndTests", also: ["COpenSSL", "CNghttp2"]),
+        endToEndTests("RedisEndToEndTests"),
+        endToEndTests("LiveEndToEndTests"),
+        endToEndTests("NodeEndToEndTests", also: ["ServedRoutes"]),
     ]
 )
 

@@ -11,7 +11,7 @@ import Wire
 /// from the bytes of the requests. Reads of another shard's keys are forwarded
 /// (`PipelinedReads`).
 ///
-/// Every other request takes the general path, which gives the same reply (`HTTPServerTests`
+/// Every other request takes the general path, which gives the same reply (`HTTPEndToEndTests`
 /// compares the two) at three times the cost.
 enum PlainReads {
     /// Answers the fast-path GETs at the start of the input. Returns how many bytes they consumed.

@@ -13,15 +13,15 @@ from project import swift_bundle
 from project.outputs import log_path, tail
 
 #: Tests that wait block the threads of their process, so the longest targets get a process each.
-LONG_TARGETS = ["RedisServer", "NodeServer", "HTTPServer", "LiveServer", "Keyspace", "Bench", "Engine"]
+LONG_TARGETS = ["RedisEndToEnd", "NodeEndToEnd", "HTTPEndToEnd", "LiveEndToEnd", "Keyspace", "Bench", "Engine"]
 GATE_FILTERS = {
     "others": rf"^(?!({'|'.join(LONG_TARGETS)})Tests\.)",
     **{f"{name}Tests": rf"^{name}Tests\." for name in LONG_TARGETS},
 }
-SERVER_TESTS = r"ServerTests\."
-#: The server's tests that hold for every version of HTTP.
+END_TO_END_TESTS = r"EndToEndTests\."
+#: The end-to-end tests that hold for every version of HTTP.
 API_TESTS = (
-    "ServerTests.*(Table(Bulk|Condition|Listing|Name|Patch|ReadRule|Record|Refusal)|AccessMatrix|RouteAccess"
+    "EndToEndTests.*(Table(Bulk|Condition|Listing|Name|Patch|ReadRule|Record|Refusal)|AccessMatrix|RouteAccess"
     "|RecordSight|Service|Tenant|Quota|LoginLife|AccountToken|Console|Compression)Tests"
 )
 #: Those that have a long form, which NEEDLETAIL_SOAK=1 runs.
@@ -127,7 +127,7 @@ def test_long_forms(run_swift):
 
 @pytest.mark.soak
 def test_over_tls(run_swift):
-    run_swift(SERVER_TESTS, NEEDLETAIL_VIA="tls")
+    run_swift(END_TO_END_TESTS, NEEDLETAIL_VIA="tls")
 
 
 @pytest.mark.soak
