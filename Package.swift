@@ -99,6 +99,7 @@ func shipped(_ name: String, _ uses: [Target.Dependency], path: String) -> Targe
         linkerSettings: [.unsafeFlags(flags, .when(configuration: .release))])
 }
 
+/// `XTests` tests the module X in the test's own process.
 func tests(_ name: String, _ uses: [Target.Dependency], exclude: [String] = []) -> Target {
     .testTarget(
         name: name, dependencies: uses, exclude: exclude, swiftSettings: testing + [unoptimised])
@@ -285,6 +286,7 @@ let package = Package(
         tests("HTTP2Tests", ["HTTP2", "CNghttp2", "TestClient"]),
         tests("CompressionTests", ["Compression", "TestClient"]),
         tests("IdentityTests", ["Identity", "Wire", "TestBytes"]),
+        tests("BuffersTests", ["Buffers"]),
         tests("StorageTests", ["Storage", "TestBytes"]),
         tests("RedisCommandsTests", ["RedisCommands"]),
         tests("RedisServerTests", ["RedisServer"]),
@@ -296,7 +298,8 @@ let package = Package(
         tests("AccountsTests", ["Accounts"]),
         tests("OutboxTests", ["Outbox"]),
         tests("MonitoringTests", ["Monitoring", "Wire"]),
-        tests("NodeTests", ["FeatureKit", "Subcommands", "write-pages"]),
+        tests("ShardRuntimeTests", ["ShardRuntime", "Subcommands"]),
+        tests("FeatureKitTests", ["FeatureKit", "write-pages"]),
         tests("PoolsTests", ["Pools"]),
         tests("SafetyTests", ["Safety"]),
         tests("OptionsTests", ["Options"]),

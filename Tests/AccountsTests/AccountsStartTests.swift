@@ -5,7 +5,6 @@ import Options
 import Testing
 
 @testable import Accounts
-@testable import Storage
 
 /// A directory of one test, gone with it.
 private struct Folder: ~Copyable {
@@ -19,7 +18,7 @@ private struct Folder: ~Copyable {
     }
 
     deinit {
-        for name in ["jwt-key", "jwt-key.new", "elsewhere", "hash-seed"] {
+        for name in ["jwt-key", "jwt-key.new", "elsewhere"] {
             unlink("\(path)/\(name)")
         }
         rmdir(path)
@@ -149,29 +148,5 @@ private struct Folder: ~Copyable {
         #expect(socketpair(AF_UNIX, Int32(SOCK_STREAM.rawValue), 0, &pair) == 0)
         defer { pair.forEach { close($0) } }
         #expect(PeerAddress.read(ofSocket: pair[0]) == IPAddress(high: 0, low: 0))
-    }
-}
-
-@Suite("The seed of the keys' hashes") struct KeyspaceSeedTests {
-    @Test func `a start hashes as the one before it did, and another node in its own way`() throws {
-        let folder = Folder()
-        let seed = try KeyspaceSeed.loadOrCreate(in: folder.path)
-        #expect(try KeyspaceSeed.loadOrCreate(in: folder.path) == seed)
-        var status = stat()
-        #expect(stat(folder.path + "/hash-seed", &status) == 0)
-        #expect(status.st_mode & 0o7777 == 0o600)
-        let another = Folder()
-        #expect(try KeyspaceSeed.loadOrCreate(in: another.path) != seed)
-    }
-
-    @Test func `a damaged seed is made anew: nothing stored depends on it`() throws {
-        let folder = Folder()
-        for damage: [UInt8] in [
-            [], [1, 2, 3], Array("NTLSEED1".utf8), Array(repeating: 7, count: 99),
-        ] {
-            folder.write(damage, to: "hash-seed")
-            let seed = try KeyspaceSeed.loadOrCreate(in: folder.path)
-            #expect(try KeyspaceSeed.loadOrCreate(in: folder.path) == seed)
-        }
     }
 }

@@ -1,8 +1,8 @@
 import Cluster
 import Keyspace
+import Live
 import Pusher
 import Safety
-import Live
 import Testing
 import Wire
 

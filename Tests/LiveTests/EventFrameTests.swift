@@ -1,9 +1,7 @@
-import Safety
 import Live
+import Safety
 import Testing
 import Wire
-
-@testable import ShardRuntime
 
 @Suite struct `Frames` {
     @Test func `what a crowd needed is freed once it was not needed for a while`() {
