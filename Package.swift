@@ -3,7 +3,7 @@
 import PackageDescription
 
 /// An optimised build checks the bounds of unsafe buffers and `unsafelyUnwrapped` too, and says why
-/// it stops. See docs/internals/decisions/0040-one-build-with-its-checks.md.
+/// it stops. See docs/internals/decisions/0040.
 let checked = SwiftSetting.unsafeFlags(["-assert-config", "Debug"], .when(configuration: .release))
 
 /// The tests run on the build that we ship, and import its modules with `@testable`.
@@ -43,7 +43,7 @@ let unoptimised = SwiftSetting.unsafeFlags(
     ["-Onone", "-no-emit-module-separately-wmo"], .when(configuration: .release))
 
 /// For modules that nobody waits for: they run once, or at the pace of a person. They compile in a third of
-/// the time. See docs/internals/decisions/0059-the-first-build.md.
+/// the time. See docs/internals/decisions/0059.
 let cold = strict + [unoptimised]
 
 /// For modules whose work takes far longer than their own code: small is better.

@@ -70,10 +70,21 @@ import Testing
         }
     }
 
+    private static let decisions = Tree.names(in: "docs/internals/decisions")
+        .filter { $0.hasSuffix(".md") && $0 != "README.md" }
+
+    @Test func `the index lists every decision`() {
+        let rows = Tree.lines("docs/internals/decisions/README.md")
+        let firstCells = rows.compactMap { $0.split(separator: "|").first }
+        for name in TreeTests.decisions {
+            let count = firstCells.count { Tree.has($0, "(\(name))") }
+            #expect(count == 1, "give \(name) one row in docs/internals/decisions/README.md")
+        }
+    }
+
     @Test func `decisions are numbered from 1 without a gap`() {
-        let pages = Tree.names(in: "docs/internals/decisions").filter { $0.hasSuffix(".md") }
-        #expect(!pages.isEmpty)
-        for (index, name) in pages.enumerated() {
+        #expect(!TreeTests.decisions.isEmpty)
+        for (index, name) in TreeTests.decisions.enumerated() {
             let number = String(index + 1)
             let expected = String(repeating: "0", count: 4 - number.count) + number + "-"
             #expect(name.hasPrefix(expected), "\(name) should begin with \(expected)")
@@ -82,7 +93,7 @@ import Testing
 
     /// A decision is worth keeping for what it refused and for what would reopen it.
     @Test func `a decision says what was chosen, what was refused and what would change it`() {
-        for name in Tree.names(in: "docs/internals/decisions") where name.hasSuffix(".md") {
+        for name in TreeTests.decisions {
             let text = Tree.text("docs/internals/decisions/\(name)").lowercased()
             for part in ["chosen", "refused", "change our mind"] {
                 #expect(text.contains(part), "\(name) says nothing under \"\(part)\"")

@@ -9,8 +9,9 @@ import Pools
 public import Storage
 import Synchronization
 
-/// Keeps the `DeliveryQueue` in step with the records of hooks. It lives on shard 0, and is in use on the
-/// one node that sends or, under a map, on each node for its groups. See docs/internals/decisions/0034-hooks-owe-keys.md.
+/// Keeps the `DeliveryQueue` in step with the records of hooks. It lives on shard 0, and is in use
+/// on the one node that sends or, under a map, on each node for its groups. See
+/// docs/internals/decisions/0034.
 public final class HookService {
     public enum Phase {
         /// There is no hook, or another node sends.

@@ -13,7 +13,7 @@ import Synchronization
 /// **No number is given twice.** A user whose number nobody has used since the previous round began
 /// is forgotten, and gets a new number when they return. The old one then names nobody. Each lookup
 /// counts as a use, and in each round the shards `keep` the numbers that they hold. See
-/// docs/internals/decisions/0069-users-who-have-left-are-forgotten.md.
+/// docs/internals/decisions/0069.
 ///
 /// Entries never move in memory, so any shard reads them without a lock. Only the search for a
 /// number takes the lock, which happens when a token is seen for the first time.

@@ -1,7 +1,7 @@
 // An allocator for C libraries that knows for whom each block was taken.
 //
 // OpenSSL gets it when the process starts. libcurl gets it when it is loaded.
-// See docs/internals/decisions/0062-libraries-are-metered.md.
+// See docs/internals/decisions/0062.
 #pragma once
 
 #include <stdbool.h>
