@@ -160,11 +160,8 @@ static const unsigned char live_dashboard_md[] = {
 static const unsigned char console_md[] = {
 #embed "../../docs/guides/console.md"
 };
-static const unsigned char leaderboard_md[] = {
-#embed "../../docs/guides/leaderboard.md"
-};
-static const unsigned char private_push_md[] = {
-#embed "../../docs/guides/private-push.md"
+static const unsigned char recipes_md[] = {
+#embed "../../docs/guides/recipes.md"
 };
 static const unsigned char your_own_tokens_md[] = {
 #embed "../../docs/guides/your-own-tokens.md"
@@ -223,17 +220,11 @@ static const unsigned char chat_md[] = {
 static const unsigned char presence_md[] = {
 #embed "../../docs/guides/presence.md"
 };
-static const unsigned char replace_polling_md[] = {
-#embed "../../docs/guides/replace-polling.md"
-};
 static const unsigned char cache_md[] = {
 #embed "../../docs/guides/cache.md"
 };
 static const unsigned char scripts_md[] = {
 #embed "../../docs/guides/scripts.md"
-};
-static const unsigned char sessions_md[] = {
-#embed "../../docs/guides/sessions.md"
 };
 static const unsigned char install_md[] = {
 #embed "../../docs/guides/install.md"
@@ -408,8 +399,7 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/docs/README.md", MARKDOWN, readme_md),
     FILE("/assets/docs/live-dashboard.md", MARKDOWN, live_dashboard_md),
     FILE("/assets/docs/console.md", MARKDOWN, console_md),
-    FILE("/assets/docs/leaderboard.md", MARKDOWN, leaderboard_md),
-    FILE("/assets/docs/private-push.md", MARKDOWN, private_push_md),
+    FILE("/assets/docs/recipes.md", MARKDOWN, recipes_md),
     FILE("/assets/docs/your-own-tokens.md", MARKDOWN, your_own_tokens_md),
     FILE("/assets/docs/ai-answer.md", MARKDOWN, ai_answer_md),
     FILE("/assets/docs/coming-from.md", MARKDOWN, coming_from_md),
@@ -429,10 +419,8 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/docs/spread-redis.md", MARKDOWN, spread_redis_md),
     FILE("/assets/docs/chat.md", MARKDOWN, chat_md),
     FILE("/assets/docs/presence.md", MARKDOWN, presence_md),
-    FILE("/assets/docs/replace-polling.md", MARKDOWN, replace_polling_md),
     FILE("/assets/docs/cache.md", MARKDOWN, cache_md),
     FILE("/assets/docs/scripts.md", MARKDOWN, scripts_md),
-    FILE("/assets/docs/sessions.md", MARKDOWN, sessions_md),
     FILE("/assets/docs/install.md", MARKDOWN, install_md),
     FILE("/assets/docs/receive-files.md", MARKDOWN, receive_files_md),
     FILE("/assets/docs/tls.md", MARKDOWN, tls_md),

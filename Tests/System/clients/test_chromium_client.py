@@ -212,7 +212,8 @@ async def test_chromium_shows_the_private_notification_of_the_readme(browser, tm
 
 @pytest.mark.needs("redis-cli")
 async def test_chromium_shows_each_change_of_the_leaderboard_in_the_docs(browser, node, tmp_path):
-    text = (ROOT / "docs/guides/leaderboard.md").read_text().split("```html\n")[1].split("```")[0]
+    recipe = (ROOT / "docs/guides/recipes.md").read_text().split("## Show a live leaderboard")[1]
+    text = recipe.split("```html\n")[1].split("```")[0]
     (tmp_path / "leaderboard.html").write_text(text.replace("127.0.0.1:6660", node.address))
     node.request("POST", "/auth/game", {"secret": "open sesame"})
     page = await browser.open((tmp_path / "leaderboard.html").as_uri())
