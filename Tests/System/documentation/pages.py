@@ -138,7 +138,7 @@ def is_alike(found, wanted):
         text = re.sub(r"[0-9a-f]{16}(-[0-9a-f._]+)?", "ID", text)
         text = re.sub(r'ETag: "[^"]*"', "ETAG", text)
         text = re.sub(r"retry: \d+|\bms=\d+", "NUMBER", text)
-        text = re.sub(r"^:\n", "", text, flags=re.M)
+        text = re.sub(r"^:$\n?", "", text, flags=re.M)
         return re.sub(r"\d{9,}", "NUMBER", text).strip()
 
     pattern = ".*".join(re.escape(part) for part in plain(wanted).split("…"))
