@@ -23,7 +23,7 @@ ENV NEEDLETAIL_LISTEN=0.0.0.0:6660
 ENV NEEDLETAIL_DIR=/data
 USER 10001:10001
 VOLUME /data
-# Clients, and the engines of other nodes in a cluster.
+# Clients, and the NATS servers of other nodes in a cluster.
 EXPOSE 6660/tcp 6660/udp 16660/tcp
 HEALTHCHECK --interval=10s --timeout=5s --start-period=5s CMD ["needletail-healthcheck"]
 STOPSIGNAL SIGTERM

@@ -12,9 +12,9 @@
 #   SECONDS_EACH  seconds measured in one run                                    (5)
 #   CONNECTIONS   open at once                                                   (64)
 #   KEYS, SIZE    of the table: keys, and bytes of a value                       (10000, 256)
-#   LISTENERS     event streams of the push run                                  (1000)
+#   SUBSCRIBERS   event streams of the push run                                  (1000)
 #   SHARDS        the server's                                                   (1)
-#   IO            its driver: auto, uring or epoll                               (auto)
+#   IO            its I/O backend: auto, uring or epoll                          (auto)
 #   SERVER_CPUS, CLIENT_CPUS   where both sides run                              (0, 1)
 #   TARGET        a server that runs already, as HOST:PORT; with PID its process
 #   NEEDLETAIL, BENCH          the two binaries                  (in .build/release)
@@ -26,7 +26,7 @@ SECONDS_EACH=${SECONDS_EACH:-5}
 CONNECTIONS=${CONNECTIONS:-64}
 KEYS=${KEYS:-10000}
 SIZE=${SIZE:-256}
-LISTENERS=${LISTENERS:-1000}
+SUBSCRIBERS=${SUBSCRIBERS:-1000}
 SHARDS=${SHARDS:-1}
 IO=${IO:-auto}
 SERVER_CPUS=${SERVER_CPUS:-0}
@@ -70,7 +70,7 @@ bench() { taskset -c "$CLIENT_CPUS" "$BENCH" "$@"; }
 
 # Does a single request of this kind succeed?
 responds() { bench "$@" --requests 1 --connections 1 --timeout 1s --quiet --json 2>/dev/null |
-    python3 -c 'import json,sys; sys.exit(json.load(sys.stdin)["figures"].get("replies_2xx", 0) != 1)' 2>/dev/null; }
+    python3 -c 'import json,sys; sys.exit(json.load(sys.stdin)["metrics"].get("replies_2xx", 0) != 1)' 2>/dev/null; }
 
 if [[ ! $TARGET ]]; then
     [[ -x $NEEDLETAIL ]] || refuse "$NEEDLETAIL is missing: ./dev build"
@@ -111,7 +111,7 @@ run() {
     fi
 }
 
-rate_of() { python3 -c 'import json,sys; print(json.load(open(sys.argv[1]))["figures"]["rate"])' "$results/$1.json"; }
+rate_of() { python3 -c 'import json,sys; print(json.load(open(sys.argv[1]))["metrics"]["rate"])' "$results/$1.json"; }
 
 run health get "$TARGET/health"
 run health-p16 get "$TARGET/health" --pipeline 16
@@ -126,7 +126,7 @@ if responds put "$TARGET" "${user[@]}"; then
     run put put "$TARGET" "${table[@]}" "${user[@]}"
     run get get "$TARGET" "${table[@]}" "${user[@]}" --fill
     run mixed-zipf mixed "$TARGET" "${table[@]}" "${user[@]}" --distribution zipf --reads 0.9
-    run push push "$TARGET" "${user[@]}" --listeners "$LISTENERS" --rate 20 --size "$SIZE" \
+    run push push "$TARGET" "${user[@]}" --subscribers "$SUBSCRIBERS" --rate 20 --size "$SIZE" \
         --connections 4
 else
     missing+=(put get mixed-zipf push)
@@ -156,8 +156,8 @@ print(f"\n{'':14}{'req/s':>11}{'p50':>9}{'p99':>9}{'p99.9':>9}{'max':>9}"
 bottlenecks, cautions = [], []
 for name in sys.argv[2:]:
     result = json.load(open(f"{sys.argv[1]}/{name}.json"))
-    figures, latencies = result["figures"], result["latencies_ns"]
-    rows = [(name, k) for k in ("latency", "read", "write", "delivery", "by the kernel", "last listener")
+    figures, latencies = result["metrics"], result["latencies_ns"]
+    rows = [(name, k) for k in ("latency", "read", "write", "delivery", "by the kernel", "last subscriber")
             if k in latencies]
     for index, (_, kind) in enumerate(rows):
         l = latencies[kind]
@@ -169,7 +169,7 @@ for name in sys.argv[2:]:
         if index == 0 and "server.cpu" in figures:
             each = figures.get("server.cpu_user", 0) + figures.get("server.cpu_system", 0)
             line += f"{figures['server.cpu']:11.0f}%{each:8.2f}{figures.get('server.rss', 0) / 2**20:9.1f}"
-            line += f"{max(figures.get('generator.cpu', 0), figures.get('listening.cpu', 0)):10.0f}%"
+            line += f"{max(figures.get('generator.cpu', 0), figures.get('subscribing.cpu', 0)):10.0f}%"
         print(line)
     faults = {k: v for k, v in figures.items() if v and k in (
         "timed_out", "lost", "unfinished", "violations", "replies_4xx", "replies_5xx", "missed",

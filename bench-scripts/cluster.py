@@ -107,7 +107,7 @@ def load(kind, node, *options, launcher=()):
             [str(argument) for argument in [*command, *options]], env={"NEEDLETAIL_BENCH_SECRET": ADMIN}
         )
     )
-    assert found["figures"].keys() & {"replies_4xx", "replies_5xx"} == set()
+    assert found["metrics"].keys() & {"replies_4xx", "replies_5xx"} == set()
     return found
 
 
@@ -171,7 +171,7 @@ def heard():
         streams = [listen(node, "all") for node in nodes for _ in range(5000 // SHARE)]
         nodes[0].expect(201, "PUT", "/live/key/all", {"value": 1}, admin)
         report(
-            "listeners on three nodes that heard one write",
+            "subscribers on three nodes that heard one write",
             sum(next(values(one.text)) for one in streams),
             f"= {len(streams)}",
         )
@@ -379,7 +379,7 @@ def strong():
         return rate
 
     def own_rate(node, depth):
-        return load("put", node, "--table", "db9", "--connections", 64, "--pipeline", depth)["figures"]["rate"]
+        return load("put", node, "--table", "db9", "--connections", 64, "--pipeline", depth)["metrics"]["rate"]
 
     with bare_engines() as engines, cluster() as nodes:
         clients = [Strong(node) for node in nodes]
@@ -446,7 +446,7 @@ def report_append_delays(nodes, admin):
                 next(entries)
                 delays.append(1000 * (now() - began))
                 check_written(http.read())
-    report("from an append to its listener on another node, p50 ms", median(delays), "< 5")
+    report("from an append to its subscriber on another node, p50 ms", median(delays), "< 5")
 
 
 def report_append_rates(nodes):
@@ -466,12 +466,12 @@ def report_append_rates(nodes):
             connections,
             "--seed",
             next(seeds),
-        )["figures"]["rate"]
+        )["metrics"]["rate"]
 
     seeds = itertools.count(1)
     puts, appended = [], []
     for node in nodes:
-        puts.append(load("put", node, "--table", "db9", "--keys", INBOXES, "--connections", 64)["figures"]["rate"])
+        puts.append(load("put", node, "--table", "db9", "--keys", INBOXES, "--connections", 64)["metrics"]["rate"])
         appended.append(sum(parallel_map(append_rate, range(len(nodes)))))
     report("strong PUTs a second: 64 connections to one node", median(puts))
     report("appends a second, without keys: 64 connections to all nodes", median(appended))
@@ -486,7 +486,7 @@ def single_node_costs(has_key):
 
     def records_mib():
         text = node.request("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
-        return int(re.search(r"^needletail_keyspace_bytes\S* (\d+)", text, re.MULTILINE)[1]) / (1 << 20)
+        return int(re.search(r"^needletail_data_bytes\S* (\d+)", text, re.MULTILINE)[1]) / (1 << 20)
 
     count, batch = 100_000 // SHARE, 50
     with (
@@ -732,7 +732,7 @@ def rolling():
             audience.turn()
         lost = max(len(acknowledged.keys() - node.request("GET", "/live/keys?prefix=w").json) for node in nodes)
     report(f"rolling restart at 500 writes a second: lost of {len(acknowledged)} new keys", lost, "= 0")
-    report(f"  listeners of {count} that lack their last write", behind, "= 0")
+    report(f"  subscribers of {count} that lack their last write", behind, "= 0")
     report("  largest share of streams that reconnect", audience.away_max / count, "<= 0.1")
 
 

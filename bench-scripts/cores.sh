@@ -16,7 +16,7 @@
 #   SHARDS        the numbers of shards                           (1, 2, 4… and the number of processors)
 #   ROUNDS        of each run                                     (3)
 #   SECONDS_EACH  of one run                                      (3)
-#   LISTENERS     the subscribers of push, for each shard         (250)
+#   SUBSCRIBERS   the subscribers of push, for each shard         (250)
 #   OUT           the result; its SVG is written beside it        (bench-results/cores.json)
 #
 # servers.sh has the settings that all scripts share. This one sets SERVER_CPUS and CLIENT_CPUS itself. To use only a
@@ -27,10 +27,10 @@ cd "$(dirname "$0")/.."
 
 ROUNDS=${ROUNDS:-3}
 SECONDS_EACH=${SECONDS_EACH:-3}
-LISTENERS=${LISTENERS:-250}
+SUBSCRIBERS=${SUBSCRIBERS:-250}
 OUT=${OUT:-bench-results/cores.json}
 [[ $* == "" || $* == --plan ]] || refuse "takes only --plan; its settings are in the environment, see its first lines"
-for name in ROUNDS SECONDS_EACH LISTENERS; do
+for name in ROUNDS SECONDS_EACH SUBSCRIBERS; do
     [[ ${!name} =~ ^[1-9][0-9]*$ ]] || refuse "$name is ${!name}, but must be a whole number above 0"
 done
 need python3 python3
@@ -78,8 +78,8 @@ need_needletail
 need_bench
 need curl curl
 # The node keeps some files for itself, and some sockets for clients that do not subscribe.
-files=$((${plan[-1]%% *} * LISTENERS * 11 / 10 + 1000))
-(($(ulimit -Hn) >= files)) || refuse "push needs $files open files: raise ulimit -Hn, or lower LISTENERS"
+files=$((${plan[-1]%% *} * SUBSCRIBERS * 11 / 10 + 1000))
+(($(ulimit -Hn) >= files)) || refuse "push needs $files open files: raise ulimit -Hn, or lower SUBSCRIBERS"
 port[node]=$(free_ports 1)
 keep_memory
 
@@ -91,10 +91,10 @@ measure() {
 import json, sys
 file, work, shards, cores, shared = sys.argv[1:]
 result = json.load(open(file))
-figures = result["figures"]
+figures = result["metrics"]
 if work == "Push":
     rate = figures["delivery_rate"]
-    is_valid = figures["streams_at_end"] == figures["streams"] and not figures["missed"]
+    is_valid = figures["subscribers_at_end"] == figures["subscribers"] and not figures["missed"]
 else:
     rate = figures["rate"]
     is_valid = figures["replies_2xx"] >= figures["requests"] * 0.999
@@ -117,7 +117,7 @@ for ((round = 1; round <= ROUNDS; round++)); do
         measure GET get "${records[@]}" --fill
         measure PUT put "${records[@]}"
         # With two batches in flight, the node sends one while the generator reads the other.
-        measure Push busy --listeners $((LISTENERS * shards)) --connections 2 --pipeline 64
+        measure Push busy --subscribers $((SUBSCRIBERS * shards)) --connections 2 --pipeline 64
         stop node
         rm -rf "${dir[node]}"
         dir=()
@@ -125,11 +125,11 @@ for ((round = 1; round <= ROUNDS; round++)); do
 done
 
 mkdir -p "$(dirname "$OUT")"
-python3 - "$temp/runs" "$(machine)" "$("$NEEDLETAIL" --version | awk 'NR == 1 { print $2 }')" "$LISTENERS" >"$OUT" <<'PYTHON'
+python3 - "$temp/runs" "$(machine)" "$("$NEEDLETAIL" --version | awk 'NR == 1 { print $2 }')" "$SUBSCRIBERS" >"$OUT" <<'PYTHON'
 import json, sys, time
-runs, machine, version, listeners = sys.argv[1:]
+runs, machine, version, subscribers = sys.argv[1:]
 print(json.dumps(dict(format="cores", date=time.strftime("%Y-%m-%d", time.gmtime()), machine=machine, version=version,
-                      listeners=int(listeners), runs=list(map(json.loads, open(runs))))))
+                      subscribers=int(subscribers), runs=list(map(json.loads, open(runs))))))
 PYTHON
 bench-scripts/graph --table "$OUT"
 bench-scripts/graph "$OUT" >"${OUT%.json}.svg"

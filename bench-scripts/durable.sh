@@ -56,7 +56,7 @@ progress() { echo "$script: $*" >&2; }
 # A value on the list that the last part reads: NAME VALUE.
 note() { echo "$@" >>"$figures"; }
 # One figure of a JSON result.
-of() { python3 -c 'import json,sys; r=json.load(sys.stdin); print(eval(sys.argv[1], {"f": r["figures"], "l": r["latencies_ns"]}))' "$1"; }
+of() { python3 -c 'import json,sys; r=json.load(sys.stdin); print(eval(sys.argv[1], {"f": r["metrics"], "l": r["latencies_ns"]}))' "$1"; }
 
 wipe() { rm -rf "$home/$1"; mkdir "$home/$1"; dir[$1]=$home/$1; }
 declare -A tokens=()

@@ -72,8 +72,8 @@ def fresh_node(*options, launcher=()):
             yield node.wait_ready()
 
 
-def keyspace_bytes(node):
-    return node.request("GET", "/metrics").json["keyspace_bytes"]
+def data_bytes(node):
+    return node.request("GET", "/metrics").json["data_bytes"]
 
 
 def retention(keep):
@@ -100,7 +100,7 @@ def send_and_measure(node, users, keep, entry_ids):
     peak_bytes = 0
     for entry_id in entry_ids:
         notify_all(node, users, keep, entry_id=entry_id)
-        peak_bytes = max(peak_bytes, keyspace_bytes(node))
+        peak_bytes = max(peak_bytes, data_bytes(node))
     return peak_bytes
 
 
@@ -148,10 +148,10 @@ def measure_idempotency_key():
     notices = 30
     with fresh_node() as node:
         fill(node, USERS, keep=1)
-        before = keyspace_bytes(node)
+        before = data_bytes(node)
         for number in range(notices):
             notify_all(node, USERS, 1, [f"Idempotency-Key: {number:016x}"])
-        key_bytes = (keyspace_bytes(node) - before) / (notices * USERS)
+        key_bytes = (data_bytes(node) - before) / (notices * USERS)
     print(
         f"{notices} batches to {USERS:,} inboxes, each with an idempotency key: {key_bytes:.0f} bytes for each batch and inbox"
     )
@@ -174,7 +174,7 @@ def send_steadily(node, keep):
             marked = http.request("POST", f"/inbox/mark/{user}", mark, token)
             refused += (appended.status != 201) + (marked.status != 200)
             if number % RATE == 0:
-                peak_bytes = max(peak_bytes, keyspace_bytes(node))
+                peak_bytes = max(peak_bytes, data_bytes(node))
     return refused, peak_bytes, RATE * SECONDS / (time.monotonic() - began)
 
 

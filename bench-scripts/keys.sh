@@ -11,7 +11,7 @@
 #   KEYS, SIZE    how many records, and what their values' JSON takes       (100000, 348)
 #   ROUNDS, SECONDS_EACH   runs of each target and depth, their seconds     (3, 2)
 #   CONNECTIONS   open at once                                              (64)
-#   IO            the driver: uring or epoll                                (uring)
+#   IO            the I/O backend: uring or epoll                           (uring)
 #   HOPS=0        leaves out counting a hop's instructions under callgrind  (1)
 #   SERVER_CPUS, CLIENT_CPUS, REALTIME, NEEDLETAIL, BENCH   as in servers.sh
 #
@@ -61,7 +61,7 @@ run() {
     python3 - "$temp/run" "$name" "$target" "$depth" $((after - before)) >>"$temp/runs" <<'PYTHON'
 import json, os, sys
 result = json.load(open(sys.argv[1]))
-f, l = result["figures"], result["latencies_ns"]["latency"]
+f, l = result["metrics"], result["latencies_ns"]["latency"]
 if f.get("replies_2xx", 0) < f["requests"] * 0.999:
     sys.exit(f"keys.sh: {sys.argv[2]} gave errors; its figures mean nothing")
 cpu = int(sys.argv[5]) / os.sysconf("SC_CLK_TCK") * 1e6 / f["requests"]
@@ -119,7 +119,7 @@ for table in a b c d e f g h i j; do
     python3 - "$temp/run" $((after - before)) >>"$temp/single" <<'PYTHON'
 import json, sys
 r = json.load(open(sys.argv[1]))
-share = int(sys.argv[2]) / max(r["figures"]["requests"], 1)
+share = int(sys.argv[2]) / max(r["metrics"]["requests"], 1)
 print("far" if share > 1 else "near", r["latencies_ns"]["latency"]["p50"] / 1e3)
 PYTHON
     if grep -q far "$temp/single" && grep -q near "$temp/single"; then break; fi

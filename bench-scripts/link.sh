@@ -9,8 +9,8 @@
 #   SERVERS=paced FLOOD_SECONDS=5 bench-scripts/link.sh busy busy-tls
 #
 # The cases:
-#   push          each listener has its own key, and gets a write every five seconds
-#   broadcast     all listeners have one key, which is written once a second
+#   push          each subscriber has its own key, and gets a write every five seconds
+#   broadcast     all subscribers have one key, which is written once a second
 #   broadcast-raw the same with ?raw=true, so an event's data is only the value, as Nchan's always is
 #   busy          a flood of messages on one topic, beside GETs and a quiet topic
 #   busy-shards   the same with two shards, without Nchan; the second shard shares the client's CPU
@@ -23,7 +23,7 @@
 #   DRAIN_SECONDS       after a run, whatever has not arrived within this time is lost            (10)
 #   SECONDS_EACH        of one run of push; broadcast takes twice that                            (4)
 #   ROUNDS              of push                                                                   (3)
-#   LISTENERS           of push and broadcast; the busy cases have a fifth                        (5000)
+#   SUBSCRIBERS         of push and broadcast; the busy cases have a fifth                        (5000)
 #   KEEP                a folder for the generator's results and the servers' logs
 #
 # servers.sh has the settings that all scripts share; REALTIME is 1 here.
@@ -43,7 +43,7 @@ FLOOD_SECONDS=${FLOOD_SECONDS:-30}
 DRAIN_SECONDS=${DRAIN_SECONDS:-10}
 SECONDS_EACH=${SECONDS_EACH:-4}
 ROUNDS=${ROUNDS:-3}
-LISTENERS=${LISTENERS:-5000}
+SUBSCRIBERS=${SUBSCRIBERS:-5000}
 read -ra options <<<"${OPTIONS:-}"
 megabits=100
 bucket=(tbf rate ${megabits}mbit burst 64kb latency 50ms)
@@ -51,7 +51,7 @@ server_address=10.0.0.1
 client_address=10.0.0.2
 for name in $chosen; do [[ " $cases " == *" $name "* ]] || refuse "no case is called $name; there are: $cases"; done
 for name in $SERVERS; do [[ " $servers " == *" $name "* ]] || refuse "no server is called $name; there are: $servers"; done
-for name in FLOOD_SECONDS DRAIN_SECONDS SECONDS_EACH ROUNDS LISTENERS; do
+for name in FLOOD_SECONDS DRAIN_SECONDS SECONDS_EACH ROUNDS SUBSCRIBERS; do
     [[ ${!name} =~ ^[1-9][0-9]*$ ]] || refuse "$name is a number above 0"
 done
 
@@ -164,8 +164,8 @@ count_link() {
 
 # push RUN
 push() {
-    generate "$1" push "$target" "${generator_options[@]}" --listeners "$LISTENERS" --keys "$LISTENERS" \
-        --rate $((LISTENERS / 5)) --duration "$SECONDS_EACH"
+    generate "$1" push "$target" "${generator_options[@]}" --subscribers "$SUBSCRIBERS" --keys "$SUBSCRIBERS" \
+        --rate $((SUBSCRIBERS / 5)) --duration "$SECONDS_EACH"
     collect "$1"
 }
 
@@ -183,7 +183,7 @@ broadcast() {
     pid[curl]=$!
     disown
     count_link "$1.link"
-    generate "$1" push "$target" "${generator_options[@]}" --listeners "$LISTENERS" --keys 1 --rate 1 --arrivals even \
+    generate "$1" push "$target" "${generator_options[@]}" --subscribers "$SUBSCRIBERS" --keys 1 --rate 1 --arrivals even \
         --duration $((SECONDS_EACH * 2))
     collect "$1"
     count_link "$1.link"
@@ -193,7 +193,7 @@ broadcast() {
 # flood RUN SERVER: `busy` times GETs and a quiet topic too, but on threads that wait for those that read the flood.
 # So two more generators take these times, and the flood goes on until they have ended.
 flood() {
-    local subscribers=$((LISTENERS / 5)) tls=() reads=() topic=() read_path=
+    local subscribers=$((SUBSCRIBERS / 5)) tls=() reads=() topic=() read_path=
     [[ $1 != busy-tls.* ]] || tls=(--tls)
     # Without a pipeline, requests would pile up in the generator as soon as a reply takes 40 ms.
     local others=(--rate 100 --arrivals even --connections 4 --pipeline 64)
@@ -206,16 +206,16 @@ flood() {
         reads=("${auth[@]}" --table reads --keys 16 --fill)
         topic=(--table other)
     fi
-    generate "$1" busy "$target$read_path" "${generator_options[@]}" "${tls[@]}" --flood --listeners $subscribers \
+    generate "$1" busy "$target$read_path" "${generator_options[@]}" "${tls[@]}" --flood --subscribers $subscribers \
         --warmup 0 --duration 1h --pid "${pid[$2]}"
     # The writer connects when all streams are open.
     local deadline=$((SECONDS + 60))
     until (($(ss -Htn state established dst $client_address | wc -l) > subscribers)); do
-        ((SECONDS < deadline)) && kill -0 "${pid[$1]}" 2>/dev/null || fail "$1: the listeners could not connect"
+        ((SECONDS < deadline)) && kill -0 "${pid[$1]}" 2>/dev/null || fail "$1: the subscribers could not connect"
         sleep 0.1
     done
     generate "$1.get" get "$target$read_path" "${reads[@]}" "${others[@]}"
-    generate "$1.quiet" push "$target" "${generator_options[@]}" "${topic[@]}" --listeners 1 "${others[@]}"
+    generate "$1.quiet" push "$target" "${generator_options[@]}" "${topic[@]}" --subscribers 1 "${others[@]}"
     sleep 1
     count_link "$1.link"
     # Unlike a command in the foreground, `wait` lets a signal end the script at once.
@@ -247,4 +247,4 @@ for name in $chosen; do
         done
     done
 done
-bench-scripts/link-report "$results" $megabits "$LISTENERS" $chosen
+bench-scripts/link-report "$results" $megabits "$SUBSCRIBERS" $chosen

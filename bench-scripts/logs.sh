@@ -13,7 +13,7 @@
 #                   everysec, always   values of 256 bytes on 10,000 keys, with this --fsync
 #                   follow             one reader for each of LOGS logs, RATE appends a second at random
 #                   crowd              the node's CPU time for a delivery of one busy log, beside that of messages
-#   LISTENERS     of crowd                                                          (1000)
+#   SUBSCRIBERS   of crowd                                                          (1000)
 #   LOGS, RATE    of follow; it needs a few more open files than LOGS               (10000, 2000)
 #   PIPELINE      requests that a connection sends together                        (1)
 #   ROUNDS, SECONDS_EACH                                                            (3, 5)
@@ -22,7 +22,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . bench-scripts/servers.sh
 
-PARTS=${PARTS:-everysec always follow crowd} LISTENERS=${LISTENERS:-1000}
+PARTS=${PARTS:-everysec always follow crowd} SUBSCRIBERS=${SUBSCRIBERS:-1000}
 ROUNDS=${ROUNDS:-3} SECONDS_EACH=${SECONDS_EACH:-5} LOGS=${LOGS:-10000} RATE=${RATE:-2000} PIPELINE=${PIPELINE:-1}
 (($# == 0)) || refuse "takes no arguments; its settings are in the environment, see its first lines"
 for part in $PARTS; do
@@ -49,11 +49,11 @@ appends=(--publish-method POST --publish-path '/bench/append/{key}')
 for ((round = 1; round <= ROUNDS; round++)); do
     for part in $PARTS; do
         if [[ $part == follow ]]; then
-            run "follow.append.$round" everysec push "${appends[@]}" --listeners "$LOGS" --keys "$LOGS" --rate "$RATE" \
+            run "follow.append.$round" everysec push "${appends[@]}" --subscribers "$LOGS" --keys "$LOGS" --rate "$RATE" \
                 --subscribe-path '/bench/subscribe/{key}?from=end' --warmup 2s --drain 5s
         elif [[ $part == crowd ]]; then
             for kind in messages log; do
-                crowd=(busy "--$kind" --listeners "$LISTENERS" --size 200)
+                crowd=(busy "--$kind" --subscribers "$SUBSCRIBERS" --size 200)
                 run "crowd.SSE.$kind.$round" everysec "${crowd[@]}"
                 run "crowd.WebSocket.$kind.$round" everysec "${crowd[@]}" --ws
             done
@@ -64,7 +64,7 @@ for ((round = 1; round <= ROUNDS; round++)); do
     done
 done
 
-python3 - "$temp/results" "$ROUNDS" "$LOGS" "$LISTENERS" $PARTS <<'PYTHON'
+python3 - "$temp/results" "$ROUNDS" "$LOGS" "$SUBSCRIBERS" $PARTS <<'PYTHON'
 import json, sys
 from statistics import median
 
@@ -72,7 +72,7 @@ folder, rounds, logs, subscribers, *parts = sys.argv[1:]
 failed = False
 
 def runs(name): return [json.load(open(f"{folder}/{name}.{number + 1}")) for number in range(int(rounds))]
-def figure(run, name): return run["figures"].get(name, 0)
+def figure(run, name): return run["metrics"].get(name, 0)
 
 def bar(text, holds, found):
     global failed
@@ -87,7 +87,7 @@ def all_arrive(appends):
 def crowd(protocol):
     entries, messages = ([figure(run, "server.cpu_delivery") for run in runs(f"crowd.{protocol}.{kind}")] for kind in ("log", "messages"))
     ratio = median(entry / message if entry and message else float("inf") for entry, message in zip(entries, messages))
-    bar(f"{subscribers} listeners over {protocol}, an entry costs at most 1.4 times a message", ratio <= 1.4,
+    bar(f"{subscribers} subscribers over {protocol}, an entry costs at most 1.4 times a message", ratio <= 1.4,
         f"{ratio:.2f} ({median(entries):.0f} and {median(messages):.0f} ns a delivery)")
     all_arrive(runs(f"crowd.{protocol}.log"))
 

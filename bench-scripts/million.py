@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""A million listeners: event streams on keys of their own over HTTP/2, 100 on each socket.
+"""A million subscribers: event streams on keys of their own over HTTP/2, 100 on each socket.
 
-  bench-scripts/million.py          1,000,000 streams; about a minute, 1 GB and 10,000 descriptors
+  bench-scripts/million.py          1,000,000 subscribers; about a minute, 1 GB and 10,000 descriptors
   bench-scripts/million.py 50000    fewer; the bars for memory, time to open and idle load shrink with the count
 
 It opens the streams, lets them idle for one period of heartbeats, writes 1,000 random keys a second, and then sends
@@ -47,7 +47,7 @@ OPENING_MAX = 8
 MEGABYTES_MAX, OPEN_S_MAX, IDLE_CORES_MAX, P99_MS_MAX, DRAIN_S_MAX = 800, 120, 0.1, 5, 10
 #: The last bytes of a read, in which the start of a pattern may hide.
 TAIL_BYTES = 32
-PASSWORD = "a million listeners"
+PASSWORD = "a million subscribers"
 now = time.perf_counter
 
 
@@ -172,7 +172,7 @@ def measure(node):
 
     time.sleep(1)
     sockets, empty = Sockets(node), resident_megabytes(node)
-    print(f"{COUNT} streams on {SOCKETS} sockets; the empty node has {empty:.0f} MB", flush=True)
+    print(f"{COUNT} subscribers on {SOCKETS} sockets; the empty node has {empty:.0f} MB", flush=True)
     judge("time to open", open_streams(sockets), "s", OPEN_S_MAX * part)
     cores, beats = idle(sockets)
     megabytes = resident_megabytes(node)
@@ -181,11 +181,11 @@ def measure(node):
     delays = write(sockets)
     judge("events", len(delays), "", minimum=WRITING_S * WRITES_PER_S)
     delays = delays or [float("inf")]
-    judge("p99 to the listener", delays[len(delays) * 99 // 100], "ms", P99_MS_MAX)
+    judge("p99 to the subscriber", delays[len(delays) * 99 // 100], "ms", P99_MS_MAX)
     print(f"  median {delays[len(delays) // 2]:.3f} ms, longest {delays[-1]:.3f} ms")
     megabytes = max(megabytes, resident_megabytes(node)) - empty
     judge("memory above empty", megabytes, "MB", MEGABYTES_MAX * part)
-    print(f"  {megabytes / part:.0f} bytes a stream")
+    print(f"  {megabytes / part:.0f} bytes a subscriber")
     seconds, byes = drain(sockets)
     judge("drain", seconds, "s", DRAIN_S_MAX)
     judge("goodbyes", byes, "", minimum=COUNT)
@@ -222,7 +222,7 @@ def main():
         figures = measure(node)
     if os.environ.get("OUT"):
         with open(os.environ["OUT"], "w") as out:
-            json.dump({"streams": COUNT, "figures": figures}, out, indent=1)
+            json.dump({"subscribers": COUNT, "metrics": figures}, out, indent=1)
     sys.exit(0 if all(figure["holds"] for figure in figures.values()) else 3)
 
 

@@ -160,7 +160,7 @@ print(
 )
 print(f"from trigger to client: p50 {p50:.2f} ms, p99 {p99:.2f} ms (bar {P99_MS_MAX})")
 print(
-    f"a client: {pusher_bytes:,.0f} bytes, a native WebSocket listener: {native_bytes:,.0f}, "
+    f"a client: {pusher_bytes:,.0f} bytes, a native WebSocket subscriber: {native_bytes:,.0f}, "
     f"so {more:,.0f} more (bar {MORE_BYTES_MAX:,})"
 )
 sys.exit(3 if p99 >= P99_MS_MAX or more > MORE_BYTES_MAX else 0)

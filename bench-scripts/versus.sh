@@ -8,11 +8,11 @@
 #   WORK="http redis" ROUNDS=5 bench-scripts/versus.sh
 #
 #   WORK          of these                                                         (all)
-#                   push      events to listeners, beside nginx with Nchan, ntfy and Pushpin; none of them writes to a disk.
+#                   push      events to subscribers, beside nginx with Nchan, ntfy and Pushpin; none of them writes to a disk.
 #                             Pushpin is several processes, so it is left out where no control group can be made.
 #                             One row has messages that are not stored, beside Nchan with its buffer off
 #                   busy      one topic with 64 messages in flight, beside Nchan
-#                   idle      the memory of a listener, beside the same three; it needs a control group
+#                   idle      the memory of a subscriber, beside the same three; it needs a control group
 #                   http      GET, also over TLS and HTTP/2, beside nginx, which answers a constant
 #                   redis     Redis' commands, beside Valkey with its append-only file and without persistence
 #                   records   memory, disk and restart, beside Valkey
@@ -20,7 +20,7 @@
 #   ROUNDS        of each run                                                      (3)
 #   SECONDS_EACH  of one run; push and idle take twice that                       (2)
 #   RECORDS       of `records`                                                     (100000)
-#   LISTENERS     of `push` and `idle`; `busy` has a fifth                         (5000)
+#   SUBSCRIBERS   of `push` and `idle`; `busy` has a fifth                         (5000)
 #   OUT           the result, which bench-scripts/graph draws                      (bench-results/versus.json)
 #
 # servers.sh has the settings that all scripts share.
@@ -33,7 +33,7 @@ WORK=${WORK:-$works}
 ROUNDS=${ROUNDS:-3}
 SECONDS_EACH=${SECONDS_EACH:-2}
 RECORDS=${RECORDS:-100000}
-LISTENERS=${LISTENERS:-5000}
+SUBSCRIBERS=${SUBSCRIBERS:-5000}
 OUT=${OUT:-bench-results/versus.json}
 # Fifty words.
 size=348
@@ -89,15 +89,15 @@ measure() {
 import json, sys
 file, work, server = sys.argv[1:]
 result = json.load(open(file))
-figures, latencies = result["figures"], result["latencies_ns"]
+figures, latencies = result["metrics"], result["latencies_ns"]
 def row(figure, value): print(work, server, figure, value, sep="\t")
 for text in result["bottlenecks"] + result["refusals"]: print(f"{work}, {server}: {text}", file=sys.stderr)
 if any("closed at once" not in text for text in result["refusals"]): sys.exit(f"{work}: {server} refused work")
-if any(text.endswith("streams were opened") for text in result["cautions"]): sys.exit(f"{work}: {server} did not take all listeners")
+if any(text.endswith("subscribers connected") for text in result["cautions"]): sys.exit(f"{work}: {server} did not take all subscribers")
 if result["command"] == "hold":
-    if figures["streams_at_end"] < figures["streams"]: sys.exit(f"{work}: {server} did not keep all listeners")
-    if "TLS" not in work: row("charged", figures["server.group_a_stream"])
-    if server != "pushpin": row("resident", figures["server.own_a_stream"])
+    if figures["subscribers_at_end"] < figures["subscribers"]: sys.exit(f"{work}: {server} did not keep all subscribers")
+    if "TLS" not in work: row("charged", figures["server.group_a_subscriber"])
+    if server != "pushpin": row("resident", figures["server.own_a_subscriber"])
     sys.exit()
 if result["command"] == "busy":
     row("rate", figures["delivery_rate"])
@@ -154,7 +154,7 @@ work_push() {
         }'
     start_ntfy ntfy
     sign_in needletail
-    local rate=$((LISTENERS / 5)) servers=(needletail nchan ntfy)
+    local rate=$((SUBSCRIBERS / 5)) servers=(needletail nchan ntfy)
     if group pushpin 0 0; then
         servers+=(pushpin)
     else
@@ -166,7 +166,7 @@ work_push() {
             [[ $server != pushpin ]] || start_pushpin pushpin --group pushpin "$second_port"
             preset $server
             [[ $server != needletail ]] || options=("${auth[@]}")
-            measure "$1" $server push "$(at $server)" "${options[@]}" --listeners "$LISTENERS" \
+            measure "$1" $server push "$(at $server)" "${options[@]}" --subscribers "$SUBSCRIBERS" \
                 --duration $((SECONDS_EACH * 2)) --warmup 1s "${@:2}"
             # Pushpin is busy with closed streams for a while, which would slow down the next server.
             stop pushpin
@@ -174,15 +174,15 @@ work_push() {
     }
     # publish WORK ARGUMENTS…: both servers get the same POST, and pass it on without storing it. Only Needletail checks a token.
     publish() {
-        local load=(--listeners "$LISTENERS" --duration $((SECONDS_EACH * 2)) --warmup 1s "${@:2}")
+        local load=(--subscribers "$SUBSCRIBERS" --duration $((SECONDS_EACH * 2)) --warmup 1s "${@:2}")
         measure "$1" needletail push "$(at needletail)" "${auth[@]}" --messages --table unstored "${load[@]}"
         measure "$1" nchan push "$(at nchan)" --peer nchan --subscribe-path '/unstored-sub/{key}' \
             --publish-path '/unstored-pub/{key}' "${load[@]}"
     }
     for _ in $(rounds); do
-        push "Push of $rate writes a second to $LISTENERS keys" --keys "$LISTENERS" --rate $rate
-        publish "Publish of $rate messages a second to $LISTENERS keys" --keys "$LISTENERS" --rate $rate
-        push "One write to $LISTENERS subscribers" --keys 1 --rate 2 --arrivals even
+        push "Push of $rate writes a second to $SUBSCRIBERS keys" --keys "$SUBSCRIBERS" --rate $rate
+        publish "Publish of $rate messages a second to $SUBSCRIBERS keys" --keys "$SUBSCRIBERS" --rate $rate
+        push "One write to $SUBSCRIBERS subscribers" --keys 1 --rate 2 --arrivals even
     done
     end_group pushpin
 }
@@ -197,8 +197,8 @@ work_busy() {
         for server in needletail nchan; do
             preset $server
             [[ $server != needletail ]] || options=("${auth[@]}" --messages)
-            measure "Deliveries of a busy topic to $((LISTENERS / 5)) subscribers" $server busy "$(at $server)/health" \
-                "${options[@]}" --listeners $((LISTENERS / 5)) "${short[@]}"
+            measure "Deliveries of a busy topic to $((SUBSCRIBERS / 5)) subscribers" $server busy "$(at $server)/health" \
+                "${options[@]}" --subscribers $((SUBSCRIBERS / 5)) "${short[@]}"
         done
     done
 }
@@ -215,15 +215,15 @@ work_idle() {
         esac
         "start_$server" $server --group $server "${options[@]}"
         preset $server
-        measure "An idle subscriber" $server hold "$(at $server)" "${options[@]:0:2}" --listeners "$LISTENERS" \
-            --keys "$LISTENERS" --duration $((SECONDS_EACH * 2))
+        measure "An idle subscriber" $server hold "$(at $server)" "${options[@]:0:2}" --subscribers "$SUBSCRIBERS" \
+            --keys "$SUBSCRIBERS" --duration $((SECONDS_EACH * 2))
         clear_away
         end_group $server
     done
     # over_tls WORK SERVER PORT ARGUMENTS…
     over_tls() {
         preset "$2"
-        measure "$1" "$2" hold "127.0.0.1:$3" "${options[@]:0:2}" --tls --listeners "$LISTENERS" --keys "$LISTENERS" \
+        measure "$1" "$2" hold "127.0.0.1:$3" "${options[@]:0:2}" --tls --subscribers "$SUBSCRIBERS" --keys "$SUBSCRIBERS" \
             --warmup 3s --duration 100ms "${@:4}"
         clear_away
     }

@@ -8,7 +8,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} does not answer. Start it, and read the end of its log."
+          summary: "{{ $labels.instance }} does not answer. Start it, and read the end of its output."
       # A single event is a problem for one minute, so it wakes nobody.
       - alert: NeedletailProblem
         expr: needletail_problem == 1
@@ -20,9 +20,9 @@ groups:
         expr: changes(needletail_start_time_seconds[30m]) > 2
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} starts again and again. Read its log."
-      - alert: NeedletailDiskTrouble
-        expr: max without (shard) (needletail_log_trouble) > 0
+          summary: "{{ $labels.instance }} starts again and again. Read its output."
+      - alert: NeedletailDiskRefusesWrites
+        expr: max without (shard) (needletail_journal_error) > 0
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -56,7 +56,7 @@ groups:
         annotations:
           summary: "The memory of {{ $labels.instance }} is full, so it refuses writes. Run needletail status, which names the largest tables."
       # The node sets the threshold, so that needletail status warns at the same moment.
-      - alert: NeedletailMemoryLow
+      - alert: NeedletailMemoryNearlyFull
         expr: needletail_problem{name="memory_nearly_full"} == 1
         for: 10m
         labels: {severity: warning}
@@ -93,46 +93,46 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Logins at {{ $labels.instance }} fail every second. Its log has the addresses."
+          summary: "Logins at {{ $labels.instance }} fail every second. Its output has the addresses."
   # A node that runs alone has none of these metrics.
   - name: needletail-cluster
     rules:
-      - alert: NeedletailMemberDown
-        expr: needletail_cluster_members_alive < needletail_cluster_members
+      - alert: NeedletailNodeDead
+        expr: needletail_cluster_nodes_alive < needletail_cluster_nodes
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} misses a member. Start it, or remove it with CLUSTER FORGET."
+          summary: "{{ $labels.instance }} misses a node. Start it, or remove it with CLUSTER FORGET."
       - alert: NeedletailNoMajority
         expr: needletail_cluster_has_majority == 0
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has no majority. It refuses read-modify-writes, writes to ordered and strong tables, and account changes."
-      - alert: NeedletailEngineAway
-        expr: needletail_cluster_engine_connected == 0
+      - alert: NeedletailNATSUnreachable
+        expr: needletail_cluster_nats_connected == 0
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot reach NATS. Read engine/engine.log in its --dir."
-      - alert: NeedletailEngineSick
-        expr: needletail_cluster_engine_healthy == 0
+      - alert: NeedletailNATSUnhealthy
+        expr: needletail_cluster_nats_healthy == 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The engine of {{ $labels.instance }} has no leader, or is behind."
+          summary: "The NATS server of {{ $labels.instance }} has no leader, or is behind."
       - alert: NeedletailReplicationLags
-        expr: needletail_cluster_lag_seconds > 30 and needletail_cluster_members_alive == needletail_cluster_members
+        expr: needletail_cluster_lag_seconds > 30 and needletail_cluster_nodes_alive == needletail_cluster_nodes
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "All members are alive, but one is {{ $value }} s behind."
-      - alert: NeedletailMemberBehind
-        expr: needletail_cluster_members_behind > 0
+          summary: "All nodes are alive, but one is {{ $value }} s behind."
+      - alert: NeedletailNodeBehind
+        expr: needletail_cluster_nodes_behind > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "A member cannot keep up. The log of {{ $labels.instance }} names it and says why."
+          summary: "A node cannot keep up. The output of {{ $labels.instance }} names it and says why."
       - alert: NeedletailClockWrong
         expr: needletail_cluster_clock_is_far == 1
         for: 15s
@@ -160,4 +160,4 @@ groups:
         expr: increase(needletail_cluster_audit_differences_total[2h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "An audit found records that differed. The log of {{ $labels.instance }} names them and their node."
+          summary: "An audit found records that differed. The output of {{ $labels.instance }} names them and their node."

@@ -33,7 +33,7 @@ import Testing
         #expect(bottlenecks(latencies: ["connection wait": 50]).hasSuffix("Use --connections 53."))
         #expect(bottlenecks(latencies: ["own lateness": 50]).contains("a processor of its own"))
         #expect(bottlenecks(latencies: ["handshake": 70]).contains("Use a better link"))
-        #expect(bottlenecks(figures: ["listening.cpu": 97]).contains("more --threads"))
+        #expect(bottlenecks(figures: ["subscribing.cpu": 97]).contains("more --threads"))
         let starved = ["generator.cpu": 2.0, "generator.cpu_wait": 60]
         #expect(bottlenecks(figures: starved).contains("a processor of its own"))
         let closing = ["closed_after_reply": 270.0, "seconds": 10]

@@ -45,7 +45,7 @@ import Testing
     @Test func `options are read with a space or an equals sign, the last one counting`() throws {
         let settings = try settings(
             "mixed h:1 --connections 3 --connections=5 --duration 1.5s --rate 2e3 --size 4KiB "
-                + "--reads 0.25 --distribution zipf --cpus 1,3 --driver epoll --json")
+                + "--reads 0.25 --distribution zipf --cpus 1,3 --io epoll --json")
         #expect(settings.connections == 5 && settings.durationMs == 1500)
         #expect(settings.rate == 2000 && settings.size == 4096 && settings.reads == 0.25)
         #expect(settings.distribution == .zipf && settings.cpus == [1, 3])
@@ -77,10 +77,10 @@ import Testing
             ("push h:1 --publish-path :5561", "is not a path"),
             ("push h:1 --subscribe-path x", "is not a path"),
             ("get h:1 --header nonsense", "is not a line such as"),
-            ("push h:1 --listeners 3 --stopped 4", "more than the listeners there are"),
+            ("push h:1 --subscribers 3 --stopped 4", "more than the subscribers there are"),
             ("push h:1 --writers 9", "more than the connections they share"),
-            ("push h:1 --h2 10 --ws", "--h2: is for listeners"),
-            ("get h:1 --h2 10", "--h2: is for listeners"), ("storm --log", "--log: is for push"),
+            ("push h:1 --h2 10 --ws", "--h2: is for subscribers"),
+            ("get h:1 --h2 10", "--h2: is for subscribers"), ("storm --log", "--log: is for push"),
             ("drops h:1 --outage 0", "--outage: must be longer"),
             ("push h:1 --flood", "--flood: is for busy"), ("busy h:1 --keys 2", "has one topic"),
             ("storm h:1", "unexpected argument"),
@@ -95,8 +95,8 @@ import Testing
         #expect(!reply.contains("\n"))
     }
 
-    @Test func `a million listeners over HTTP2 need one source address`() throws {
-        let settings = try settings("push --h2 100 --listeners 1000000")
+    @Test func `a million subscribers over HTTP2 need one source address`() throws {
+        let settings = try settings("push --h2 100 --subscribers 1000000")
         #expect(settings.sockets == 10_000 && settings.sources == 1)
     }
 
@@ -128,13 +128,13 @@ import Testing
         #expect(report.text(isVerbose: true) == reply + "\n" + report.table)
     }
 
-    @Test func `listeners that stopped reading do not count as reached`() {
+    @Test func `subscribers that stopped reading do not count as reached`() {
         var report = report(rate: 1234, latency: 2_500_000)
         report.command = "push"
         report.latencies[0].name = "delivery"
-        report.add("streams", 500, note: "")
-        report.add("stopped.listeners", 150, note: "")
-        #expect(report.conclusion.hasPrefix("With 350 listeners connected"))
+        report.add("subscribers", 500, note: "")
+        report.add("stopped.subscribers", 150, note: "")
+        #expect(report.conclusion.hasPrefix("With 350 subscribers connected"))
         #expect(report.conclusion.hasSuffix("beside 150 that stopped reading."))
     }
 
@@ -175,7 +175,7 @@ import Testing
         let json = report(rate: 1234.5, latency: 70_000).json
         let read = try #require(JSONValue.parse(Array(json.text.utf8)))
         #expect(read == json)
-        #expect(read["figures"]?["rate"]?.number == 1234.5)
+        #expect(read["metrics"]?["rate"]?.number == 1234.5)
         #expect(read["label"]?.string == "say \"a\"\n")
         #expect(read["latencies_ns"]?["latency"]?["count"]?.number == 100)
     }
@@ -216,7 +216,7 @@ import Testing
     }
 
     @Test(arguments: Preset.allCases)
-    func `a preset posts a stamp to its key, and listens to that key`(_ preset: Preset) throws {
+    func `a preset posts a stamp to its key, and subscribes to that key`(_ preset: Preset) throws {
         let request = try write(["push", "--peer", preset.rawValue])
         #expect(request.hasPrefix("POST /"))
         #expect(request.contains("ntb1") && request.contains("key00000042"))

@@ -51,7 +51,7 @@ import Testing
         let lighter = Comparison([requests("a", ms: 1, load: "less"), requests("b", ms: 5)])
         #expect(lighter.conclusion.hasPrefix("These runs had different loads"))
         let failing = Comparison([requests("a", ms: 1, failed: 9), requests("b", ms: 5)])
-        #expect(failing.conclusion == "The figures of 2 runs. a can't be ranked.")
+        #expect(failing.conclusion == "The metrics of 2 runs. a can't be ranked.")
         #expect(Page(failing).text.contains("9 requests failed."))
     }
 

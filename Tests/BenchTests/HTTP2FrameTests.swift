@@ -3,7 +3,7 @@ import Testing
 
 @testable import Bench
 
-@Suite("HTTP/2, as a listener speaks it") struct HTTP2FrameTests {
+@Suite("HTTP/2, as a subscriber speaks it") struct HTTP2FrameTests {
     /// What came out: a summary of each frame that matters, the data of each stream, and the bytes
     /// that count for flow control.
     private func read(_ pieces: [[UInt8]]) -> (

@@ -42,7 +42,7 @@ import func TestClient.requireInTime
         _ driver: IODriver, _ pipeline: Int
     ) throws {
         let (report, injected) = try run(
-            "mixed --requests 3000 --connections 8 --threads 2 --keys 50 --driver \(driver) "
+            "mixed --requests 3000 --connections 8 --threads 2 --keys 50 --io \(driver) "
                 + "--pipeline \(pipeline)", Faults())
         #expect(injected.requests == 3000)
         #expect(report.metric("requests") == 3000)
@@ -174,7 +174,7 @@ import func TestClient.requireInTime
         var faults = Faults()
         faults.splits = splits
         let (report, injected) = try run(
-            push + "--duration 1s --rate 100 --listeners 12 --threads 2 --keys 3 --stale 60s "
+            push + "--duration 1s --rate 100 --subscribers 12 --threads 2 --keys 3 --stale 60s "
                 + commandLine, faults)
         #expect(injected.events == 100)
         #expect(report.metric("events") == 100)
@@ -188,7 +188,7 @@ import func TestClient.requireInTime
         // The kernel begins to stamp segments a moment after the first socket asks for it.
         let stamped = Double(report.latency("by the kernel")?.count ?? 0)
         #expect(stamped > Double(injected.deliveries) * (isMeasuring ? 0.9 : 0))
-        #expect(report.latency("last listener")?.count == 100)
+        #expect(report.latency("last subscriber")?.count == 100)
     }
 
     @Test func `events left out, doubled and swapped are reported as just that`() throws {
@@ -197,7 +197,7 @@ import func TestClient.requireInTime
         faults.doubledEvery = 8
         faults.swappedEvery = 7
         let (report, injected) = try run(
-            push + "--duration 1s --rate 100 --listeners 6 --threads 2 --stale 60s "
+            push + "--duration 1s --rate 100 --subscribers 6 --threads 2 --stale 60s "
                 + "--connections 1" + shortDrain, faults)
         #expect(injected.dropped == 60)
         #expect(injected.doubled > 0)
@@ -216,13 +216,13 @@ import func TestClient.requireInTime
             faults.heldEvery = 3
             faults.heldMs = 200
             let (report, injected) = try run(
-                push + "--duration 2s --rate 3 --listeners 5 --stale 120ms", faults)
+                push + "--duration 2s --rate 3 --subscribers 5 --stale 120ms", faults)
             try requireInTime(report.metric("stale") ?? 0 <= 10)
             #expect(injected.held == 2)
             #expect(report.metricOrZero("stale") >= 10)
             #expect(report.metric("missed") == 0)
             #expect((report.latency("delivery")?.maximum ?? 0) >= 200_000_000)
-            #expect((report.latency("last listener")?.maximum ?? 0) >= 199_000_000)
+            #expect((report.latency("last subscriber")?.maximum ?? 0) >= 199_000_000)
         }
     }
 
@@ -234,7 +234,7 @@ import func TestClient.requireInTime
         faults.cutEvery = 10
         faults.cutsBeforeEvent = 50
         let (report, injected) = try run(
-            push + "--duration 1s --rate 50 --listeners 4 --connections 1 --stale 60s "
+            push + "--duration 1s --rate 50 --subscribers 4 --connections 1 --stale 60s "
                 + commandLine, faults)
         #expect(injected.cut > 0)
         #expect(injected.resumed > 0)
@@ -251,7 +251,7 @@ import func TestClient.requireInTime
         faults.cutsBeforeEvent = 50
         faults.resumption = .replayOneTooMany
         let (report, injected) = try run(
-            push + "--duration 1s --rate 50 --listeners 3 --connections 1 --stale 60s",
+            push + "--duration 1s --rate 50 --subscribers 3 --connections 1 --stale 60s",
             faults)
         #expect(injected.resumed > 0)
         #expect(report.metric("duplicates") == Double(injected.resumed))
@@ -265,7 +265,7 @@ import func TestClient.requireInTime
         faults.cutsBeforeEvent = 50
         faults.resumption = .reset
         let (report, injected) = try run(
-            push + "--duration 1s --rate 50 --listeners 3 --connections 1 --stale 60s "
+            push + "--duration 1s --rate 50 --subscribers 3 --connections 1 --stale 60s "
                 + commandLine, faults)
         #expect(injected.resumed > 0)
         #expect(report.metric("resets") == Double(injected.resumed))
@@ -282,7 +282,8 @@ import func TestClient.requireInTime
         faults.cutsBeforeEvent = 50
         faults.resumption = .silence
         let (report, injected) = try run(
-            push + "--duration 1s --rate 50 --listeners 3 --connections 1 --stale 60s" + shortDrain,
+            push + "--duration 1s --rate 50 --subscribers 3 --connections 1 --stale 60s"
+                + shortDrain,
             faults)
         #expect(injected.resumed > 0)
         #expect((report.metric("missed") ?? 0) > 0)
@@ -295,7 +296,7 @@ import func TestClient.requireInTime
         var faults = Faults()
         faults.laggedEvery = 7
         let (report, injected) = try run(
-            push + "--duration 1s --rate 100 --listeners 4 --stale 60s " + commandLine, faults)
+            push + "--duration 1s --rate 100 --subscribers 4 --stale 60s " + commandLine, faults)
         #expect(injected.lagged > 0)
         #expect(report.metric("lagged") == Double(injected.lagged))
         #expect(report.metric("skipped_said") == Double(injected.lagged))
@@ -303,19 +304,19 @@ import func TestClient.requireInTime
         #expect(report.metric("missed") == 0)
     }
 
-    @Test func `the last event left out leaves a listener behind`() throws {
+    @Test func `the last event left out leaves a subscriber behind`() throws {
         var faults = Faults()
         faults.droppedEvery = 100
         let (report, _) = try run(
-            push + "--duration 1s --rate 100 --listeners 4 --connections 1 --stale 60s"
+            push + "--duration 1s --rate 100 --subscribers 4 --connections 1 --stale 60s"
                 + shortDrain, faults)
         #expect(report.metric("missed") == 4)
         #expect(report.metric("behind_at_end") == 4)
     }
 
-    @Test func `listeners that stop reading read on after the last event`() throws {
+    @Test func `subscribers that stop reading read on after the last event`() throws {
         let (report, injected) = try run(
-            push + "--duration 1s --rate 100 --listeners 6 --stopped 2 --threads 2 --stale 60s",
+            push + "--duration 1s --rate 100 --subscribers 6 --stopped 2 --threads 2 --stale 60s",
             Faults())
         #expect(injected.deliveries == 600)
         #expect(report.metric("deliveries") == 400)
@@ -328,12 +329,12 @@ import func TestClient.requireInTime
     }
 
     @Test(.alsoMeasures)
-    func `how far listeners were behind counts from the change they did not know`() throws {
+    func `how far subscribers were behind counts from the change they did not know`() throws {
         try inOneOfSeveralTries {
             var faults = Faults()
             faults.laggedEvery = 2
             let (report, _) = try run(
-                push + "--duration 1s --rate 20 --listeners 2 --connections 1 --stale 60s"
+                push + "--duration 1s --rate 20 --subscribers 2 --connections 1 --stale 60s"
                     + shortDrain, faults)
             // Every second event is left out, so a change is 50 ms old when the next one is
             // received.
@@ -343,10 +344,10 @@ import func TestClient.requireInTime
     }
 
     private let drops =
-        "drops --warmup 0 --arrivals even --duration 1s --rate 100 --listeners 4 --keys 1 "
+        "drops --warmup 0 --arrivals even --duration 1s --rate 100 --subscribers 4 --keys 1 "
         + "--outage 200ms "
 
-    @Test func `listeners that lose their network end with all that a good server has`() throws {
+    @Test func `subscribers that lose their network end with all that a good server has`() throws {
         var faults = Faults()
         faults.sendsState = true
         let (report, _) = try run(drops + "--drain 30s", faults)
@@ -357,7 +358,8 @@ import func TestClient.requireInTime
         }
     }
 
-    @Test func `a good server skips no listener when another one leaves during an event`() throws {
+    @Test func `a good server skips no subscriber when another one leaves during an event`() throws
+    {
         var faults = Faults()
         faults.heldEvery = 1
         faults.heldMs = 200
@@ -394,7 +396,7 @@ import func TestClient.requireInTime
         faults.laggedEvery = 61
         faults.doubledEvery = 7
         let (report, _) = try run(
-            "busy --flood --warmup 0 --duration 1s --listeners 3 --timeout 30s --drain 30s "
+            "busy --flood --warmup 0 --duration 1s --subscribers 3 --timeout 30s --drain 30s "
                 + commandLine, faults)
         let (deliveries, conflated) = (
             report.metricOrZero("deliveries"), report.metricOrZero("conflated")
@@ -415,8 +417,8 @@ import func TestClient.requireInTime
 
     @Test(.alsoMeasures) func `idle streams are held and counted`() throws {
         try inOneOfSeveralTries {
-            let (report, _) = try run("hold --listeners 40 --duration 200ms --warmup 0", Faults())
-            #expect(report.metric("streams") == 40)
+            let (report, _) = try run("hold --subscribers 40 --duration 200ms --warmup 0", Faults())
+            #expect(report.metric("subscribers") == 40)
             try requireInTime(report.metric("comments") ?? 0 >= 40)
             #expect(report.metricOrZero("comments") <= 40)
             #expect(report.metric("stream_disconnects") == nil)
@@ -433,7 +435,7 @@ import func TestClient.requireInTime
 
     @Test func `a payload of another form is timed like our own`() throws {
         let (report, injected) = try run(
-            push + "--duration 200ms --rate 50 --listeners 2 --payload to={key}&text={value}",
+            push + "--duration 200ms --rate 50 --subscribers 2 --payload to={key}&text={value}",
             Faults())
         #expect(injected.deliveries == 20)
         #expect(report.latency("delivery")?.count == 20)
@@ -468,10 +470,10 @@ import func TestClient.requireInTime
         #expect(report.metric("lost") == nil && report.metric("disconnects") == nil)
     }
 
-    @Test func `connections that are opened side by side all carry their listener`() throws {
+    @Test func `connections that are opened side by side all carry their subscriber`() throws {
         let server = try FaultyServer()
         defer { server.stop() }
-        let commandLine = push + "--duration 200ms --rate 50 --listeners 130 --connections 110"
+        let commandLine = push + "--duration 200ms --rate 50 --subscribers 130 --connections 110"
         var settings = try settings(commandLine, port: server.port)
         var idle = Histogram()
         idle.record(1_000_000)

@@ -167,7 +167,7 @@ import Testing
     }
 }
 
-@Suite("What a listener has heard") struct SequenceWindowTests {
+@Suite("What a subscriber has heard") struct SequenceWindowTests {
     /// Written one after another: each was answered before the next was sent.
     @Test(
         arguments: [
@@ -199,7 +199,7 @@ import Testing
     }
 }
 
-@Suite("The account of a listener") struct AccountTests {
+@Suite("The account of a subscriber") struct AccountTests {
     /// Events by number, each answered before the next; `s` marks the present state.
     private func account(_ script: String) -> (DeliveryTracker, verdicts: String) {
         var account = DeliveryTracker()

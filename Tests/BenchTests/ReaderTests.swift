@@ -284,7 +284,7 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
     }
 }
 
-@Suite("What a listener asks for and is told") struct SubscriptionTests {
+@Suite("What a subscriber asks for and is told") struct SubscriptionTests {
     @Test func `a stream is gone on with as a browser does it`() {
         let events = SubscribeRequest(
             path: "/t/subscribe/k", host: "h", headers: [], isWebSocket: false)

@@ -72,7 +72,7 @@ import Testing
         push.subscribers = 50
         let line = Verdicts.Line(promise: push, measured: 9.86, remark: "", isComplete: true)
         let table = Verdicts(lines: [line], checksThresholds: false).table
-        #expect(table.contains("p99, 50 listeners") && table.hasSuffix("9.86 ms  ran\n"))
+        #expect(table.contains("p99, 50 subscribers") && table.hasSuffix("9.86 ms  ran\n"))
         #expect(!table.contains("PASS") && !table.contains("5.00 ms"))
     }
 

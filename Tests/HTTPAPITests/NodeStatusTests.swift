@@ -8,9 +8,9 @@ import Testing
     ) -> NodeStatus? {
         let metrics =
             #"{"node_id":"one","timestamp":200000,"version":"1.0","uptime_seconds":7300,"#
-            + #""key_count":1,"tables":2,"keyspace_bytes":2048,"memory":{"limit_bytes":1048576},"#
+            + #""key_count":1,"tables":2,"data_bytes":2048,"memory":{"limit_bytes":1048576},"#
             + (problems.map { #""problems":[\#($0)],"# } ?? "")
-            + #""connections":{"open":3,"limit":100},"streams":{"open":2}}"#
+            + #""connections":{"open":3,"limit":100},"subscribers":{"open":2}}"#
         let membership = #"{"a:1":{"status":"alive","node_id":"one"\#(own)}\#(others)}"#
         return NodeStatus(
             ready: Array(ready.utf8), metrics: Array(metrics.utf8),
@@ -23,7 +23,7 @@ import Testing
             status()?.lines == [
                 "All is well.", "node     one at a:1, version 1.0, up for 2 h 1 min",
                 "data     1 key in 2 tables, 2 KiB of 1 MiB",
-                "clients  3 of 100 connections, 2 listeners", "cluster  this node runs alone",
+                "clients  3 of 100 connections, 2 subscribers", "cluster  this node runs alone",
             ])
     }
 
@@ -49,13 +49,13 @@ import Testing
 
     @Test func `another member's problem names that member, and a dead member is named once`() {
         let full = #"{"name":"a","since":200000,"message":"Full.","remedy":"Empty.","node":"b:1"}"#
-        let dead = #"{"name":"member_dead","since":200000,"message":"Dead.","remedy":"Start."}"#
+        let dead = #"{"name":"node_dead","since":200000,"message":"Dead.","remedy":"Start."}"#
         let others = #","b:1":{"status":"alive","problems":[\#(full),\#(dead)]}"#
         #expect(status(others: others)?.isHealthy == false)
         let lines = status(problems: "\(full),\(dead)", others: others)?.lines ?? []
         #expect(
             lines.filter { $0.hasSuffix(")") } == [
-                "Full. Empty. (a, for 0 s)", "Dead. Start. (member_dead, for 0 s)",
+                "Full. Empty. (a, for 0 s)", "Dead. Start. (node_dead, for 0 s)",
                 "On b:1: Full. Empty. (a, for 0 s)",
             ])
     }

@@ -60,7 +60,7 @@ import Testing
             #expect(message.key == "k1" && message.value == "0" && message.id != nil)
         }
         let metrics = try server.request("GET", "/metrics")
-        #expect(try #require(metrics.json?["streams"]?["conflated"]?.int) > 0)
+        #expect(try #require(metrics.json?["subscribers"]?["conflated"]?.int) > 0)
     }
 
     @Test(arguments: NodeConfig.few)
@@ -121,7 +121,7 @@ import Testing
                 version = next
             }
         }
-        let pushes = try server.request("GET", "/metrics").json?["streams"]?["events"]?.int
+        let pushes = try server.request("GET", "/metrics").json?["subscribers"]?["events"]?.int
         #expect(try #require(pushes) >= count)
         _ = skipped
     }
@@ -142,7 +142,7 @@ import Testing
         let asker = try server.connect()
         func sentEventCount() throws -> Int {
             let metrics = try asker.request("GET", "/metrics").json
-            return try #require(metrics?["streams"]?["events"]?.int)
+            return try #require(metrics?["subscribers"]?["events"]?.int)
         }
         var between: [Int] = []
         for round in 1...20 {

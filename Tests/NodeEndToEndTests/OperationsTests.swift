@@ -14,7 +14,7 @@ import Testing
             #expect(reply.header("cache-control") == "no-store")
             let metrics = try #require(reply.json, "\(reply.text)")
             #expect(metrics["node_id"]?.string == "node-a")
-            #expect(metrics["io_driver"]?.string == io.rawValue)
+            #expect(metrics["io_backend"]?.string == io.rawValue)
             #expect(metrics["wal_size"]?.int != nil)
             #expect(metrics["key_count"]?.int == 0)
             #expect(metrics["requests"]?["5xx"]?.int == 0)
@@ -32,7 +32,7 @@ import Testing
         #expect(
             plain.header("content-type") == "text/plain; version=0.0.4; charset=utf-8")
         let metrics = try Exposition(plain.text, openMetrics: false)
-        #expect(metrics["needletail_io_driver{driver=\"\(io.rawValue)\"}"] == 1)
+        #expect(metrics["needletail_io_backend{backend=\"\(io.rawValue)\"}"] == 1)
         #expect(metrics["needletail_shards"] == 2)
         #expect(metrics.types["needletail_requests_total"] == "counter")
         #expect(metrics.types["needletail_keys"] == "gauge")
@@ -97,7 +97,7 @@ import Testing
         #expect(after.sum("needletail_shard_keys{") == 15)
         #expect(after["needletail_tombstones"] == 5)
         #expect(after["needletail_tables"] == 1)
-        #expect(after.sum("needletail_keyspace_bytes{") > 0)
+        #expect(after.sum("needletail_data_bytes{") > 0)
         let grew = { (name: String) in after.sum(name) - before.sum(name) }
         #expect(grew("needletail_connections_accepted_total{") == 1)
         #expect(grew("needletail_connections_refused_total{") == 0)

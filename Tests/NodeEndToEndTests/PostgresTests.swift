@@ -104,7 +104,7 @@ import Testing
         #expect(throws: StartError.self) {
             try postgres.query("DELETE FROM needletail.accounts", in: url)
         }
-        #expect(!server.log.contains("database away"), "\(server.log)")
+        #expect(!server.log.contains("database unreachable"), "\(server.log)")
     }
 
     @Test func `keys can be revoked while the database rejects usage, which is saved later`() throws
@@ -210,7 +210,7 @@ import Testing
         #expect(statuses[3] == round + round)
         #expect(Set(statuses[2]).subtracting([503]) == [201])
         #expect(Set(statuses[0] + statuses[1]) == [200])
-        #expect(server.logLines.count { $0.contains("database away") } == 2, "\(server.log)")
+        #expect(server.logLines.count { $0.contains("database unreachable") } == 2, "\(server.log)")
         server.drain()
 
         // This node has nothing but the database.

@@ -420,7 +420,7 @@ import Wire
     @Test func `what the admin writes over RESP is no web page until the table has a rule`() throws
     {
         let node = try TableNode(NodeConfig(io: .epoll, shards: 2))
-        #expect(node.server.log.contains("strangers can read in_tables_without_a_rule=\"all"))
+        #expect(node.server.log.contains("anybody can read in_tables_without_a_rule=\"all"))
         #expect(node.server.log.contains("warn open sign-up without a quota"))
         let redis = try node.asAdminOverRESP()
         #expect(try redis.call("MSET", "a", "1", "b", "2") == "OK")

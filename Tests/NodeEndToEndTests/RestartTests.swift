@@ -84,7 +84,7 @@ import Testing
             #expect(try again.call(name.hasSuffix("7") ? "LLEN" : "STRLEN", name) == "\(size)")
         }
         if memory == "12MiB" {
-            #expect(second.log.contains("the records take more than --max-memory"))
+            #expect(second.log.contains("the data takes more than --max-memory"))
             #expect(try again.call("SET", "new", "1").hasPrefix("-OOM"))
         }
         for name in sizes.keys { #expect(try again.call("DEL", name) == "1") }

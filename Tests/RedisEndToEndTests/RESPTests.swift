@@ -578,7 +578,7 @@ import Wire
         }
         let advice = try redis.call("REPLICAOF", "::1", "7000")
         #expect(advice.hasSuffix("needletail 127.0.0.1:0 [::1]:7000 --dir EMPTY_DIRECTORY"))
-        #expect(try redis.call("REPLICAOF", "a\r\n+b", "1").hasSuffix("LISTEN MEMBER"))
+        #expect(try redis.call("REPLICAOF", "a\r\n+b", "1").hasSuffix("LISTEN JOIN"))
         #expect(try redis.call("REPLICAOF", "NO", "ONE") == "OK")
         #expect(try redis.call("ROLE").hasPrefix("[master "))
     }

@@ -58,7 +58,7 @@ function update({ event, key, value, initial, changes, version }) {
 }
 
 const states = {
-  live: 'Listening.',
+  live: 'Subscribed.',
   away: 'Not connected. This is the last known state; the page reconnects automatically.',
 }
 

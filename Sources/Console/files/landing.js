@@ -1,4 +1,4 @@
-// The demo on the landing page. It writes a real record on this node, listens to it four times, and
+// The demo on the landing page. It writes a real record on this node, subscribes to it four times, and
 // shows the time from each write to each subscriber as this page measured it.
 import { watch, put } from '/needletail.js'
 import { whoAmI } from './console/session.js'
@@ -22,7 +22,7 @@ function write(change) {
   return put(`/demo/key/${key}?ttl=${keptFor}`, state, { token })
 }
 
-function listen(card, path) {
+function subscribe(card, path) {
   watch(`/demo/subscribe/${key}`, ({ value, initial }) => {
     const took = performance.now() - startedAt
     // What is drawn for one subscriber does not delay the next.
@@ -71,7 +71,7 @@ try {
   await write({})
   one('#topic').textContent = `demo/${key}`
   const paths = all('.fan path')
-  all('.hear li').forEach((card, at) => listen(card, paths[at]))
+  all('.hear li').forEach((card, at) => subscribe(card, paths[at]))
   for (const name of ['gate', 'state']) {
     one(`#${name}s`).disabled = false
     for (const button of all(`#${name}s button`)) {

@@ -12,7 +12,7 @@ public enum NotReadyReason: UInt8, Sendable {
         case .cutOff: "The node can reach fewer than half of the nodes"
         case .diskStalled: "A sync of the node's disk has waited for over 5 s"
         case .brokenLink: "The node's link to another node is broken"
-        case .wrongData: "The node runs alone, but a cluster lists its address: see its log"
+        case .wrongData: "The node runs alone, but a cluster lists its address: see its output"
         }
     }
 }

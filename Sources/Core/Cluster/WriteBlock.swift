@@ -31,7 +31,7 @@ public enum WriteBlock: Sendable {
             "The node's --dir is a copy, and no other node has confirmed it: start one, or send CLUSTER FORGET with FORCE"
         case .removed: "The node no longer belongs to its cluster, and is stopping"
         case .clock:
-            "The node's clock differs from the other nodes' by over a minute, so it refuses writes: see its log"
+            "The node's clock differs from the other nodes' by over a minute, so it refuses writes: see its output"
         }
     }
 }

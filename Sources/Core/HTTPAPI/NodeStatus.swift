@@ -12,8 +12,8 @@ public struct NodeStatus: Equatable, Sendable {
 
     /// Every member reports these with the same text, so one line is enough.
     private static let clusterProblems = [
-        "member_dead", "member_behind", "groups_unreachable", "copies_missing", "files_missing",
-        "two_members", "outbox_behind", "outbox_failed",
+        "node_dead", "node_behind", "groups_unreachable", "copies_missing", "files_missing",
+        "two_nodes", "outbox_behind", "outbox_failed",
     ]
 
     /// Takes the bodies of `/ready`, `/metrics` and `/membership?detail=1`. nil: they are not a
@@ -48,9 +48,10 @@ public struct NodeStatus: Equatable, Sendable {
                     + "up for \(Self.formatDuration(ms: metrics.field("uptime_seconds").number * 1000))",
                 "data     \(Self.pluralized(metrics.field("key_count").number, "key")) in "
                     + "\(Self.pluralized(metrics.field("tables").number, "table")), "
-                    + "\(size(metrics.field("keyspace_bytes"))) of \(size(metrics.field("memory").field("limit_bytes")))",
+                    + "\(size(metrics.field("data_bytes"))) of \(size(metrics.field("memory").field("limit_bytes")))",
                 "clients  \(connections.field("open").number) of \(connections.field("limit").number) connections, "
-                    + Self.pluralized(metrics.field("streams").field("open").number, "listener"),
+                    + Self.pluralized(
+                        metrics.field("subscribers").field("open").number, "subscriber"),
                 members.count == 1
                     ? "cluster  this node runs alone"
                     : "cluster  \(alive.count) of \(members.count) nodes alive, "
@@ -88,10 +89,10 @@ public struct NodeStatus: Equatable, Sendable {
             parts.append("read-modify-writes refused in \(pluralized(refusing, "group"))")
         }
         if missing > 0 { parts.append("this node lacks \(pluralized(missing, "file"))") }
-        let stale = copies.field("stale_engines").number
+        let stale = copies.field("stale_nats").number
         if stale > 0 { parts.append("NATS is not up to date on \(pluralized(stale, "node"))") }
         let problems = metrics.field("problems").list.map { $0.field("name").displayText }
-        if problems.contains("member_behind") || problems.contains("disk_refuses_writes") {
+        if problems.contains("node_behind") || problems.contains("disk_refuses_writes") {
             parts.append("a node is not storing new writes")
         }
         return ["copies   " + (parts.isEmpty ? "complete" : parts.joined(separator: ", "))]

@@ -200,7 +200,7 @@ public enum Route: UInt8, CaseIterable, Sendable {
         case .subscribers:
             Row(
                 path: "/{table}/subscribers/{key}",
-                get: Operation(summary: "Count a record's listeners", access: .reader))
+                get: Operation(summary: "Count a record's subscribers", access: .reader))
         case .subscribe:
             Row(
                 path: "/subscribe",

@@ -65,7 +65,9 @@ public struct SubscribeQuery {
             throw .badRequest("raw and event are for Server-Sent Events, not for a WebSocket")
         }
         if topics.isEmpty, table != nil || presences.keys.isEmpty {
-            guard let table else { throw .badRequest("Name what to listen to: ?topic=table/key") }
+            guard let table else {
+                throw .badRequest("Name what to subscribe to: ?topic=table/key")
+            }
             topics.append((table, false, []))
         }
         removeCoveredTopics()

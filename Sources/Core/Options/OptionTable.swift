@@ -69,8 +69,8 @@ extension Option {
             "max-memory", .node,
             .byteSize(Configuration.memoryBytesOfShardMin...(1 << 45)) { $0.memoryBytesMax = $1 },
             default: .automatic("75 % of the machine's (or cgroup's) memory that the shards leave"),
-            brief: "The memory limit for records, as in 512MiB.",
-            doc: "The memory limit for records, divided equally among the shards."),
+            brief: "The memory limit for data, as in 512MiB.",
+            doc: "The memory limit for data, divided equally among the shards."),
         Option(
             "client-memory", .node, .byteSize((1 << 20)...(1 << 45)) { $0.clientBytesMax = $1 },
             default: .automatic(
@@ -219,7 +219,7 @@ extension Option {
             "minority-writes", .cluster, .toggle { $0.minorityWrites = $1 }, default: .none,
             doc: "Accept read-modify-writes, such as INCR and LPOP, without a majority. They can "
                 + "overwrite what the majority wrote in the meantime. A node that is cut off "
-                + "keeps its listeners. Ordered and strong tables still need a majority."
+                + "keeps its subscribers. Ordered and strong tables still need a majority."
                 + sharedNote),
         Option(
             "replicas", .cluster, .replicas { $0.replicas = $1 }, default: .value("auto"),
@@ -362,10 +362,10 @@ extension Option {
     private static let log: [Option] = [
         Option(
             "log-level", .log, .choice { $0.logLevel = $1 }, default: .value("info"),
-            doc: "Events below this level are not logged. The log goes to stderr."),
+            doc: "The lowest level of log lines that the node writes to stderr."),
         Option(
             "log-format", .log, .choice { $0.logFormat = $1 }, default: .value("text"),
-            doc: "The log format. Each event is one line."),
+            doc: "The format of log lines."),
     ]
 
     private static let secrets: [Option] = [

@@ -1,13 +1,13 @@
 /// Something that makes the node refuse its admin, holds work up, or puts data at risk. The worst
 /// come first.
 ///
-/// Alert rules match the names, so a name never changes. docs/reference/operations.md has a row for
+/// Alert rules match the names, so only a major release changes one. docs/reference/operations.md has a row for
 /// each.
 public enum Problem: String, CaseIterable, Sendable {
     case notReady = "not_ready"
     case diskRefusesWrites = "disk_refuses_writes"
-    case engineAway = "engine_away"
-    case engineDamaged = "engine_damaged"
+    case engineAway = "nats_unreachable"
+    case engineDamaged = "nats_damaged"
     case groupsUnreachable = "groups_unreachable"
     case filesLost = "files_lost"
     case noMajority = "no_majority"
@@ -24,18 +24,18 @@ public enum Problem: String, CaseIterable, Sendable {
     case diskLow = "disk_low"
     case memoryNearlyFull = "memory_nearly_full"
     case backupStalled = "backup_stalled"
-    case memberDead = "member_dead"
-    case engineStalled = "engine_stalled"
-    case twoMembers = "two_members"
+    case memberDead = "node_dead"
+    case engineStalled = "nats_stalled"
+    case twoMembers = "two_nodes"
     case copiesMissing = "copies_missing"
     case filesMissing = "files_missing"
     case moveStalled = "move_stalled"
-    case memberBehind = "member_behind"
+    case memberBehind = "node_behind"
     case mapKeepsChanging = "map_keeps_changing"
     case slowTurn = "slow_turn"
     case fewConnections = "few_connections"
     case webhookStalled = "webhook_stalled"
-    case outboxAway = "outbox_away"
+    case outboxAway = "outbox_unreachable"
     case outboxNotMigrated = "outbox_not_migrated"
     case outboxTaken = "outbox_taken"
     case outboxBehind = "outbox_behind"
@@ -55,7 +55,7 @@ public enum Problem: String, CaseIterable, Sendable {
 
     public var remedy: String {
         switch self {
-        case .notReady: "If this lasts, read the node's log."
+        case .notReady: "If this lasts, read the node's output."
         case .diskRefusesWrites: "Free disk space. If the disk is broken, replace it and restart."
         case .engineAway: "Read engine/engine.log in its --dir."
         case .engineDamaged:
@@ -64,17 +64,17 @@ public enum Problem: String, CaseIterable, Sendable {
             "Start the unreachable nodes, and free disk space. Then wait: engine/engine.log in --dir says more."
         case .groupsUnreachable, .noMajority: "Start the unreachable nodes, or fix their network."
         case .memoryFull, .memoryNearlyFull:
-            Self.memoryRemedy + " The node's log and its console name the largest tables."
+            Self.memoryRemedy + " The node's output and its console name the largest tables."
         case .memoryLow:
             "See which processes take the memory. Stop others, add memory, or lower --max-memory."
-        case .unexplainedMemory: "If this lasts, restart the node and report it with the log."
+        case .unexplainedMemory: "If this lasts, restart the node and report it with its output."
         case .clientMemoryFull: "Raise --client-memory, or close slow clients."
         case .poolFull: "Raise that pool's limit (see docs/reference/operations.md), or add a node."
         case .tcpMemoryPressure: "If this lasts, raise net.ipv4.tcp_mem, or add memory."
         case .syncStalled: "Check the disk and its load."
         case .lockStalled: "Check the disk, and stop any script with SCRIPT KILL."
         case .snapshotStalled: "Check the disk and CPU load, and look for a long script."
-        case .snapshotFailed: "The node's log says why. The next try is in a minute."
+        case .snapshotFailed: "The node's output says why. The next try is in a minute."
         case .diskLow: "Free space on the disk of --dir, or enlarge it."
         case .backupStalled: "Check the client that reads the backup, and the disk."
         case .memberDead: "Start the unreachable nodes. Remove a lost one with CLUSTER FORGET."
@@ -87,15 +87,15 @@ public enum Problem: String, CaseIterable, Sendable {
         case .moveStalled:
             "Start the unreachable nodes, free memory and disk on the others, or add a node."
         case .memberBehind: "Check its disk and its load."
-        case .mapKeepsChanging: "The log names the unstable node. Fix or stop it."
-        case .slowTurn: "The node's log names the command and its user, or the thread."
+        case .mapKeepsChanging: "The node's output names the unstable node. Fix or stop it."
+        case .slowTurn: "The node's output names the command and its user, or the thread."
         case .fewConnections: "Raise --max-connections and the limit of open files."
         case .webhookStalled:
             "GET /admin/hooks shows the error. Fix the receiver, and PUT the hook to retry at once."
-        case .outboxAway: "The node's log says why. Start PostgreSQL, or fix OUTBOX_URL."
+        case .outboxAway: "The node's output says why. Start PostgreSQL, or fix OUTBOX_URL."
         case .outboxNotMigrated: "Run needletail migrate with OUTBOX_URL, or upgrade the node."
         case .outboxTaken: "Remove OUTBOX_URL here, or stop the other and run needletail migrate."
-        case .outboxBehind: "The log of the reading node says why: look for 'outbox calls wait'."
+        case .outboxBehind: "The output of the reading node says why: look for 'outbox calls wait'."
         case .outboxFailed: "Read the reasons in needletail.failed, and delete its rows."
         case .certificateExpiring: "Renew it: the node reloads the file automatically."
         case .backupOverdue: "Run needletail backup, and check the job that makes your backups."

@@ -117,7 +117,8 @@ public class Client {
         requested = []
         actions = []
         guard let connection else { return }
-        var refusal = Refusal(.internalServerError, "The request failed: the node's log says why")
+        var refusal = Refusal(
+            .internalServerError, "The request failed: the node's output says why")
         switch error {
         case let error as Refusal: refusal = error
         case let error as RequestRefusal: refusal = Refusal(error.status, text: error.message)

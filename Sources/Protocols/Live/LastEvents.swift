@@ -24,7 +24,10 @@ struct LastEvents {
             guard shard.turn.nowMs >= untilMs else { return false }
             shard.log.warn(
                 "drain skips late events", ("shard", shard.shardIndex),
-                ("hint", "a shard or the disk is stalled, so listeners may miss the last messages"))
+                (
+                    "hint",
+                    "a shard or the disk is stalled, so subscribers may miss the last messages"
+                ))
             return true
         }
         guard

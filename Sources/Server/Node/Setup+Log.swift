@@ -51,8 +51,8 @@ extension Setup {
         switch choice {
         case .uring(let features):
             let names = IOFeatures.names.filter { features.contains($0.feature) }.map(\.name)
-            log.info("io", ("driver", "uring"), ("features", names.joined(separator: ",")))
-        case .epoll(let reason): log.info("io", ("driver", "epoll"), ("why", reason))
+            log.info("io", ("backend", "uring"), ("features", names.joined(separator: ",")))
+        case .epoll(let reason): log.info("io", ("backend", "epoll"), ("why", reason))
         }
     }
 
@@ -89,7 +89,7 @@ extension Setup {
             ? "all records, except those created over RESP by the admin or without a login"
             : "nothing"
         log.info(
-            "strangers can read", ("in_tables_without_a_rule", others),
+            "anybody can read", ("in_tables_without_a_rule", others),
             ("other_public_tables", registry.publicCount))
     }
 

@@ -121,7 +121,7 @@ public final class EngineThread: Sendable {
                 status.removed = name
             }
             if let line = supervisor.supervise(areOthersHealthy: areOthersHealthy()) {
-                log.warn("engine", ("event", line))
+                log.warn("NATS", ("event", line))
                 status = Status(address: supervisor.address, nodeName: supervisor.nodeName)
             }
             status.findings = supervisor.findings
@@ -133,7 +133,7 @@ public final class EngineThread: Sendable {
             try supervisor.removePeerEngine(named: name)
             return true
         } catch {
-            log.debug("engine not removed", ("name", name), ("error", error.description))
+            log.debug("NATS server not removed", ("name", name), ("error", error.description))
             return false
         }
     }

@@ -149,6 +149,6 @@ struct FileDirectory: Sendable {
         log.error("file failed", ("error", "\(SystemError("\(call) \(path)/\(name)", code))"))
         return code == ENOSPC || code == EDQUOT
             ? reportDiskProblem(.diskFull)
-            : .unavailable("The node's disk has failed: its log says why")
+            : .unavailable("The node's disk has failed: its output says why")
     }
 }

@@ -73,14 +73,15 @@ struct MetricRow: Sendable {
                 "needletail_shard_long_steps", .counter,
                 "Steps of long commands that are split across event loop turns."
             ) { $0.longSteps },
-            MetricRow("needletail_log_written_bytes", .counter, "Bytes written to the journal.") {
+            MetricRow("needletail_journal_written_bytes", .counter, "Bytes written to the journal.")
+            {
                 $0.journalBytes
             },
-            MetricRow("needletail_log_syncs", .counter, "Completed journal syncs.") {
+            MetricRow("needletail_journal_syncs", .counter, "Completed journal syncs.") {
                 $0.syncs
             },
             MetricRow(
-                "needletail_log_trouble", .gauge,
+                "needletail_journal_error", .gauge,
                 "Why writes are refused: 0 none, 1 disk full, 2 journal stuck, 3 disk failed."
             ) { $0.diskTrouble },
             MetricRow(
@@ -90,7 +91,7 @@ struct MetricRow: Sendable {
             MetricRow("needletail_keys", .gauge, "Live records.", isPerShard: false) { $0.keys },
             MetricRow("needletail_shard_keys", .gauge, "Live records of a shard.") { $0.keys },
             MetricRow(
-                "needletail_keyspace_bytes", .gauge, "Memory used by records and their index."
+                "needletail_data_bytes", .gauge, "Memory used by the data and its index."
             ) { $0.keyspaceBytes },
             MetricRow(
                 "needletail_memory_limit_reached", .gauge,
@@ -111,26 +112,27 @@ struct MetricRow: Sendable {
                 isPerShard: false
             ) { $0.tombstones },
             MetricRow(
-                "needletail_streams_open", .gauge, "Streams of live updates open now."
+                "needletail_subscribers", .gauge, "Subscribers connected now."
             ) { $0.streamsOpen },
-            MetricRow("needletail_streams_opened", .counter, "Streams opened.") {
+            MetricRow("needletail_subscribers_opened", .counter, "Subscribers that have connected.")
+            {
                 $0.streamsOpened
             },
-            MetricRow("needletail_streams_closed", .counter, "Streams ended.") {
+            MetricRow("needletail_subscribers_closed", .counter, "Subscribers that have left.") {
                 $0.streamsClosed
             },
             MetricRow(
-                "needletail_streams_reset", .counter,
-                "Streams that were reset to the current state."
+                "needletail_subscribers_reset", .counter,
+                "Subscribers that were reset to the current state."
             ) { $0.streamsReset },
-            MetricRow("needletail_events_pushed", .counter, "Events sent to streams.") {
+            MetricRow("needletail_events_pushed", .counter, "Events sent to subscribers.") {
                 $0.eventsPushed
             },
             MetricRow(
                 "needletail_events_conflated", .counter,
                 "Events skipped because a newer event for the same key replaced them."
             ) { $0.eventsConflated },
-            MetricRow("needletail_stream_bytes", .counter, "Bytes sent on streams.") {
+            MetricRow("needletail_subscriber_bytes", .counter, "Bytes sent to subscribers.") {
                 $0.streamBytes
             },
         ]

@@ -64,7 +64,7 @@ public struct MetricsHistory: Sendable {
     public var json: String {
         let rows = points.map {
             JSONText([
-                "time": $0.timeMs, "listeners": $0.subscribers, "keys": $0.keys,
+                "time": $0.timeMs, "subscribers": $0.subscribers, "keys": $0.keys,
                 "requests": $0.requests, "events": $0.events,
             ])
         }

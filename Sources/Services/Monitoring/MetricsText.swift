@@ -40,7 +40,7 @@ public struct MetricsText {
             "needletail_requests_refused_for_rate", "Requests refused at a client's rate limit.",
             value: UserLimit.rate.refusals)
         addGauge(
-            "needletail_memory_limit_bytes", "Memory limit for records and their index.",
+            "needletail_memory_limit_bytes", "Memory limit for the data and its index.",
             value: snapshot.memoryBytesMax)
         addGauge("needletail_tables", "Named tables.", value: snapshot.tables)
         addBufferMemory(snapshot)
@@ -48,7 +48,7 @@ public struct MetricsText {
             "needletail_connections_limit", "Maximum number of open connections.",
             value: snapshot.connectionsMax)
         addGauge(
-            "needletail_log_uncovered_bytes", "Journal bytes written since the last snapshot.",
+            "needletail_journal_bytes", "Journal bytes written since the last snapshot.",
             value: snapshot.journalBytes)
         if let disk = DiskUsage(of: snapshot.nodeInfo.directory) {
             addGauge(
@@ -174,7 +174,7 @@ public struct MetricsText {
         let files = snapshot.files
         addGauge("needletail_hooks", "Hooks that this node sends.", value: hooks.count)
         addGauge(
-            "needletail_hooks_owed", "Pending changes of all hooks.", value: hooks.pendingCount)
+            "needletail_hooks_pending", "Pending changes of all hooks.", value: hooks.pendingCount)
         addGauge("needletail_hooks_stopped", "Hooks that have stopped.", value: hooks.stopped)
         addCounter(
             "needletail_hook_deliveries", "Webhooks and pushes that were accepted.",
@@ -203,15 +203,15 @@ public struct MetricsText {
     }
 
     private mutating func add(_ cluster: ClusterView) {
-        addGauge("needletail_cluster_members", "Nodes in the cluster.", value: cluster.nodes.count)
+        addGauge("needletail_cluster_nodes", "Nodes in the cluster.", value: cluster.nodes.count)
         addGauge(
-            "needletail_cluster_members_alive", "Nodes that this node can reach, itself included.",
+            "needletail_cluster_nodes_alive", "Nodes that this node can reach, itself included.",
             value: cluster.nodes.count(where: \.isAlive))
         addGauge(
             "needletail_cluster_has_majority", "1 while this node can reach a majority.",
             value: 2 * cluster.nodes.count(where: \.isAlive) > cluster.nodes.count ? 1 : 0)
         addGauge(
-            "needletail_cluster_members_behind", "Nodes that cannot keep up, or cannot write.",
+            "needletail_cluster_nodes_behind", "Nodes that cannot keep up, or cannot write.",
             value: cluster.behindCount)
         addGauge(
             "needletail_cluster_clock_is_far",
@@ -222,13 +222,13 @@ public struct MetricsText {
             "Writes of this node that another node overwrote during a partition.",
             value: cluster.lostWrites)
         addGauge(
-            "needletail_cluster_engine_connected", "1 while the node is connected to NATS.",
+            "needletail_cluster_nats_connected", "1 while the node is connected to NATS.",
             value: cluster.hasEngine ? 1 : 0)
         addGauge(
-            "needletail_cluster_engine_healthy", "1 while NATS has a leader and is up to date.",
+            "needletail_cluster_nats_healthy", "1 while NATS has a leader and is up to date.",
             value: cluster.engine.isHealthy ? 1 : 0)
         addGauge(
-            "needletail_cluster_engine_memory_bytes", "Resident memory of this node's NATS server.",
+            "needletail_cluster_nats_memory_bytes", "Resident memory of this node's NATS server.",
             value: cluster.engine.memoryBytes)
         addCounter(
             "needletail_cluster_elections", "Times that this node has found a leader.",
@@ -252,7 +252,7 @@ public struct MetricsText {
             "needletail_cluster_merged_changes", "Changes received from other nodes.",
             value: cluster.merged)
         addCounter(
-            "needletail_cluster_home_moves", "Times this node became the write leader.",
+            "needletail_cluster_write_leader_moves", "Times this node became the write leader.",
             value: cluster.arrivals)
         addCounter(
             "needletail_cluster_audits", "Replica audits that this node has led.",
@@ -302,11 +302,11 @@ public struct MetricsText {
             beginFamily("needletail_build_info", type: "gauge", help: "The running program.")
         }
         text += "needletail_build_info{version=\"\(escaped(nodeInfo.version))\","
-        text += "io_driver=\"\(nodeInfo.driver)\",node_id=\"\(escaped(nodeInfo.nodeID))\"} 1\n"
-        beginFamily("needletail_io_driver", type: "gauge", help: "1 for the I/O backend in use.")
+        text += "io_backend=\"\(nodeInfo.driver)\",node_id=\"\(escaped(nodeInfo.nodeID))\"} 1\n"
+        beginFamily("needletail_io_backend", type: "gauge", help: "1 for the I/O backend in use.")
         for driver in ["uring", "epoll"] {
             let value = driver == nodeInfo.driver ? 1 : 0
-            text += "needletail_io_driver{driver=\"\(driver)\"} \(value)\n"
+            text += "needletail_io_backend{backend=\"\(driver)\"} \(value)\n"
         }
         beginFamily(
             "needletail_start_time_seconds", type: "gauge",

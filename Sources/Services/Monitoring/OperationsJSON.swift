@@ -40,9 +40,9 @@ public struct OperationsJSON {
         let uptimeS = max(0, snapshot.nowMs - nodeInfo.startedMs) / 1000
         return JSONText([
             "node_id": nodeInfo.nodeID, "key_count": sum(\.keys), "wal_size": snapshot.journalBytes,
-            "timestamp": snapshot.nowMs, "version": nodeInfo.version, "io_driver": nodeInfo.driver,
+            "timestamp": snapshot.nowMs, "version": nodeInfo.version, "io_backend": nodeInfo.driver,
             "uptime_seconds": uptimeS, "tables": snapshot.tables,
-            "keyspace_bytes": sum(\.keyspaceBytes),
+            "data_bytes": sum(\.keyspaceBytes),
             "memory": JSONText([
                 "limit_bytes": snapshot.memoryBytesMax,
                 "limit_reached": sum(\.memoryLimitReached) > 0,
@@ -85,7 +85,7 @@ public struct OperationsJSON {
                 "accepted": sum(\.loginsAccepted), "refused": sum(\.loginsRefused),
                 "throttled": sum(\.loginsThrottled), "turned_away": sum(\.loginsTurnedAway),
             ]),
-            "streams": JSONText([
+            "subscribers": JSONText([
                 "open": sum(\.streamsOpen), "opened": sum(\.streamsOpened),
                 "closed": sum(\.streamsClosed), "reset": sum(\.streamsReset),
                 "events": sum(\.eventsPushed), "conflated": sum(\.eventsConflated),
@@ -105,9 +105,9 @@ public struct OperationsJSON {
             "body_budget": budgetJSON(used: snapshot.bodyBytes, limit: snapshot.bodyBytesMax),
             "client_memory": budgetJSON(used: snapshot.clientBytes, limit: snapshot.clientBytesMax),
             "block_pool": budgetJSON(used: snapshot.blockPoolUsedBytes, limit: poolBytes),
-            "log": JSONText([
+            "journal": JSONText([
                 "written_bytes": snapshot.sum(\.journalBytes), "syncs": snapshot.sum(\.syncs),
-                "trouble": JSONText(value: snapshot.diskTrouble.map { "\($0)" }),
+                "error": JSONText(value: snapshot.diskTrouble.map { "\($0)" }),
             ]),
             "snapshots": JSONText([
                 "taken": snapshots.taken, "failed": snapshots.failed, "bytes": snapshots.bytes,
@@ -201,11 +201,12 @@ public struct OperationsJSON {
             "map": map,
             "copies": JSONText([
                 "short_groups": copies.shortGroups.count, "short_files": copies.shortFiles,
-                "stale_engines": copies.staleEngines, "counted": copies.isCounted,
+                "stale_nats": copies.staleEngines, "counted": copies.isCounted,
                 "refusing_groups": copies.refusingGroups.count,
             ]),
             "shards": snapshot.shards.count, "version": nodeInfo.version,
-            "engine": cluster.hasEngine ? "connected" : "away", "caught_up": cluster.isCaughtUp,
+            "engine": cluster.hasEngine ? "connected" : "disconnected",
+            "caught_up": cluster.isCaughtUp,
         ])
     }
 

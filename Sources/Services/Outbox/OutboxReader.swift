@@ -242,7 +242,7 @@ public final class OutboxReader: @unchecked Sendable {
         postgres.disconnect()
         guard failure.description != lastFailure else { return }
         lastFailure = failure.description
-        log.error("outbox away", ("error", lastFailure))
+        log.error("outbox unreachable", ("error", lastFailure))
         let isOther = failure.isAboutVersion
         problems.raiseOrClear(
             .outboxNotMigrated,

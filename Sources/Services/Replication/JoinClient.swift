@@ -60,7 +60,7 @@ struct JoinClient {
             case .wait(let text): reason = text
             }
             if reason != lastProblem {
-                log.info("joining", ("member", "\(member)"), ("waits", reason))
+                log.info("joining", ("node", "\(member)"), ("waits", reason))
                 Systemd.notifyReady(status: "Waiting to join \(member): \(reason)", log: log)
             }
             lastProblem = reason

@@ -55,7 +55,8 @@ struct PushRun {
         var progress = Progress(settings)
         while control.ready.load(ordering: .acquiring) < settings.threads {
             progress.show(
-                "opening", done: subscribers.progress, of: settings.subscribers, unit: "streams")
+                "opening", done: subscribers.progress, of: settings.subscribers, unit: "subscribers"
+            )
             usleep(Self.pollUs)
         }
         progress.clear()
@@ -207,7 +208,7 @@ struct PushRun {
     }
 
     var conditions: [String] {
-        var parts = ["\(settings.subscribers) listeners", "\(settings.threads) threads"]
+        var parts = ["\(settings.subscribers) subscribers", "\(settings.threads) threads"]
         if let preset = settings.preset { parts.insert(preset.rawValue, at: 0) }
         if settings.isWebSocket { parts.append("WebSocket") }
         if let streams = settings.http2Streams { parts.append("HTTP/2, \(streams) on a socket") }

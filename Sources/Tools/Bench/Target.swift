@@ -86,7 +86,7 @@ struct Target {
 
     /// A run must neither evict the node's records nor take the memory for their next writes.
     func requireCapacity(forValues count: Double, ofBytes size: Int) throws(RunError) {
-        guard let metrics = try fetchMetrics(), let used = metrics["keyspace_bytes"]?.number,
+        guard let metrics = try fetchMetrics(), let used = metrics["data_bytes"]?.number,
             let limit = metrics["memory"]?["limit_bytes"]?.number, limit > 0
         else { return }
         // Generous, because each shard has its own part of the limit, and an index.

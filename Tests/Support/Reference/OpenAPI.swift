@@ -11,7 +11,7 @@ public enum OpenAPI {
                     ("title", "Needletail"), ("version", "1"),
                     (
                         "description",
-                        "Write a key, and everyone who listens has it. Errors are always {\"error\":\"one sentence\"}. Query parameters and fields of a body that are not listed are rejected."
+                        "Write a key, and every subscriber has it. Errors are always {\"error\":\"one sentence\"}. Query parameters and fields of a body that are not listed are rejected."
                     ),
                     ("license", .object([("name", "Apache-2.0"), ("identifier", "Apache-2.0")])),
                 ])

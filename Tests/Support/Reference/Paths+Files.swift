@@ -43,7 +43,7 @@ extension Paths {
             Operation(
                 method: "PUT", name: "putFile", title: "Upload a file, or make a folder",
                 text:
-                    "The body is stored as it is, and listeners are notified: see [files](files.md).",
+                    "The body is stored as it is, and subscribers are notified: see [files](files.md).",
                 access: .owner,
                 parameters: [
                     filePath, .ttl, .ifMatch, .ifNoneMatch,

@@ -68,7 +68,7 @@ extension Paths {
     private static let firstEvent =
         #"data: {"event":"Updated","table":"flights","key":"LH454","initial":true,"value":{"value":{"gate":"B42"},"version":4,"timestamp":1797508689136,"owner":"alice"}}"#
 
-    private static func listening(
+    private static func subscribing(
         _ path: String, _ name: String, _ title: String, _ text: String, _ parameters: [Parameter],
         _ sample: String
     ) -> PathDescription {
@@ -89,28 +89,28 @@ extension Paths {
             ])
     }
 
-    static let keyStream = listening(
-        "/{table}/subscribe/{key}", "watchKey", "Listen to a key",
+    static let keyStream = subscribing(
+        "/{table}/subscribe/{key}", "watchKey", "Subscribe to a key",
         """
         The current record first, then every change, with no gap and no duplicate between the two. The key \
         need not exist yet. [Live updates](live-updates.md) has the details.
         """, [.table, .key], "/flights/subscribe/LH454")
 
-    static let tableStream = listening(
-        "/{table}/subscribe", "watchTable", "Listen to a table, or a part of it",
+    static let tableStream = subscribing(
+        "/{table}/subscribe", "watchTable", "Subscribe to a table, or a part of it",
         "Without `key` and `prefix`, it covers the whole table. A connection takes up to 256 keys and prefixes.",
         [
             .table,
             Parameter(
-                name: "key", location: .query, text: "A key to listen to.",
+                name: "key", location: .query, text: "A key to subscribe to.",
                 schema: #"{"type":"string","minLength":1,"maxLength":1024}"#, isRepeated: true),
             Parameter(
-                name: "prefix", location: .query, text: "A prefix of the keys to listen to.",
+                name: "prefix", location: .query, text: "A prefix of the keys to subscribe to.",
                 schema: #"{"type":"string","maxLength":1024}"#, isRepeated: true),
         ], "/flights/subscribe?prefix=LH")
 
-    static let stream = listening(
-        "/subscribe", "watchTopics", "Listen to keys of several tables",
+    static let stream = subscribing(
+        "/subscribe", "watchTopics", "Subscribe to keys of several tables",
         "It needs a `topic`, or a `hold`.",
         [
             Parameter(
@@ -125,8 +125,8 @@ extension Paths {
         path: "/{table}/subscribers/{key}", group: .updates,
         operations: [
             Operation(
-                method: "GET", name: "countListeners", title: "Count a key's listeners",
-                text: "Includes listeners of its table, and of a prefix that matches it.",
+                method: "GET", name: "countSubscribers", title: "Count a key's subscribers",
+                text: "Includes subscribers of its table, and of a prefix that matches it.",
                 access: .readers,
                 parameters: [.table, .key],
                 replies: [
@@ -145,7 +145,7 @@ extension Paths {
             Operation(
                 method: "POST", name: "publishMessage", title: "Send a message that is not stored",
                 text: """
-                    The key's current listeners, on any node, get the event `Published`. It is never \
+                    The key's current subscribers, on any node, get the event `Published`. It is never \
                     replayed. It needs the right to write the key, and is limited to 64 KiB.
                     """,
                 access: .owner, parameters: [.table, .key],
@@ -156,7 +156,7 @@ extension Paths {
                         schema:
                             #"{"type":"object","required":["message"],"properties":{"message":{"type":"string"}}}"#
                     ), .badRequest, .noToken, .tooLong, .notJSON,
-                    .error(429, "The topic's listeners are behind. The message was not sent."),
+                    .error(429, "The topic's subscribers are behind. The message was not sent."),
                     .full,
                 ],
                 sample: Sample(
@@ -168,7 +168,8 @@ extension Paths {
         path: "/ws", group: .updates,
         operations: [
             Operation(
-                method: "GET", name: "openSocket", title: "Read, write and listen on one WebSocket",
+                method: "GET", name: "openSocket",
+                title: "Read, write and subscribe on one WebSocket",
                 text: "[WebSocket](websocket.md) describes the messages.", access: .anyone,
                 parameters: [.accessToken],
                 replies: [

@@ -118,7 +118,9 @@ extension Paths {
                     .badRequest, .error(401, "No token, or one that has expired."),
                     .error(403, "Not the admin, or the connection is neither TLS nor local."),
                     .error(409, "Another backup is in progress."),
-                    .error(503, "The node is not ready, or the backup failed: the log says why."),
+                    .error(
+                        503,
+                        "The node is not ready, or the backup failed: the node's output says why."),
                 ],
                 sample: Sample(
                     "/admin/backup", reply: "ntl-bak…",
@@ -183,7 +185,7 @@ extension Paths {
                             #"{"type":"object","required":["status","records","bytes","ms"]}"#),
                     .badRequest, .error(401, "No token, or one that has expired."), .notAdmin,
                     .error(409, "A snapshot is in progress, or one failed a moment ago."),
-                    .error(503, "It failed: the log says why."),
+                    .error(503, "It failed: the node's output says why."),
                 ],
                 sample: Sample(
                     "/admin/snapshot",

@@ -347,7 +347,7 @@ extension Paths {
                 method: "GET", name: "listTables", title: "List the tables",
                 text: """
                     The tables that have records or rules, by name, except private spaces. `bytes` counts keys and \
-                    values; above 1024 keys it may be an estimate. `listeners` counts this node's streams and WebSockets.
+                    values; above 1024 keys it may be an estimate. `listeners` is the number of its subscribers on this node.
                     """,
                 access: .admin,
                 replies: [

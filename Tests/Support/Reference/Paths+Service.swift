@@ -368,17 +368,17 @@ extension Paths {
     }
 
     static let ownStream = own(
-        "/v1/subscribe/{key}", "watchOwnKey", "Listen to one of your keys", [.key],
+        "/v1/subscribe/{key}", "watchOwnKey", "Subscribe to one of your keys", [.key],
         "/v1/subscribe/greeting")
 
     static let ownStreams = own(
-        "/v1/subscribe", "watchOwnSpace", "Listen to all of your keys, or some",
+        "/v1/subscribe", "watchOwnSpace", "Subscribe to all of your keys, or some",
         [
             Parameter(
-                name: "key", location: .query, text: "A key to listen to.",
+                name: "key", location: .query, text: "A key to subscribe to.",
                 schema: #"{"type":"string","minLength":1,"maxLength":1024}"#, isRepeated: true),
             Parameter(
-                name: "prefix", location: .query, text: "A prefix of the keys to listen to.",
+                name: "prefix", location: .query, text: "A prefix of the keys to subscribe to.",
                 schema: #"{"type":"string","maxLength":1024}"#, isRepeated: true),
         ], "/v1/subscribe")
 }

@@ -111,7 +111,7 @@ def test_long_polls_that_end_together_all_get_an_answer(crowds, ending):
     polls = LongPolls(crowds, ending)
     polls.open_streams(100)
     polls.open_sockets(100)
-    until(lambda: scarcity.metric(crowds.node, "streams_open") == 200, "not all polls wait", pause=0.01)
+    until(lambda: scarcity.metric(crowds.node, "subscribers") == 200, "not all polls wait", pause=0.01)
     run_talks(crowds.node, polls.talks(lockers=2, appends=False))
     assert polls.resets == 0
     expected = {"append": {200}, "timeout": {204}}.get(ending, {401})

@@ -192,7 +192,7 @@ class Arena:
     def await_snapshot(self):
         """On a slow disk, the writes of earlier cases would hold the user back."""
         until(
-            lambda: self.metric("log_uncovered_bytes") < SNAPSHOT_AFTER_BYTES,
+            lambda: self.metric("journal_bytes") < SNAPSHOT_AFTER_BYTES,
             "no snapshot ends",
             self.node,
             LONG_TIMEOUT_S,
@@ -259,12 +259,12 @@ class Arena:
         subscriber.send(encode_request("GET", f"/default/subscribe?key={KEY}&key={TARGET}&initial=false"))
         if subscriber.head().status != 200:
             raise AssertionError("the listener was refused")
-        before, slow_turns = self.metric("log_written_bytes_total"), self.node.log().count(" warn slow turn ")
+        before, slow_turns = self.metric("journal_written_bytes_total"), self.node.log().count(" warn slow turn ")
         (self.proc / "clear_refs").write_text("5")
         reply, stall = self.watch(link.socket, text, is_over)
         link.close()
         subscriber.close()
-        journaled, length = self.metric("log_written_bytes_total") - before, self.metric("log_uncovered_bytes")
+        journaled, length = self.metric("journal_written_bytes_total") - before, self.metric("journal_bytes")
         resident = int(re.search(r"VmHWM:\s*(\d+)", (self.proc / "status").read_text())[1]) * 1024
         # No request to one of the worst logs makes it better.
         if journaled and kind not in WORST_LOGS:

@@ -162,7 +162,7 @@ async def test_the_admin_sees_what_redis_cli_changes_and_edits_keys(browser, nod
     token = admin_token(node)
     async with as_admin(browser, node, "overview", refusals=[412]) as console:
         await console.sees("All is well.")
-        await console.sees("Listening. The next change appears here.")
+        await console.sees("Subscribed. The next change appears here.")
         for gate in ["B42", "B44"]:
             redis_cli(node, "set", "gate", gate)
         await console.sees("B42 → B44", ".changes")
@@ -435,13 +435,13 @@ async def test_files_are_dropped_with_a_progress_bar_replaced_downloaded_and_del
         await console.shoot("files-empty")
         await upload_at(200_000)
         await drop(attack, "holiday", "video.mp4")
-        await console.sees("of 6 MB", ".uploads")
+        await console.sees("of 6 MiB", ".uploads")
         await console.until(
             "document.querySelector('progress').value > 0.1 && document.querySelector('progress').value < 1"
         )
         await console.shoot("files-upload")
         await upload_at(-1)
-        await console.sees("1 folder and 2 files of 6 MB.")
+        await console.sees("1 folder and 2 files of 6 MiB.")
         assert stored("video.mp4") == video and stored("holiday/day 1/größe.txt") == b"sun"
 
         (home / attack).write_bytes(b"second")
@@ -582,7 +582,7 @@ async def test_the_admin_closes_a_table_ends_a_connection_and_disables_a_user(br
         await console.until(f"{age} !== {js(await console.run(age))}")
         await console.click("End", ".end")
         await asyncio.to_thread(wait_for_end, link)
-        await console.sees("No listeners.")
+        await console.sees("No subscribers.")
         await console.click("Admin")
         await console.pick("[aria-label='flights: May read']", "admin")
         assert node.request("GET", "/flights/key/LH454")[0] == 200
@@ -639,13 +639,13 @@ async def test_the_admin_finds_why_each_user_was_refused_while_another_floods(br
             assert await console.run("location.hash") == "#live/51"
             await console.shoot("live-user")
             await console.click("orders/51/*")
-            await console.sees("orders/51/* has no listeners", "h1")
+            await console.sees("orders/51/* has no subscribers", "h1")
             await console.sees("app:51", REFUSALS)
 
             await console.go("live/app:52")
             await console.sees("expired", "h1 + p")
             await console.fill(SEARCH, "53")
-            await console.sees("53 is not listening.", "h1")
+            await console.sees("53 is not subscribed.", "h1")
             await console.sees("https://www.shop.example", "[aria-label='Refusals without a user']")
 
 
@@ -655,16 +655,16 @@ async def test_the_admin_finds_that_the_backend_wrote_another_key(browser):
         stream = own_orders(node, "51")
         node.put("/orders/key/alice%2F7", "paid", token)
         async with as_admin(browser, node, "live/51") as console:
-            await console.sees("app:51 listens to orders/51/*.", "h1")
+            await console.sees("app:51 is subscribed to orders/51/*.", "h1")
             await console.sees("The token may read orders/51/*", CONNECTIONS)
             await console.sees("none yet", "[data-label='Last event']")
             await console.sees(" min", "[data-label='Token expires']")
             await console.click("orders/51/*")
-            await console.sees("orders/51/* has 1 listener, and no record.", "h1")
+            await console.sees("orders/51/* has 1 subscriber, and no record.", "h1")
             await console.sees("another key: orders/alice/7", "h1 + p")
             await console.shoot("live-topic")
             await console.click("orders/alice/7")
-            await console.sees("orders/alice/7 has no listeners, and was last written", "h1")
+            await console.sees("orders/alice/7 has no subscribers, and was last written", "h1")
 
             for other in range(60, 70):
                 node.put(f"/orders/key/{other}%2F1", "paid", token)
@@ -677,7 +677,7 @@ async def test_the_admin_finds_that_the_backend_wrote_another_key(browser):
             await console.sees("orders/* has too many keys", "h1 + p")
             for topic in ["orders/51/*", "orders/51/7"]:
                 await console.fill(SEARCH, topic)
-                await console.sees(f"{topic} has 1 listener, and was last written", "h1")
+                await console.sees(f"{topic} has 1 subscriber, and was last written", "h1")
             await console.fill(SEARCH, "%s:%d" % stream.socket.getsockname())
             await console.sees("has 1 connection.", "h1")
             await console.click("app:51")
@@ -702,7 +702,7 @@ async def test_the_overview_opens_with_earlier_deliveries_and_mentions_refused_w
             points = node.request("GET", "/metrics?history=1", None, token)[1]["points"]
             return any(point[name] for point in points[:-1])
 
-        until(lambda: is_kept("listeners"), "the history lacks the listener", node, pause=0.1)
+        until(lambda: is_kept("subscribers"), "the history lacks the subscriber", node, pause=0.1)
         node.put("/orders/key/51%2F7", "paid", token)
         stream.event()
         until(lambda: is_kept("events"), "the history lacks the event", node, pause=0.1)
@@ -785,9 +785,9 @@ async def test_markup_in_keys_values_names_and_addresses_stays_text(browser, nod
             await is_text(console, ATTACKS, where)
         for text in ATTACKS[:3]:
             await console.fill(SEARCH, f"default/{text}")
-            await is_text(console, [f"default/{text} has 1 listener, and was last written"], "h1")
+            await is_text(console, [f"default/{text} has 1 subscriber, and was last written"], "h1")
         await console.go("overview")
-        await console.sees("Listening. The next change appears here.")
+        await console.sees("Subscribed. The next change appears here.")
         for text in ATTACKS:
             redis_cli(node, "set", text, text)
             await is_text(console, [f"default/{text}"], ".changes")

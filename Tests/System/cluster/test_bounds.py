@@ -78,7 +78,7 @@ def test_a_node_that_drops_its_outbox_loses_no_update_and_confirms_nothing_early
         redis, keys = Redis(one), [f"n{number}" for number in range(100)]
         redis("SET", "big", "x" * (4 << 20))
         redis.pipeline(("MULTI",), *[("COPY", "big", f"copy{number}") for number in range(40)], ("EXEC",))
-        eventually(lambda: "changes wait for the engine" in one.log(), "the outbox is not dropped")
+        eventually(lambda: "changes wait for NATS" in one.log(), "the outbox is not dropped")
         redis.pipeline(*[("INCR", key) for key in keys])
         with ThreadPoolExecutor(1) as pool:
             second = pool.submit(Redis(two).pipeline, *[("INCR", key) for key in keys])

@@ -238,7 +238,7 @@ def test_two_members_that_were_three_refuse_appends_while_their_link_is_cut(home
             parallel_map(Member.start, cluster.nodes)
         cluster.await_stable()
         for node in cluster.nodes:
-            await_problem(node, "two_members")
+            await_problem(node, "two_nodes")
         cluster.add()
         cluster.await_whole()
 
@@ -250,7 +250,7 @@ def check_is_an_ordinary_pair(cluster):
         for node in cluster.nodes:
             assert cluster.try_append(node, "inbox/all") == 503
             cluster.put(node, f"notes/{node.name}", 1)
-            assert "two_members" not in problems(node)
+            assert "two_nodes" not in problems(node)
     cluster.await_whole()
 
 
@@ -260,7 +260,7 @@ def test_a_cluster_that_shrinks_to_one_node_and_grows_to_two_is_an_ordinary_pair
         one, two, three = cluster.nodes
         cluster.lose(three)
         cluster.forget(three)
-        await_problem(one, "two_members")
+        await_problem(one, "two_nodes")
         cluster.lose(two)
         since = len(one.log())
         done(one, "CLUSTER", "FORGET", two.name, "FORCE")
@@ -374,10 +374,10 @@ class LostTail:
     def await_refusals(self):
         def names_the_damage(node):
             self.check_refusals(node)
-            return "engine/streams" in problems(node).get("engine_damaged", "")
+            return "engine/streams" in problems(node).get("nats_damaged", "")
 
         def await_refusal(node):
-            eventually(lambda: names_the_damage(node), f"{node.name} does not list engine_damaged with engine/streams")
+            eventually(lambda: names_the_damage(node), f"{node.name} does not list nats_damaged with engine/streams")
             eventually(lambda: node.request("GET", "/ready").status == 503, f"{node.name} stays ready")
             self.check_refusals(node)
 
@@ -499,7 +499,7 @@ def test_only_force_forgets_the_member_that_a_recovery_waits_for(home):
         cluster.await_stable()
         for node in cluster.nodes:
             cluster.write(node, 1)
-            eventually(lambda: "engine_damaged" not in problems(node), f"{node.name} still lists engine_damaged")
+            eventually(lambda: "nats_damaged" not in problems(node), f"{node.name} still lists nats_damaged")
         cluster.await_written()
 
 
@@ -562,11 +562,9 @@ def check_nobody_is_well(nodes, stalled):
     def is_hidden():
         return any(map(sounds_well, nodes))
 
-    await_problem(stalled, "engine_stalled")
+    await_problem(stalled, "nats_stalled")
     eventually(lambda: not is_hidden(), "a status hides that a NATS stores nothing")
-    watch(
-        lambda: not is_hidden() or "engine_stalled" not in problems(stalled), "a status gets well too soon", seconds=2
-    )
+    watch(lambda: not is_hidden() or "nats_stalled" not in problems(stalled), "a status gets well too soon", seconds=2)
 
 
 def check_can_lose(cluster, node):

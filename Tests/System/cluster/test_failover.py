@@ -364,9 +364,7 @@ def check_not_ready_but_alive(stalled, *others):
     eventually(lambda: "sync_stalled" in problems(stalled), "the stall is no problem")
     # The sync has hung for longer than --ttl by now, so only new heartbeats keep the node alive.
     for node in others:
-        eventually(
-            lambda: node.alive_count() == 3 and "member_dead" not in problems(node), "the heartbeats have stopped"
-        )
+        eventually(lambda: node.alive_count() == 3 and "node_dead" not in problems(node), "the heartbeats have stopped")
         node.wait_ready()
     stalled.expect(503, "GET", "/ready")
 
@@ -414,7 +412,7 @@ def test_a_stalled_node_without_a_majority_refuses_at_once_and_bounds_its_outbox
 @pytest.mark.soak
 def test_only_the_stalled_node_is_blamed_as_behind(scene):
     def blamed_by(witness):
-        message = problems(witness).get("member_behind", "")
+        message = problems(witness).get("node_behind", "")
         return [node.name for node in scene.nodes if node.address in message]
 
     with hanging_sync(scene, "sync") as (stalled, *others):

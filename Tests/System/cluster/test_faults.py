@@ -364,7 +364,7 @@ def test_an_engine_with_damaged_files_is_replaced(nodes):
     eventually(
         lambda: (
             len(glob.glob(sick.directory + "/engine/streams/*/*/streams/*/msgs/*.blk")) >= 2
-            and gauge(sick, "engine_healthy")
+            and gauge(sick, "nats_healthy")
         ),
         "it gets no streams",
     )
@@ -459,7 +459,7 @@ def test_a_minority_cannot_erase_a_queue_and_the_logs_tell_of_the_partition(node
             other.redis("SET", "side", "many"),
         ] == [1, "OK", "OK"]
         await_warning(alone, "no majority", since[0])
-        await_warning(other, "member dead", since[1])
+        await_warning(other, "node dead", since[1])
         assert [gauge(node, "has_majority") for node in nodes] == [0, 1, 1]
     for node in nodes:
         assert (node.redis("LRANGE", "orders", 0, -1), node.redis("GET", "side")) == (["old", "new"], "many")
@@ -533,7 +533,7 @@ def test_a_home_that_is_stuck_in_a_script_is_passed_over(nodes):
     redis.send_only(("EVAL", "while redis.call('TIME')[1] + 0 < ARGV[1] + 0 do end", 1, "stuck", int(time.time()) + 22))
     time.sleep(1)
     assert [node.redis("INCR", "free") for node in [other, third, other]] == [1, 2, 3]
-    await_warning(other, "member falls behind", since)
+    await_warning(other, "node falls behind", since)
     assert (redis.reply(), redis("WAIT", 1, 1000)) == (None, 0)
 
 
@@ -614,7 +614,7 @@ def test_a_new_member_gets_the_pages_of_a_log(nodes):
 
 def test_the_pages_of_a_deleted_log_go_on_all_nodes(nodes):
     def memory():
-        return [node.request("GET", "/metrics").json["keyspace_bytes"] for node in nodes]
+        return [node.request("GET", "/metrics").json["data_bytes"] for node in nodes]
 
     make_strong(nodes[0])
     for database in [0, 9]:

@@ -829,7 +829,7 @@ class TestWithMinorityWrites:
                 assert pair.entries(node, "inbox/log") == [1]
                 pair.put(node, f"notes/{node.name}", 1)
                 pair.append(node, f"default/{node.name}", 1)
-                assert "two_members" not in [one["name"] for one in node.request("GET", "/metrics").json["problems"]]
+                assert "two_nodes" not in [one["name"] for one in node.request("GET", "/metrics").json["problems"]]
         pair.append(two, "inbox/log", 3)
         pair.await_entries("inbox/log", [1, 3])
 

@@ -272,11 +272,11 @@ def test_a_full_disk_costs_the_other_members_one_pause(home):
             refused(full, "INCR", "n")
             # One pause would take 15 s.
             assert time.monotonic() - began < 14
-            await_warning(one, "member falls behind")
-            assert gauge(one, "members_behind") == 1
+            await_warning(one, "node falls behind")
+            assert gauge(one, "nodes_behind") == 1
             disk.free()
             data.check([one, two, full])
-            eventually(lambda: gauge(one, "members_behind") == 0, "it stays behind")
+            eventually(lambda: gauge(one, "nodes_behind") == 0, "it stays behind")
         finally:
             full.kill()
             disk.unmount()
@@ -322,12 +322,12 @@ def test_a_clock_that_steps_gives_no_lock_twice_and_expires_nothing(home):
         assert fresh["timestamp"] / 1000 - time.time() < 60
         wrong.drain()
         set_clock(3600)
-        wrong.start().expect_exit("clock far from the other members")
+        wrong.start().expect_exit("clock far from the other nodes")
         # Nobody answers at this start, so the node learns of its error later.
         parallel_map(lambda node: node.freeze_machine(), [one, two])
         await_warning(wrong.start(), "no majority", wrong.run_start)
         parallel_map(lambda node: node.signal(signal.SIGCONT), [one, two])
-        await_warning(wrong, "clock far from the other members", wrong.run_start)
+        await_warning(wrong, "clock far from the other nodes", wrong.run_start)
         eventually(
             lambda: gauge(wrong, "clock_is_far") and wrong.request("GET", "/ready").status == 503, "it stays ready"
         )
@@ -350,9 +350,9 @@ def test_one_wrong_clock_does_not_stop_the_two_that_start_after_it(cluster):
         "FAKETIME_DONT_FAKE_MONOTONIC": "1",
     }
     await_warning(wrong.start(), "no majority", wrong.run_start)
-    await_warning(one.start(), "clock far from the other members", one.run_start)
+    await_warning(one.start(), "clock far from the other nodes", one.run_start)
     parallel_map(Member.wait_ready, [one, two.start()])
-    await_warning(wrong, "clock far from the other members", wrong.run_start)
+    await_warning(wrong, "clock far from the other nodes", wrong.run_start)
     wrong.wipe()
     wrong.environment = {}
     data.check([one, two, wrong.start(one)])
@@ -361,7 +361,7 @@ def test_one_wrong_clock_does_not_stop_the_two_that_start_after_it(cluster):
 def test_a_first_node_that_lost_its_directory_is_not_ready_as_a_second_database(cluster):
     one, two, three = cluster
     one.wipe()
-    await_warning(one.start(), "a cluster expects a member here", one.run_start)
+    await_warning(one.start(), "a cluster expects a node here", one.run_start)
     one.expect(503, "GET", "/ready")
 
 

@@ -268,11 +268,11 @@ def test_a_wiped_node_serves_only_its_operator(scene):
     wiped.expect(201, "POST", "/chat/append/log", {"value": 0}, ADMIN)
     poll = Connection(wiped, LONG_TIMEOUT_S)
     poll.send(encode_request("GET", "/chat/log/log?offset=now&live=long-poll", None, ADMIN))
-    eventually(lambda: wiped.metric("streams_open") == 1201, "the streams do not open")
+    eventually(lambda: wiped.metric("subscribers") == 1201, "the streams do not open")
     files = ftp.connect(wiped, "admin", ADMIN, host=wiped.host)
     other.signal(signal.SIGCONT)
     assert {read_to_end(link).count(b"event: bye") for link in links} == {100}
-    eventually(lambda: wiped.metric("streams_open") == 0, "a stream stays open")
+    eventually(lambda: wiped.metric("subscribers") == 0, "a stream stays open")
     assert poll.read().status == 204
     files.putcmd("MKD folder")
     assert files.getline()[:3] == "421"

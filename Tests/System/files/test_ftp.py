@@ -534,7 +534,7 @@ def test_a_stranger_on_a_passive_port_gets_nothing_and_the_client_gets_its_file(
                 assert rest_of(stranger) == b""
         with socket.create_connection(("127.0.0.1", port)) as data:
             assert (rest_of(data), code(client.getresp)) == (b"private", 226)
-        assert node.metric("ftp_strangers") == 20
+        assert node.metric("ftp_data_connections_refused") == 20
 
 
 def test_commands_before_the_tls_handshake_are_never_executed(home):

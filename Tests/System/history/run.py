@@ -164,7 +164,7 @@ class Player:
 
     def note_late_heartbeats(self):
         """On a busy machine a node can count as dead, which is a fault that no plan has asked for."""
-        if not self.history.strikes and any("member dead" in node.log() for node in self.nodes):
+        if not self.history.strikes and any("node dead" in node.log() for node in self.nodes):
             self.history.strikes.append(Strike("late heartbeats", "at some time", 0))
 
     # The load

@@ -58,7 +58,7 @@ def check_sweep_frees_rewritten_pages(site, nodes):
     """An eventual inbox keeps its old pages until a majority has the new ones. They count against the quota."""
 
     def memory():
-        return [node.request("GET", "/metrics", None, ROOT).json["keyspace_bytes"] for node in nodes]
+        return [node.request("GET", "/metrics", None, ROOT).json["data_bytes"] for node in nodes]
 
     key, owner, before = site.key(), user("rewriter", ["*"], ["*"]), memory()
     site.notify(key, "pinned", token=owner)

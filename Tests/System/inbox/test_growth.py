@@ -53,7 +53,7 @@ def measure(node):
     return {
         "resident": resident_bytes(node),
         "heap": node.test_counts()["heap_bytes"],
-        "records": metric(node, "keyspace_bytes"),
+        "records": metric(node, "data_bytes"),
         "snapshot": os.path.getsize(node.directory + "/storage.db"),
     }
 

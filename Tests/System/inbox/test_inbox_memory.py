@@ -34,7 +34,7 @@ def notification(chance):
 
 
 def node_bytes(site):
-    return site.request(200, "GET", "/metrics", token=ROOT).json["keyspace_bytes"]
+    return site.request(200, "GET", "/metrics", token=ROOT).json["data_bytes"]
 
 
 def pipeline(http, requests):

@@ -154,7 +154,7 @@ def test_browsers_that_do_not_fit_are_refused_and_give_way_to_records(home):
 
         for number in range(700):
             s.redis("SET", f"filler{number}", "x" * 50_000)
-        until(lambda: s.redis("PING") and "listeners closed" in s.node.log(), "no listener gives way", s.node)
+        until(lambda: s.redis("PING") and "subscribers closed" in s.node.log(), "no listener gives way", s.node)
         s.write("third")
         assert browsers[0].receives(b"third") is True
         most = (84 if MEASURING else 96) * MIB

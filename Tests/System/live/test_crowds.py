@@ -44,7 +44,7 @@ def test_a_request_does_not_wait_behind_the_subscriptions_of_other_users(node):
     paths = [path] * CROWD + ["/metrics"] * 20
     with arriving_at_once(node, [request_of(number, path) for number, path in enumerate(paths)]) as links:
         crowd, others = links[:CROWD], links[CROWD:]
-        opened = [link.read().json["streams"]["opened"] for link in others]
+        opened = [link.read().json["subscribers"]["opened"] for link in others]
         assert max(opened) < CROWD / 2
         assert {link.head().status for link in crowd} == {200}
 

@@ -207,7 +207,7 @@ def test_subscribed_keys_that_become_logs_do_not_take_the_shares_of_others(home)
 def test_long_keys_of_http2_subscribers_and_of_their_logs_are_counted(home):
     with start(home) as s:
         s.listen_over_http2([f"/default/subscribe/{long_key(n)}" for n in range(500)])
-        until(lambda: s.metrics()["streams"]["open"] == 500 + Bystander.STREAMS, "they do not listen")
+        until(lambda: s.metrics()["subscribers"]["open"] == 500 + Bystander.STREAMS, "they do not listen")
         socket = s.keep(Socket(s.node))
         for first in range(0, 256, 32):
             assert (
@@ -229,7 +229,7 @@ def test_keys_that_slow_subscribers_have_missed_are_counted(home):
         s.wait_subscribers("k", 100)
         writer = s.redis("alice")
         writer.pipeline(*[("SET", f"first{n}", "v" * 1000) for n in range(100)])
-        until(lambda: s.metrics()["streams"]["conflated"] > 5000, "they are not behind")
+        until(lambda: s.metrics()["subscribers"]["conflated"] > 5000, "they are not behind")
         before = s.used()
         writer.pipeline(*[("SET", f"k{n}", "") for n in range(500)])
         until(lambda: s.used() - before > 100 * 500 * 80, "the keys are not counted")
@@ -243,14 +243,14 @@ def test_a_short_key_that_a_slow_subscriber_has_missed_does_not_keep_the_memory_
         writer, keys = s.redis("alice"), [f"k{n}" for n in range(500)]
         # This also brings the node's own buffers to their full size.
         writer.pipeline(*[("SET", long_key("long"), "v" * 1000)] * 10_000)
-        until(lambda: s.metrics()["streams"]["conflated"] > 0, "it is not behind")
+        until(lambda: s.metrics()["subscribers"]["conflated"] > 0, "it is not behind")
         with s.bystander.pause:
             before = s.node.test_counts()["heap_bytes"]
             for key in keys:
                 writer("SET", long_key("long"), "")
                 writer("SET", key, "")
             grown = s.node.test_counts()["heap_bytes"] - before
-        assert s.metrics()["streams"]["conflated"] > 2 * len(keys)
+        assert s.metrics()["subscribers"]["conflated"] > 2 * len(keys)
         assert grown < len(keys) * 500
 
 

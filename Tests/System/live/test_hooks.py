@@ -158,7 +158,7 @@ def test_a_webhook_gets_each_later_event_of_its_topics_and_is_signed(scene):
     scene.put("/orders/key/long", "x" * 900_000)
     assert len(scene.receiver.wait("/all", 5)[4].json["value"]["value"]) == 900_000
     scene.paid("all")
-    assert [scene.metric(name) for name in ("hooks", "hooks_owed", "hook_deliveries_total")] == [1, 0, 5]
+    assert [scene.metric(name) for name in ("hooks", "hooks_pending", "hook_deliveries_total")] == [1, 0, 5]
     assert "secret" not in scene.webhook("all", "default/*", status=200)
     with closing(Redis(scene.node)) as redis:
         redis("AUTH", ADMIN)

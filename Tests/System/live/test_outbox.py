@@ -643,14 +643,14 @@ def test_what_fails_or_waits_is_a_problem(scene):
 
     # A read that fails each time is one problem, which does not end between the tries.
     scene.sql("ALTER FUNCTION needletail.outbox_read RENAME TO gone; SELECT needletail.put('t/k', '3')")
-    scene.has_problems("outbox_away")
+    scene.has_problems("outbox_unreachable")
     time.sleep(1.2)
     scene.drain("ALTER FUNCTION needletail.gone RENAME TO outbox_read")
     scene.has_problems()
-    assert scene.node.log().count("problem began name=outbox_away") == 1
+    assert scene.node.log().count("problem began name=outbox_unreachable") == 1
     scene.postgres.stop()
     try:
-        scene.has_problems("outbox_away")
+        scene.has_problems("outbox_unreachable")
         assert scene.get("t/k") == 3
     finally:
         scene.postgres.start()
@@ -880,7 +880,7 @@ def test_a_crash_does_not_hide_a_failed_call_behind_a_later_one(scene):
         "ALTER TABLE needletail.failed ADD CONSTRAINT closed CHECK (false);"
         "SELECT needletail.append('t/log', '1', id => 'a'), needletail.append('t/log', '2')"
     )
-    scene.has_problems("outbox_away")
+    scene.has_problems("outbox_unreachable")
     scene.node.kill()
     scene.sql("ALTER TABLE needletail.failed DROP CONSTRAINT closed")
     scene.node.start().wait_ready()

@@ -458,7 +458,7 @@ def test_clients_cannot_fill_the_node_with_webhooks(start_app):
                 "pusher_internal:subscription_succeeded"
             ] * 100
     until(lambda: "hooks fall behind" in node.log(), "the hook takes every channel_occupied")
-    assert (metric("hooks_owed") < 5700, metric("hooks_stopped"), metric("hook_drops_total")) == (True, 0, dropped)
+    assert (metric("hooks_pending") < 5700, metric("hooks_stopped"), metric("hook_drops_total")) == (True, 0, dropped)
 
 
 def test_the_rate_limits_strangers_but_not_the_backend(start_app):

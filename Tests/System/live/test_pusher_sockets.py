@@ -266,7 +266,7 @@ def test_a_connection_has_100_channels_and_a_channel_100_members(scene):
 
 def test_subscriptions_count_as_client_memory_and_write_nothing(scene):
     node = scene.start("--client-memory", "4MiB", "--max-value", "64KiB")
-    first, greedy, written = Client(node).join("news"), [], scene.metric("log_written_bytes_total")
+    first, greedy, written = Client(node).join("news"), [], scene.metric("journal_written_bytes_total")
     while len(greedy) < 200:
         greedy.append(client := Client(node))
         client.send(b"".join(message("pusher:subscribe", {"channel": f"{len(greedy)}-{n:0150}"}) for n in range(100)))
@@ -274,7 +274,7 @@ def test_subscriptions_count_as_client_memory_and_write_nothing(scene):
             break
     else:
         raise AssertionError("4 MiB hold 20,000 subscriptions")
-    assert scene.metric("log_written_bytes_total") == written
+    assert scene.metric("journal_written_bytes_total") == written
     trigger(node, "news")
     assert first.next()[0] == "news"
     for client in [first, *greedy]:
@@ -364,7 +364,7 @@ def test_signed_members_in_rooms_of_100_join_and_stay(scene):
         room.clear()
         beat(number)
     assert (
-        scene.metric("streams_open"),
+        scene.metric("subscribers"),
         node.request("GET", "/admin/problems", token=scene.admin).json["problems"],
     ) == (
         count,
@@ -399,9 +399,9 @@ def test_a_flood_of_public_channels_does_not_delay_the_webhook_of_a_member(scene
     strangers = [Client(node) for _ in range(4)]
     for client in strangers:
         client.send(b"".join(message("pusher:subscribe", {"channel": f"{client.id}-{n}"}) for n in range(100)))
-    until(lambda: scene.metric("hooks_owed") == 400, "the channels are not occupied")
+    until(lambda: scene.metric("hooks_pending") == 400, "the channels are not occupied")
     member = Client(node).join(ROOM, "alice")
-    until(lambda: scene.metric("hooks_owed") == 402, "the member is not noted")
+    until(lambda: scene.metric("hooks_pending") == 402, "the member is not noted")
     permits.release(50)
     until(
         lambda: sum(ROOM.encode() in post.body for post in receiver.at("/w")) >= 2, "the member waits behind the flood"

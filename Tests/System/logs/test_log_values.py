@@ -292,7 +292,7 @@ def test_the_memory_of_an_entry(sandbox):
     """It only prints what an entry takes beyond its own bytes."""
     for size, count in [(16, 2_000_000), (256, 500_000), (1024, 200_000)]:
         node = sandbox.node("--fsync", "no", name=f"data{size}", shards=1)
-        redis, before = Redis(node), node.request("GET", "/metrics").json["keyspace_bytes"]
+        redis, before = Redis(node), node.request("GET", "/metrics").json["data_bytes"]
         # The field `n` and the two lengths take 3 bytes, or 4 from 128 bytes on.
         batch = resp.encoded("XADD", "log", "*", "n", "x" * (size - 3 - (size > 130))) * 1000
         for _ in range(count // 1000):
@@ -300,6 +300,6 @@ def test_the_memory_of_an_entry(sandbox):
             for _ in range(1000):
                 redis.reply()
         time.sleep(2)
-        taken = node.request("GET", "/metrics").json["keyspace_bytes"] - before
+        taken = node.request("GET", "/metrics").json["data_bytes"] - before
         print(f"{count} entries of {size} bytes: {taken / count - size:.1f} bytes more for each", flush=True)
         node.kill()

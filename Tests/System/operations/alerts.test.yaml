@@ -13,11 +13,11 @@ tests:
         eval_time: 6m
         exp_samples:
           - {labels: '{alertname="NeedletailDown", instance="a"}', value: 1}
-  - name: trouble on two shards is one alert
+  - name: an error on two shards is one alert
     interval: 1m
     input_series:
-      - {series: 'needletail_log_trouble{instance="a", shard="0"}', values: 0 1 1 1}
-      - {series: 'needletail_log_trouble{instance="a", shard="1"}', values: 0 3 3 3}
+      - {series: 'needletail_journal_error{instance="a", shard="0"}', values: 0 1 1 1}
+      - {series: 'needletail_journal_error{instance="a", shard="1"}', values: 0 3 3 3}
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 0m
@@ -25,7 +25,7 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 3m
         exp_samples:
-          - {labels: '{alertname="NeedletailDiskTrouble", instance="a"}', value: 1}
+          - {labels: '{alertname="NeedletailDiskRefusesWrites", instance="a"}', value: 1}
   - name: a disk that stays low becomes critical
     interval: 1m
     input_series:
@@ -49,7 +49,7 @@ tests:
         eval_time: 15m
         exp_samples:
           - {labels: '{alertname="NeedletailProblem", instance="a"}', value: 1}
-          - {labels: '{alertname="NeedletailMemoryLow", instance="a"}', value: 1}
+          - {labels: '{alertname="NeedletailMemoryNearlyFull", instance="a"}', value: 1}
   - name: server errors count as a share of the HTTP requests
     interval: 1m
     input_series:
@@ -66,8 +66,8 @@ tests:
   - name: a dead member is not also reported as lag
     interval: 1m
     input_series:
-      - {series: 'needletail_cluster_members{instance="a"}', values: 3+0x5}
-      - {series: 'needletail_cluster_members_alive{instance="a"}', values: 2+0x5}
+      - {series: 'needletail_cluster_nodes{instance="a"}', values: 3+0x5}
+      - {series: 'needletail_cluster_nodes_alive{instance="a"}', values: 2+0x5}
       - {series: 'needletail_cluster_lag_seconds{instance="a"}', values: 60+60x5}
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
@@ -76,7 +76,7 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 5m
         exp_samples:
-          - {labels: '{alertname="NeedletailMemberDown", instance="a"}', value: 1}
+          - {labels: '{alertname="NeedletailNodeDead", instance="a"}', value: 1}
   - name: each problem that lasts is an alert, until it ends
     interval: 1m
     input_series:

@@ -29,7 +29,7 @@ pytestmark = pytest.mark.usefixtures("network")
 
 SECRET = "the-secret-of-the-benchmark"
 BRIEF = ["--duration", "1s", "--warmup", "0", "--timeout", "60s", "--drain", "60s"]
-FEW_SUBSCRIBERS = ["--listeners", "20"]
+FEW_SUBSCRIBERS = ["--subscribers", "20"]
 #: The options of `measure`.
 LOAD = [] if MEASURING else [*FEW_SUBSCRIBERS, *BRIEF]
 #: A busy machine can add 50 ms of jitter, so the gate needs a larger fault.
@@ -277,7 +277,7 @@ def test_a_rate_gets_the_connections_that_it_needs(home):
     with started_node(home) as node, link_to(node, FAR) as link:
         link.wait_listening()
         result = Result("get", url(link) + "/health", *BRIEF, "--rate", str(rate))
-    result.expect(result.json["figures"]["network.round_trip"] >= FAR.shortest_ms, "the round trip is too short")
+    result.expect(result.json["metrics"]["network.round_trip"] >= FAR.shortest_ms, "the round trip is too short")
     connections = int(re.search(r'"(\d+) connections"', result.text)[1])
     result.expect(connections > rate * FAR.round_trip_ms / 1000, "it has fewer connections than requests in flight")
     if MEASURING:

@@ -39,7 +39,7 @@ def local_status(node):
 
 
 def used_percent(node):
-    return 100 * node.request("GET", "/metrics").json["keyspace_bytes"] / LIMIT_BYTES
+    return 100 * node.request("GET", "/metrics").json["data_bytes"] / LIMIT_BYTES
 
 
 def fill_inboxes(node, token, percent=100, prefix="user"):

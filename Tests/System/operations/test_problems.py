@@ -515,10 +515,10 @@ def test_a_cluster_lists_dead_members_lost_groups_and_refused_writes(home):
         first, second, third = cluster.nodes
         wait(lambda: not listed(first, cluster.token), "a new cluster has problems", first)
         third.kill()
-        assert f"{third.address} is unreachable" in begins(first, "member_dead")
+        assert f"{third.address} is unreachable" in begins(first, "node_dead")
         wait(
             lambda: (
-                {one["node"] for one in listed(first, cluster.token) if one["name"] == "member_dead"}
+                {one["node"] for one in listed(first, cluster.token) if one["name"] == "node_dead"}
                 == {first.address, second.address}
             ),
             "not all nodes are listed",
@@ -530,7 +530,7 @@ def test_a_cluster_lists_dead_members_lost_groups_and_refused_writes(home):
         assert begins(first, "not_ready", "groups_unreachable", "no_majority").splitlines()[-1].split()[0] == "spread"
         second.start()
         third.start()
-        ends(first, "not_ready", "groups_unreachable", "member_dead", "no_majority")
+        ends(first, "not_ready", "groups_unreachable", "node_dead", "no_majority")
 
 
 def test_a_cluster_lists_a_map_that_keeps_changing_and_slows_it_down(home):
@@ -594,13 +594,13 @@ def test_a_cluster_lists_a_member_that_is_behind_and_an_engine_that_is_away(home
         wait(lambda: first.request("GET", "/membership?detail=1").json[second.address]["lag_ms"], "no sync", first)
         faults.arm("sync", HANG)
         second.request("POST", "/t/store", dict.fromkeys(KEYS, 1), cluster.token)
-        assert f"{second.address} is unable to write to disk" in begins(first, "member_behind")
+        assert f"{second.address} is unable to write to disk" in begins(first, "node_behind")
         faults.disarm("sync")
-        ends(first, "member_behind")
+        ends(first, "node_behind")
         with open(first.directory + "/engine/engine.pid") as file:
             engine = int(file.read())
         os.kill(engine, signal.SIGSTOP)
-        begins(first, "engine_away")
+        begins(first, "nats_unreachable")
         with suppress(ProcessLookupError):
             os.kill(engine, signal.SIGCONT)
-        ends(first, "engine_away")
+        ends(first, "nats_unreachable")

@@ -26,7 +26,7 @@ PRODUCTION = {
     "NEEDLETAIL_QUOTA_BYTES": "16MiB",
     "NEEDLETAIL_TLS_ONLY": "1",
 }
-BRIEF = ["--listeners", "10", "--duration", "200ms", "--warmup", "0", "--timeout", "60s", "--drain", "60s"]
+BRIEF = ["--subscribers", "10", "--duration", "200ms", "--warmup", "0", "--timeout", "60s", "--drain", "60s"]
 
 
 @contextmanager
@@ -99,14 +99,14 @@ def test_one_command_measures_the_service_and_leaves_no_key(home):
             code,
             verdict + r".*\nmachine .*Linux.*\nnode +Needletail \d.*, TLS.*\n"
             r"delays +steal time .*, CPU quota .*, sync .*, wake-up .*\n"
-            r"push p99 +[\d.]+ ms.*10 listeners.*\nGET p99 +[\d.]+ ms.*\nmemory +[\d.]+ MB +PASS",
+            r"push p99 +[\d.]+ ms.*10 subscribers.*\nGET p99 +[\d.]+ ms.*\nmemory +[\d.]+ MB +PASS",
         )
         assert "step 2 of 2" in output
         assert "\x1b" not in output
         begins(
             run(home, "-bench", "push", "--log", "--table", "bench", "--rate", "300", "--header", "X-A: b", *BRIEF),
             0,
-            "(The load generator was the limit.*|Replies were so slow.*)?With 10 listeners",
+            "(The load generator was the limit.*|Replies were so slow.*)?With 10 subscribers",
         )
         assert ask_table(home, "dbsize\nget key00000000") == ["1", "mine"]
     with open(home + "/report.html") as file:
@@ -154,7 +154,7 @@ def test_refusals_come_first_with_the_reason_of_the_node(home):
 def test_a_node_with_few_connections_keeps_half_of_them(home):
     with service(home, "--max-connections", "64"):
         assert "half of the node's free connections" in run(home, "-bench", *BRIEF[2:])[1]
-        begins(run(home, "-bench", "hold", *BRIEF, "--listeners", "80"), 1, r"\d+ streams were refused.*full")
+        begins(run(home, "-bench", "hold", *BRIEF, "--subscribers", "80"), 1, r"\d+ streams were refused.*full")
 
 
 def test_a_run_on_the_service_neither_evicts_nor_overwrites_records(home):

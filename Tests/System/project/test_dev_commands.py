@@ -23,7 +23,7 @@ SCRIPTS = {
     "docs": "./dev docs && ./dev docs --run docs/guides/cache.md",
     "verify": "./dev verify --smoke",
     "vps": "./dev vps --list",
-    "bench": "KEYS=100 LISTENERS=10 ./dev bench",
+    "bench": "KEYS=100 SUBSCRIBERS=10 ./dev bench",
     **{command: f"./dev {command}" for command in ("engine", "package", "help")},
 }
 #: `check` runs this file, `measure` needs a quiet machine, `sanitize` and `soak` take hours, and `clean` would remove what the others need.

@@ -81,7 +81,7 @@ def test_a_node_with_a_full_disk_gives_no_old_values_to_the_others(home):
         until(lambda: full.address not in primaries(first), "the full node stays a primary", None, 30, 0.05)
         until(
             lambda: (
-                b'problem{name="member_behind"' in first.request("GET", "/metrics", headers=["Accept: text/plain"]).body
+                b'problem{name="node_behind"' in first.request("GET", "/metrics", headers=["Accept: text/plain"]).body
             ),
             "the others do not report the full disk",
             None,

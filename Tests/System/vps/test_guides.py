@@ -522,7 +522,7 @@ def test_docker_builds_and_runs_as_the_guides_say(guest):
     guest.play(INSTALL, "Get the package")
     guest.do("ls dist/*.deb")
 
-    assert "driver=uring" in guest.do("docker logs needletail")
+    assert "backend=uring" in guest.do("docker logs needletail")
     guest.eventually("docker inspect -f '{{.State.Health.Status}}' needletail", "healthy")
     assert guest.do("docker stop needletail >/dev/null; docker wait needletail") == "0"
     guest.do("docker rm needletail")

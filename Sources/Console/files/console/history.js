@@ -23,8 +23,8 @@ export class NodeHistory {
 
   add(metrics) {
     const point = {
-      time: metrics.timestamp, listeners: metrics.streams.open, keys: metrics.key_count,
-      requests: metrics.requests.total, events: metrics.streams.events,
+      time: metrics.timestamp, subscribers: metrics.subscribers.open, keys: metrics.key_count,
+      requests: metrics.requests.total, events: metrics.subscribers.events,
     }
     const last = this.#points.at(-1)
     if (this.#isLoading || point.time <= last?.time) return
@@ -61,7 +61,7 @@ export class NodeHistory {
       const after = this.#at(next)
       // A restart sets the totals back.
       const rate = (name) => Math.max(0, after[name] - before[name]) * second / (next - time)
-      steps.push({ time, listeners: after.listeners, keys: after.keys, requests: rate('requests'), events: rate('events') })
+      steps.push({ time, subscribers: after.subscribers, keys: after.keys, requests: rate('requests'), events: rate('events') })
       time = next
     }
     return { steps, stepMs }

@@ -48,7 +48,7 @@ async function hasPeers() {
 // A view with `isUsed` is folded away until that says yes.
 const views = [
   { group: 'Watch', name: 'overview', title: 'Overview', ...overview },
-  { group: 'Watch', name: 'live', title: 'Live', ...live, isForAdmin: true, figure: () => number(pulse.metrics.streams.open) },
+  { group: 'Watch', name: 'live', title: 'Live', ...live, isForAdmin: true, figure: () => number(pulse.metrics.subscribers.open) },
   { group: 'Watch', name: 'channels', title: 'Channels', ...channels, isForAdmin: true, isUsed: hasPusher },
   { group: 'Watch', name: 'hooks', title: 'Hooks', ...hooks, isUsed: hasAny('/admin/hooks?limit=1', 'hooks') },
   { group: 'Data', name: 'keys', title: 'Keys', ...keys, figure: () => number(pulse.metrics.key_count) },

@@ -23,7 +23,7 @@ function record(metrics, members) {
     .sort((a, b) => a.address.localeCompare(b.address))
   if (!(seconds > 0)) return
   pulse.samples.push({
-    requests: rate((m) => m.requests.total), events: rate((m) => m.streams.events),
+    requests: rate((m) => m.requests.total), events: rate((m) => m.subscribers.events),
     lags: new Map(pulse.nodes.map((node) => [node.address, node.status === 'dead' ? null : node.lag_ms ?? 0])),
   })
   if (pulse.samples.length > samplesMax) pulse.samples.shift()

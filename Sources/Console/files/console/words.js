@@ -34,5 +34,5 @@ export const age = (time) => now() - time < 1000 ? 'now' : duration(now() - time
 
 export function bytes(size) {
   const power = Math.min(4, Math.floor(Math.log2(size || 1) / 10))
-  return `${number(+(size / 1024 ** power).toPrecision(power ? 3 : 4))} ${['B', 'KB', 'MB', 'GB', 'TB'][power]}`
+  return `${number(+(size / 1024 ** power).toPrecision(power ? 3 : 4))} ${['B', 'KiB', 'MiB', 'GiB', 'TiB'][power]}`
 }

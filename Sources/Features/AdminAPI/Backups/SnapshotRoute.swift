@@ -30,7 +30,7 @@ enum SnapshotRoute {
             call.resume(on: &shard) { _ in
                 guard hasEnded, !metrics.lastFailed else {
                     throw Refusal(
-                        .serviceUnavailable, "The snapshot failed: the node's log says why")
+                        .serviceUnavailable, "The snapshot failed: the node's output says why")
                 }
                 let body = JSONText([
                     "status": "done", "records": metrics.records, "bytes": metrics.bytes,

@@ -80,7 +80,7 @@ enum FTPMetrics {
         "needletail_ftp_transfers_failed", .counter, of: .shards,
         help: "FTP transfers that started but did not end with 226.")
     static let addressMismatches = DeclaredMetric(
-        "needletail_ftp_strangers", .counter, of: .shards,
+        "needletail_ftp_data_connections_refused", .counter, of: .shards,
         help: "Data connections refused because their address was not the FTP client's.")
 }
 

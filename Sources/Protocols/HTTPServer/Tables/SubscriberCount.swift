@@ -18,7 +18,7 @@ struct SubscriberCount {
         _ request: borrowing Request, at path: TablePath, to connection: Connection,
         format: ReplyFormat, on shard: inout Shard
     ) {
-        var work = unsafe TableWork(kind: .listeners, key: path.key.unsafeBuffer)
+        var work = unsafe TableWork(kind: .subscribers, key: path.key.unsafeBuffer)
         work.caller = Authorization.signedInCaller(of: request, on: &shard) ?? .nobody
         let table = shard.store.catalog.number(includingAwaited: path.table)
         if let table {
@@ -61,7 +61,7 @@ struct SubscriberCount {
         guard let table else {
             return .done(shard.subscriberCountForMissingTable(others, for: caller))
         }
-        return unsafe shard.withWork(.listeners, as: caller, in: table, key: name.key) {
+        return unsafe shard.withWork(.subscribers, as: caller, in: table, key: name.key) {
             shard, work in
             unsafe work.with(subscribersCounted: others) {
                 unsafe shard.submitWork($0, mayForward: false, ticket: { _, _ in ticket })
@@ -82,7 +82,7 @@ struct SubscriberCount {
             shard.run(onShard: first) { shard in
                 unsafe name.key.withUnsafeBytes { key in
                     let work = unsafe TableWork(
-                        kind: .listeners, form: .total, caller: caller, key: key)
+                        kind: .subscribers, form: .total, caller: caller, key: key)
                     unsafe work.with(subscribersCounted: others + (own ?? 0)) {
                         unsafe shard.forwardWork($0, inUnknownTable: name.table, ticket: ticket)
                     }

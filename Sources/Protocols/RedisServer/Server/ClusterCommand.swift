@@ -13,7 +13,7 @@ import Wire
 /// CLUSTER and REPLICAOF.
 enum ClusterCommand {
     private static var joinsAtStartError: StaticString {
-        "ERR A node joins a cluster when it starts: needletail LISTEN MEMBER"
+        "ERR A node joins a cluster when it starts: needletail LISTEN JOIN"
     }
 
     /// A running node neither joins nor leaves a cluster, so the error gives the command that does.

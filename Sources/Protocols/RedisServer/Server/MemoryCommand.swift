@@ -56,12 +56,12 @@ enum MemoryCommand {
             [.memoryFull, .memoryNearlyFull].contains($0.problem)
         }
         guard isFull || isShort else {
-            return "Memory is fine: records use less than --max-memory.\n"
+            return "Memory is fine: the data uses less than --max-memory.\n"
         }
         let state =
             isFull
-            ? "The records have reached --max-memory: writes are refused, or old records are evicted.\n"
-            : "The records are near --max-memory, or were in the last minute.\n"
+            ? "The data has reached --max-memory: writes are refused, or old records are evicted.\n"
+            : "The data is near --max-memory, or was in the last minute.\n"
         guard let advice = store.memoryAdvice(for: caller) else { return state }
         return state + advice + "\n"
     }

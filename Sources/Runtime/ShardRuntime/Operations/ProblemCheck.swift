@@ -38,7 +38,7 @@ package final class ProblemCheck: @unchecked Sendable {
     private static let memberSyncMsMax: UInt64 = 5000
 
     /// The warning begins above this share of `--max-memory`, and so does the alert
-    /// `NeedletailMemoryLow`. The node keeps a reserve, so it refuses writes from about 87 % on.
+    /// `NeedletailMemoryNearlyFull`. The node keeps a reserve, so it refuses writes from about 87 % on.
     private static let nearlyFullPercent = 80
     /// It ends a little lower, because cleaning makes the memory go up and down.
     private static let recoveredPercent = 78

@@ -147,7 +147,7 @@ extension Shard {
         packer.put(Array(store.contentTypes.text(of: work.contentType)))
         packer.put(work.needsSync)
         packer.put(work.isHead)
-        unsafe packer.put(work.kind == .listeners ? Int64(work.subscribersCounted) : work.ttlMs)
+        unsafe packer.put(work.kind == .subscribers ? Int64(work.subscribersCounted) : work.ttlMs)
         packer.put(addsTable)
         packer.put(stamps: token.map { [$0] } ?? [])
         packer.put(unsafe Array(work.value))
@@ -197,7 +197,7 @@ extension Shard {
             contentType: type, caller: caller, addsTable: unpacker.readFlag(),
             token: unpacker.readStamps().first, value: unpacker.readBytes(),
             ifMatch: unpacker.readOptional())
-        if kind == .listeners { work.subscribersCounted = Int(count) } else { work.ttlMs = count }
+        if kind == .subscribers { work.subscribersCounted = Int(count) } else { work.ttlMs = count }
         if kind == .append {
             let limits = (0..<3).map { _ in unpacker.read(Int64.self) }.map { $0 < 0 ? nil : $0 }
             var options = AppendOptions()

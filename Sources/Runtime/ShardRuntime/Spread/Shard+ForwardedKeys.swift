@@ -166,7 +166,8 @@ extension Shard {
         _ work: TableWork, for key: ForwardedKey, sequence: UInt32
     ) {
         // These need no consensus, and they wait for no lease.
-        let connection = work.kind == .publish || work.kind == .listeners ? nil : key.proxiedSession
+        let connection =
+            work.kind == .publish || work.kind == .subscribers ? nil : key.proxiedSession
         let isStrong = unsafe connection != nil && needsConsensus(work)
         let isOrdered = unsafe isOrderedWrite(work)
         key.orderedTable = isOrdered ? work.table : nil

@@ -280,8 +280,8 @@ extension Shard {
         guard closed > 0, turn.nowMs >= transport.claims.nextSessionWarningMs else { return }
         transport.claims.nextSessionWarningMs = turn.nowMs + 1000
         log.warn(
-            "listeners closed", ("count", closed),
-            ("hint", "the records need their memory: lower --max-memory, or add memory"))
+            "subscribers closed", ("count", closed),
+            ("hint", "the data needs its memory: lower --max-memory, or add memory"))
     }
 
     // MARK: Buffers

@@ -109,7 +109,7 @@ extension Shard {
         case .publish:
             return unsafe streamServer.publish(work, isJSON: true, hasWaited: hasWaited, on: &self)
         case .check: return Outcome(status: .ok, body: .none)
-        case .get, .put, .logStep, .listeners, .deleteEntry, .mark: break
+        case .get, .put, .logStep, .subscribers, .deleteEntry, .mark: break
         case .addUse: return unsafe addToUsageRecord(work, command: command)
         case .append: return unsafe appendToLog(work, command: command, record: record)
         case .delete: command.kind = .delete

@@ -24,7 +24,7 @@ public import Storage
         /// and come last so that one comparison finds them.
         case logStep
         /// How many subscribers the key has. The log of slow turns prints this case's name.
-        case listeners
+        case subscribers
         /// Deletes the entry of a log that `entryQuery` names.
         case deleteEntry
         /// Changes the states of entries. The value is a packed `EntryNotice`.
@@ -48,7 +48,7 @@ public import Storage
         case position
         /// Nothing: `logStep` does the work, and keeps its result.
         case log
-        /// For `listeners`: `subscribersCounted` alone, because it includes those of this node.
+        /// For `subscribers`: `subscribersCounted` alone, because it includes those of this node.
         case total
         /// The entries of a log that `entryQuery` names.
         case entries
@@ -134,7 +134,7 @@ public import Storage
     @safe var changesRecord: Bool {
         switch kind {
         case .put, .patch, .delete, .append, .logStep, .deleteEntry, .mark: true
-        case .get, .check, .publish, .addUse, .listeners: false
+        case .get, .check, .publish, .addUse, .subscribers: false
         }
     }
 

@@ -149,7 +149,7 @@ public final class DatabaseThread: @unchecked Sendable {
         postgres.disconnect()
         if !exchange.isUnavailable {
             log.error(
-                "database away", ("error", failure.reason),
+                "database unreachable", ("error", failure.reason),
                 ("hint", "tokens and keys still work; accounts and keys can't be changed"))
         }
         exchange.isUnavailable = true

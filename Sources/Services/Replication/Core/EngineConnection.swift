@@ -57,7 +57,7 @@ final class EngineConnection: Hosted {
             inbox = link.newInbox()
             self.link = link
         } catch {
-            log.error("engine", ("error", error.what), ("hint", error.hint))
+            log.error("NATS", ("error", error.what), ("hint", error.hint))
         }
     }
 
@@ -99,7 +99,7 @@ final class EngineConnection: Hosted {
     func didConnect() { isConnected = true }
 
     func didDisconnect(because reason: String) {
-        if isConnected { log.warn("engine disconnected", ("why", reason)) }
+        if isConnected { log.warn("NATS disconnected", ("why", reason)) }
         isConnected = false
     }
 

@@ -36,9 +36,9 @@ final class MemberCore: Hosted {
             silenceMs: settings.silenceMaxMs)
         exchange.clockOffsetMs.store(clock.timeOfDay.offsetMs, ordering: .relaxed)
         guard clock.isFar != wasFar else { return }
-        guard clock.isFar else { return log.info("clock agrees with the other members") }
+        guard clock.isFar else { return log.info("clock agrees with the other nodes") }
         log.warn(
-            "clock far from the other members",
+            "clock far from the other nodes",
             (
                 "hint",
                 "this node refuses writes until its clock is correct. If it is correct now, it "

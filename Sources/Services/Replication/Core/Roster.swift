@@ -100,7 +100,7 @@ final class Roster: Hosted {
             if isAlive(origin) {
                 guard alive.insert(origin).inserted else { continue }
                 exchange.sendToAllShards(.returned(origin, atMs: wallMs))
-                log.info("member", ("addr", member.address), ("status", "alive"))
+                log.info("node", ("addr", member.address), ("status", "alive"))
             } else if alive.remove(origin) != nil {
                 exchange.sendToAllShards(.silent(origin, sinceMs: lastSeen[origin]?.atMs ?? wallMs))
                 health[origin] = nil
@@ -151,13 +151,13 @@ final class Roster: Hosted {
         let address = ("addr", local.address(of: origin))
         let reason: String
         switch reported {
-        case .well, .catchingUp: return log.info("member", address, ("status", "well"))
+        case .well, .catchingUp: return log.info("node", address, ("status", "well"))
         case .behind: reason = "it applies changes too slowly, or cannot get them"
         case .diskFull: reason = "its disk refuses writes, or has stalled"
         case .clock: reason = "its clock is wrong"
         case .overdue: reason = "it does not hand over the write lease: is a script running there?"
         }
-        log.warn("member falls behind", address, ("why", reason))
+        log.warn("node falls behind", address, ("why", reason))
     }
 
     /// The age of the member's last sync, or the time for which it has said that it lacks changes.
@@ -185,7 +185,7 @@ final class Roster: Hosted {
     func logChangeOfMajority() {
         guard hasMajority != hadMajority, !hasMajority || !awaitsContact else { return }
         hadMajority = hasMajority
-        let counts = ("members", "\(living.count + 1) of \(local.others.count + 1)")
+        let counts = ("nodes", "\(living.count + 1) of \(local.others.count + 1)")
         if hasMajority { return log.info("majority again", counts) }
         let writes = needsMajority ? "read-modify-writes, " : ""
         log.warn(
@@ -195,7 +195,7 @@ final class Roster: Hosted {
 
     private func warnOfDeath(_ member: Membership.Member) {
         log.warn(
-            "member dead", ("addr", member.address),
+            "node dead", ("addr", member.address),
             ("hint", "start it, or remove it with CLUSTER FORGET \(member.nodeID)"))
     }
 }

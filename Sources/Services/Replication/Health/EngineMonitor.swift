@@ -169,7 +169,7 @@ final class EngineMonitor: ClusterPart {
         isHealthy = engine.isConnected && streams.areProvisioned
         if !isHealthy, let error = engine.lastError, error != lastError {
             lastError = error
-            log.warn("engine", ("error", error))
+            log.warn("NATS", ("error", error))
         }
         let first = local.membership.members.first { roster.isAlive($0.origin) }
         recordLeader(engine.isConnected ? first?.engineName ?? "" : "")

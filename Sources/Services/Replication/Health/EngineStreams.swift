@@ -63,7 +63,7 @@ final class EngineStreams: ClusterPart {
         guard nowMs < awaitsReplicasUntilMs else {
             awaitsReplicasUntilMs = 0
             return log.warn(
-                "this node's NATS server has not copied the replication log",
+                "this node's NATS server has not copied the others' streams",
                 ("hint", "start or forget the dead nodes before you stop another one"))
         }
         // A cluster of two cannot survive a loss, and members beyond `replicasMax` hold no replica.

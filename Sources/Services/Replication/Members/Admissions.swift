@@ -163,7 +163,7 @@ final class Admissions: ClusterPart {
 
     private func admit(_ member: Membership.Member) -> JoinReply {
         roster.awaitFirstMessage(of: member.origin)
-        log.info("member joins", ("addr", member.address), ("origin", Int(member.origin)))
+        log.info("node joins", ("addr", member.address), ("origin", Int(member.origin)))
         let file = local.file
         return .joined(
             ClusterFile(

@@ -96,7 +96,7 @@ final class Founding: ClusterPart {
                 return .meet(clusterID: trial.clusterID, [me])
             }
             trial.stop()
-            if trial.isRunning { return .wait("the engines have met") }
+            if trial.isRunning { return .wait("the NATS servers have met") }
         }
         // The former members must still recognize this node, to learn of their removal.
         me.origin = settings.alone?.origin ?? me.origin
@@ -147,7 +147,7 @@ final class Founding: ClusterPart {
         shards.flush()
         guard syncs.saveAndWait(file) else { return }
         becomeSingleNode(with: settings.forLastSurvivor(with: file))
-        log.warn("members removed by force", ("left", 1))
+        log.warn("nodes removed by force", ("left", 1))
     }
 
     private func becomeSingleNode(with single: ClusterSettings) {

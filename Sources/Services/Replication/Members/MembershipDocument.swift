@@ -62,12 +62,12 @@ final class MembershipDocument: ClusterPart {
         for origin in now.subtracting(before).sorted() {
             local.addMember(origin)
             roster.add(origin)
-            log.info("member", ("addr", membership[origin]?.address ?? ""), ("status", "joined"))
+            log.info("node", ("addr", membership[origin]?.address ?? ""), ("status", "joined"))
         }
         for origin in before.subtracting(now).sorted() {
             local.forgetMember(origin)
             roster.remove(origin)
-            log.info("member", ("origin", Int(origin)), ("status", "removed"))
+            log.info("node", ("origin", Int(origin)), ("status", "removed"))
         }
         engine.updateRoutes()
         if now != before { streams.didChangeMembers() }

@@ -101,7 +101,7 @@ final class Participation: ClusterPart {
         core.updateClocks()
         clock.markStart()
         if removesMembers {
-            log.warn("members removed by force", ("left", membership.members.count))
+            log.warn("nodes removed by force", ("left", membership.members.count))
         }
         startEpochAndEngine()
     }
@@ -120,7 +120,7 @@ final class Participation: ClusterPart {
         engine.start()
         log.info(
             "cluster", ("id", local.file.clusterID), ("origin", Int(me)),
-            ("members", local.membership.members.map(\.address).joined(separator: ",")))
+            ("nodes", local.membership.members.map(\.address).joined(separator: ",")))
     }
 
     // MARK: Ending
@@ -152,7 +152,7 @@ final class Participation: ClusterPart {
     /// Stops this node for good, because no member would accept its writes.
     func leave(_ reason: Departure, member: String? = nil) {
         let living = others.first(where: roster.isAlive) ?? others.first
-        let address = member ?? living.map(local.address) ?? "MEMBER"
+        let address = member ?? living.map(local.address) ?? "JOIN"
         let cure =
             "to join again, start the node with an empty --dir and another node's address: "
             + "needletail \(settings.address) \(address) --dir EMPTY"

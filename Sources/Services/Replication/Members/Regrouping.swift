@@ -68,7 +68,7 @@ final class Regrouping: ClusterPart {
         else { return }
         plan = Plan(membership: membership, clusterID: clusterID, dueMs: nowMs + Self.regroupMs)
         log.warn(
-            "recovery begins", ("members", membership.members.count),
+            "recovery begins", ("nodes", membership.members.count),
             ("hint", "the nodes rebuild the data of NATS from their own records: stop none"))
     }
 
@@ -98,7 +98,7 @@ final class Regrouping: ClusterPart {
         // A member that has begun the new log has seen to that, and its stamp comes with the log.
         local.journal.endRegrouping(after: reports.filter { $0.position == .start }.map(\.stamp))
         logWatch.didRegroup()
-        log.info("regrouped", ("members", others.count + 1))
+        log.info("regrouped", ("nodes", others.count + 1))
     }
 
     /// A group that no survivor holds begins again empty. What this node has left of it got no

@@ -109,7 +109,7 @@ final class RollCalls: ClusterPart {
 
     /// The node does not take part with a doubtful clock, because its stamps would keep that time.
     private func waitForTrustedClock(isOwnWrong: Bool) {
-        let event = "clock far from the other members"
+        let event = "clock far from the other nodes"
         if isOwnWrong {
             log.error(event, ("hint", "correct this machine's clock, and restart the node"))
             return participation.terminateProcess()
@@ -152,7 +152,7 @@ final class RollCalls: ClusterPart {
             }
             pending.insert(address)
         } catch {
-            log.warn("member not called", ("addr", address), ("error", "\(error)"))
+            log.warn("node not called", ("addr", address), ("error", "\(error)"))
         }
     }
 
@@ -215,7 +215,7 @@ final class RollCalls: ClusterPart {
         if isLate != true, local.journal.updateAddresses(of: call.sender) {
             moved[origin] = call.sender
             left[origin] = (former, nowMs + Int64(Self.timeoutMs))
-            log.info("member", ("addr", call.sender.address), ("status", "moved"))
+            log.info("node", ("addr", call.sender.address), ("status", "moved"))
         }
         engine.updateRoutes()
     }

@@ -69,7 +69,7 @@ final class Audits: ClusterPart {
                 send(.query(id: id, scope, .repair(some)), to: source)
             }
             log.info(
-                "audit", ("members", audit.members.count), ("differing", repairs.count),
+                "audit", ("nodes", audit.members.count), ("differing", repairs.count),
                 ("buckets_left", left))
         }
     }

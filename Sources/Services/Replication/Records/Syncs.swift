@@ -91,7 +91,7 @@ final class Syncs: ClusterPart {
         isHoldingBack = true
         hasDroppedUnstored = true
         log.warn(
-            "changes wait for the engine", ("hint", "other nodes get them once a majority is up"))
+            "changes wait for NATS", ("hint", "other nodes get them once a majority is up"))
     }
 
     func repeatEarlierChangesIfDue() {

@@ -124,7 +124,7 @@ final class Leases: ClusterPart {
         case .farewell: groups.receiveFarewell(from: sender, at: nowMs)
         case .requestRelay:
             guard local.map != nil, groups.received.beginRelay() else { return }
-            log.info("a silent member's last changes are relayed")
+            log.info("a silent node's last changes are relayed")
             local.scheduleRelay()
         case .check(let wanted):
             guard let mark = local.replica?.marks(of: nil)[sender], mark >= wanted else { return }
@@ -224,7 +224,7 @@ final class Leases: ClusterPart {
 
     private func warnOfSkippedMember(_ origin: Origin) {
         let hint = "it does not hand over its changes: those that WAIT did not confirm may be lost"
-        log.warn("member passed over", ("addr", local.address(of: origin)), ("hint", hint))
+        log.warn("node passed over", ("addr", local.address(of: origin)), ("hint", hint))
     }
 
     // MARK: The common lease

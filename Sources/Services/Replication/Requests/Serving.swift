@@ -69,7 +69,7 @@ final class Serving: ClusterPart {
         let hint =
             "to join it: needletail \(settings.address) \(member.address) --dir EMPTY; "
             + "to keep a restored backup, stop the other nodes and empty their --dir instead"
-        log.warn("a cluster expects a member here", ("hint", hint))
+        log.warn("a cluster expects a node here", ("hint", hint))
     }
 
     func sendReport(to origin: Origin) {
@@ -158,6 +158,6 @@ final class Serving: ClusterPart {
         gapLogDueMs = nowMs + Self.gapLogEveryMs
         log.warn(
             "published messages missed", ("addr", local.address(of: origin)),
-            ("hint", "listeners are told; look for a crash, a broken link or an overload"))
+            ("hint", "subscribers are told; look for a crash, a broken link or an overload"))
     }
 }

@@ -122,7 +122,7 @@ public struct Loading: Sendable {
         }
         if excess > 0, !evicts {
             log.warn(
-                "the records take more than --max-memory", ("excess_bytes", excess),
+                "the data takes more than --max-memory", ("excess_bytes", excess),
                 ("hint", "Writes are refused. " + Problem.memoryRemedy))
         }
         let files = RunFiles(
@@ -138,7 +138,7 @@ public struct Loading: Sendable {
         let journalBytes = verdicts.joined().reduce(0) { $0 + $1.bytesRead }
         if !recovery.isEmpty {
             log.info(
-                "loaded", ("records", records), ("log_bytes", journalBytes),
+                "loaded", ("records", records), ("journal_bytes", journalBytes),
                 ("ms", Clock.monotonicMs() - startMs))
         }
         return Loaded(

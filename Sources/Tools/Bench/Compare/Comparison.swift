@@ -14,7 +14,7 @@ struct Comparison {
         for path in paths { results.append(try loadResult(at: path)) }
         guard results.allSatisfy({ $0.hasVerdicts == results[0].hasVerdicts }) else {
             throw UsageError(
-                "--compare: results of measure and verify have other figures than those of other "
+                "--compare: results of measure and verify have other metrics than those of other "
                     + "commands; beside another server, measure Needletail with push too")
         }
         return Comparison(results)
@@ -77,7 +77,7 @@ struct Comparison {
             .sorted { $0.1 < $1.1 }
         guard ranked.count > 1, let (fastest, fastestNs) = ranked.first,
             let (slowest, slowestNs) = ranked.last
-        else { return "The figures of \(TextFormat.counted(Double(results.count), "run"))." }
+        else { return "The metrics of \(TextFormat.counted(Double(results.count), "run"))." }
         let arrive = subject == .push ? "pushes arrive" : "replies come"
         let leaders = ranked.filter { Double($0.1) <= Self.equalRatioMax * Double(fastestNs) }
         let within = "within \(TextFormat.milliseconds(leaders.last?.1 ?? fastestNs))."

@@ -5,7 +5,7 @@ extension Page {
         let isPush = comparison.mainSubject == .push
         leads = [
             isPush
-                ? "The p99 of the time from a write until a listener has it"
+                ? "The p99 of the time from a write until a subscriber has it"
                 : "The p99 of the time from a request to its reply"
         ]
         // What all runs have in common is said once.

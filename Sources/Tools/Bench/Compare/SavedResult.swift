@@ -60,7 +60,7 @@ struct SavedResult {
             Self.printableText)
         note = notes.isEmpty ? nil : notes.joined(separator: " ")
         roundTripMs = Self.boundedNumber(
-            json["network"]?["round_trip_ms"] ?? json["figures"]?["network.round_trip"])
+            json["network"]?["round_trip_ms"] ?? json["metrics"]?["network.round_trip"])
         if hasVerdicts { readVerdicts(json) } else { readMetrics(json) }
     }
 
@@ -102,7 +102,7 @@ struct SavedResult {
         if isPush || promise.name == Promise.get.name {
             let latency = line["latencies_ns"]?.fields.first.flatMap { Self.parseLatency($0.1) }
             curves[isPush ? .push : .request] = latency
-            if isPush { addCell("listeners", count: line["listeners"]) }
+            if isPush { addCell("subscribers", count: line["subscribers"]) }
             addCell(
                 row + " p50", value: .milliseconds(ns: latency?["p50"].map { Double($0) }),
                 unit: .ms)
@@ -136,7 +136,7 @@ struct SavedResult {
     // MARK: Other commands
 
     private mutating func readMetrics(_ json: JSONValue) {
-        for (name, value) in json["figures"]?.fields ?? [] { addCell(name, count: value) }
+        for (name, value) in json["metrics"]?.fields ?? [] { addCell(name, count: value) }
         let latencies = json["latencies_ns"]?.fields ?? []
         for (latency, fields) in latencies {
             for (name, value) in fields.fields {

@@ -10,11 +10,11 @@ struct DriverFactory: Sendable {
     init(_ choice: Settings.DriverChoice) throws(SystemError) {
         switch choice {
         case .auto: self.choice = IOProbe.chooseDriver(allowed: .all)
-        case .epoll: self.choice = .epoll(reason: "--driver epoll")
+        case .epoll: self.choice = .epoll(reason: "--io epoll")
         case .uring:
             let found = IOProbe.chooseDriver(allowed: .all)
             if case .epoll(let reason) = found {
-                throw SystemError("--driver uring", ENOSYS, hint: reason)
+                throw SystemError("--io uring", ENOSYS, hint: reason)
             }
             self.choice = found
         }

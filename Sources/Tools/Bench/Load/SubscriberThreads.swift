@@ -16,7 +16,7 @@ extension SubscriberThreads {
                 cpu: cpus.isEmpty ? nil : cpus[index % cpus.count],
                 status: subscribers.statuses[index], control: control)
             subscribers.threads.append(
-                try ThreadHandle(name: "listener \(index)") { start.run() })
+                try ThreadHandle(name: "subscriber \(index)") { start.run() })
         }
         return subscribers
     }

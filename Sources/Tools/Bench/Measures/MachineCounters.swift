@@ -34,7 +34,7 @@ struct MachineCounters: Sendable {
             counters.pauses = metrics?["cpu_quota"]?["throttled"]?.number ?? 0
             counters.pausedSeconds = metrics?["cpu_quota"]?["throttled_seconds"]?.number ?? 0
             let shards = max(metrics?["shards"]?.elements.count ?? 0, 1)
-            counters.syncs = (metrics?["log"]?["syncs"]?.number ?? 0) / Double(shards)
+            counters.syncs = (metrics?["journal"]?["syncs"]?.number ?? 0) / Double(shards)
             return counters
         }
     }

@@ -22,15 +22,15 @@ enum Help {
               get      read over HTTP: the path, or keys of the table
               put      write keys
               mixed    read and write keys; --reads is the share of reads
-              push     write events and receive them on --listeners event streams (SSE); reports the
-                       latency (also by kernel receive time, and to the last listener), and missed,
+              push     write events, which --subscribers receive over SSE; reports the
+                       latency (also by kernel receive time, and to the last subscriber), and missed,
                        duplicate, reordered and stale events
               busy     write to one topic at full speed; reports deliveries a second, the share delivered,
                        and the latency of a quiet topic and of a GET under that load
-              hold     keep --listeners idle event streams open; reports the server's cost per stream
-              drops    like push, but listeners keep losing their network; reports the share of events
-                       delivered, and whether every listener ends with its key's latest state
-              storm    restart a node, so that all --listeners reconnect at once; reports the time until
+              hold     keep idle --subscribers connected; reports the server's cost for each
+              drops    like push, but subscribers keep losing their network; reports the share of events
+                       delivered, and whether every subscriber ends with its key's latest state
+              storm    restart a node, so that all --subscribers reconnect at once; reports the time until
                        the last one is back, and the latency for other clients meanwhile
               resp     GET, SET, INCR, LPUSH, LPOP or PING over RESP, against any Redis
               verify   start a node, run the standard workload, and check each performance target;
@@ -44,8 +44,8 @@ enum Help {
               needletail-bench push 127.0.0.1:8080 --peer nchan
               needletail-bench get 127.0.0.1:6660/health --duration 5s
               needletail-bench mixed --rate 20000 --keys 100000 --distribution zipf --fill --user me
-              needletail-bench push --listeners 5000 --rate 20 --user me --pid $(pidof needletail)
-              needletail-bench push --h2 100 --listeners 100000 --keys 100000 --rate 1000 --user me
+              needletail-bench push --subscribers 5000 --rate 20 --user me --pid $(pidof needletail)
+              needletail-bench push --h2 100 --subscribers 100000 --keys 100000 --rate 1000 --user me
               needletail-bench busy --messages --flood --user me --pid $(pidof needletail)
               needletail-bench drops --log --user me
               needletail-bench verify --html my-vps.html

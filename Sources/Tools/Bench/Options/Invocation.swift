@@ -110,8 +110,8 @@ enum Invocation {
     /// The promises fix the rest of the workload.
     private static func resolveMeasureOptions(_ settings: inout Settings) throws(UsageError) {
         let allowed = [
-            "listeners", "rate", "duration", "warmup", "timeout", "drain", "table", "ws", "h2",
-            "driver", "tls", "cacert", "insecure", "cpus", "header", "user", "pid", "needletail",
+            "subscribers", "rate", "duration", "warmup", "timeout", "drain", "table", "ws", "h2",
+            "io", "tls", "cacert", "insecure", "cpus", "header", "user", "pid", "needletail",
             "verbose", "json", "html", "quiet", "label", "connections",
         ]
         if let name = settings.given.subtracting(allowed).min() {
@@ -141,7 +141,7 @@ enum Invocation {
         if values > 1 { throw UsageError("--payload: may have \(placeholder) only once") }
         if values == 0, settings.publishes {
             throw UsageError(
-                "--payload: needs \(placeholder), by which listeners recognise an event, as in "
+                "--payload: needs \(placeholder), by which subscribers recognise an event, as in "
                     + #"'{"channel":"{key}","data":"{value}"}'"#)
         }
     }
@@ -151,7 +151,7 @@ enum Invocation {
     ) throws(UsageError) {
         if settings.http2Streams != nil, !isLive || settings.isWebSocket || settings.stopped > 0 {
             throw UsageError(
-                "--h2: is for listeners, and cannot be combined with --ws or --stopped")
+                "--h2: is for subscribers, and cannot be combined with --ws or --stopped")
         }
         if settings.stopped > 0, settings.command == .drops || settings.command == .storm {
             throw UsageError("--stopped: is for push")
@@ -198,7 +198,7 @@ enum Invocation {
             settings.size = max(settings.size, Stamp.byteCount)
             if settings.outageMs == 0 { throw UsageError("--outage: must be longer than 0") }
         case .storm:
-            if !given.contains("listeners") { settings.subscribers = Promise.stormSubscribers }
+            if !given.contains("subscribers") { settings.subscribers = Promise.stormSubscribers }
         case .hold:
             if !given.contains("keys") { settings.keys = 1 }
         case .resp:
@@ -210,7 +210,7 @@ enum Invocation {
         if settings.stopped > settings.subscribers || settings.writers > settings.connections {
             throw UsageError(
                 settings.stopped > settings.subscribers
-                    ? "--stopped: \(settings.stopped) is more than the listeners there are"
+                    ? "--stopped: \(settings.stopped) is more than the subscribers there are"
                     : "--writers: \(settings.writers) is more than the connections they share")
         }
         if settings.publishes, settings.requests != nil {
@@ -230,7 +230,7 @@ enum Invocation {
         if settings.threads > sharing {
             throw UsageError(
                 "--threads: \(settings.threads) is more than the \(sharing) "
-                    + (isLive ? "listeners" : "connections") + " they share")
+                    + (isLive ? "subscribers" : "connections") + " they share")
         }
         for (name, path) in [
             ("subscribe-path", settings.subscribePath), ("publish-path", settings.publishPath),

@@ -135,7 +135,7 @@ struct Option: Sendable {
         number(
             "threads", .load, range: 1...256,
             doc:
-                "Threads that send or listen. Using more than the CPU cores that the server leaves "
+                "Threads that send or subscribe. Using more than the CPU cores that the server leaves "
                 + "free distorts the results. Default: 1."
         ) { $1.threads = $0 },
         number(
@@ -239,8 +239,8 @@ struct Option: Sendable {
 
     private static let live: [Option] = [
         number(
-            "listeners", .live, range: 1...4_000_000,
-            doc: "The number of listening streams, divided evenly among the keys. Default: 1000; "
+            "subscribers", .live, range: 1...4_000_000,
+            doc: "The number of subscribers, divided evenly among the keys. Default: 1000; "
                 + "measure: up to 5000; storm: 15000."
         ) {
             $1.subscribers = $0
@@ -251,22 +251,22 @@ struct Option: Sendable {
         number(
             "stopped", .live, range: 0...100_000,
             doc:
-                "push: this many listeners stop reading while events are written, and then resume. "
+                "push: this many subscribers stop reading while events are written, and then resume. "
                 + "They are reported separately. Give --drain enough time for them. Default: 0."
         ) { $1.stopped = $0 },
-        flag("ws", .live, doc: "Listen by WebSocket instead of an event stream.") {
+        flag("ws", .live, doc: "Subscribe by WebSocket instead of an event stream.") {
             $0.isWebSocket = true
         },
         number(
             "h2", .live, range: 1...1000,
             doc:
-                "Listen over HTTP/2 with this many streams per socket, as a proxy does. A browser is "
+                "Subscribe over HTTP/2 with this many streams per socket, as a proxy does. A browser is "
                 + "--h2 1 --tls."
         ) { $1.http2Streams = $0 },
         flag(
             "log", .live,
             doc:
-                "Write events as log entries, which the listeners follow. The default table is then "
+                "Write events as log entries, which the subscribers follow. The default table is then "
                 + "bench-log."
         ) { $0.followsLog = true },
         flag("messages", .live, doc: "Events are published as messages, which are not stored.") {
@@ -276,12 +276,12 @@ struct Option: Sendable {
             "flood", .live,
             doc:
                 "busy: write as fast as the server answers. Without it, writes also wait until the "
-                + "listeners have the earlier ones."
+                + "subscribers have the earlier ones."
         ) { $0.isFlood = true },
         time(
             "outage", .live,
             doc:
-                "drops: each listener is offline for this long, then online for this long. Default: "
+                "drops: each subscriber is offline for this long, then online for this long. Default: "
                 + "2s."
         ) { $1.outageMs = $0 },
         time(
@@ -292,7 +292,7 @@ struct Option: Sendable {
             "subscribe-path", .live, placeholder: "PATH",
             expects: "a path that begins with a slash",
             doc:
-                "The path that listeners request; {key} is their key. Default: /TABLE/subscribe/{key}."
+                "The path that subscribers request; {key} is their key. Default: /TABLE/subscribe/{key}."
         ) { $1.subscribePath = $0 },
         Option(
             "publish-path", .live, placeholder: "PATH",
@@ -331,8 +331,8 @@ struct Option: Sendable {
                 + "JSON, unless --header gives a Content-Type."
         ) { $1.payload = $0 },
         choice(
-            "driver", .transport, of: Settings.DriverChoice.self,
-            doc: "The I/O backend for requests. Listeners always use epoll, which reports kernel "
+            "io", .transport, of: Settings.DriverChoice.self,
+            doc: "The I/O backend for requests. Subscribers always use epoll, which reports kernel "
                 + "receive times. Default: auto, io_uring where it works."
         ) { $1.driver = $0 },
         flag(
@@ -355,7 +355,7 @@ struct Option: Sendable {
         number(
             "sources", .transport, range: 1...65_000,
             doc: "How many source addresses in 127.0.0.0/8 to connect from; each has about 28000 "
-                + "ports. Default: 1, and for listeners one per 10000 sockets on loopback."
+                + "ports. Default: 1, and for subscribers one per 10000 sockets on loopback."
         ) { $1.sources = $0 },
         Option(
             "cpus", .transport, placeholder: "LIST",

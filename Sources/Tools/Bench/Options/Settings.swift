@@ -147,7 +147,8 @@ struct Settings: Sendable {
         ]
         if publishes {
             let keys = TextFormat.counted(Double(keys), "key")
-            parts.insert("\(TextFormat.counted(Double(subscribers), "listener")) on \(keys)", at: 0)
+            parts.insert(
+                "\(TextFormat.counted(Double(subscribers), "subscriber")) on \(keys)", at: 0)
         }
         return "\(command.rawValue): " + parts.joined(separator: ", ")
     }

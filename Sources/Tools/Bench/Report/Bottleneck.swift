@@ -111,7 +111,7 @@ enum Bottleneck: Equatable {
     // MARK: Other rules
 
     private static func detectBusyProcessor(in report: Report) -> Bottleneck? {
-        for thread in ["generator", "listening"] {
+        for thread in ["generator", "subscribing"] {
             let running = report.metricOrZero("\(thread).cpu") / 100
             let waiting = report.metricOrZero("\(thread).cpu_wait") / 100
             if running + waiting > busyShareMax || waiting > waitingShareMax {

@@ -67,7 +67,7 @@ extension Report {
             (metricOrZero("missed"), "deliveries were missed"),
             (metricOrZero("duplicates"), "events came twice"),
             (metricOrZero("out_of_order"), "events came out of order"),
-            (metricOrZero("behind_at_end"), "listeners did not end at the last value"),
+            (metricOrZero("behind_at_end"), "subscribers did not end at the last value"),
             (metricOrZero("quiet_lost"), "of the quiet topic's events were lost"),
             (
                 metricOrZero("get_failed") + metricOrZero("others_failed"),
@@ -82,27 +82,28 @@ extension Report {
         let arrived = TextFormat.percentRoundedDown(metricOrZero("arrived"))
         switch command {
         case "hold":
-            let each = metric("server.own_a_stream").map {
+            let each = metric("server.own_a_subscriber").map {
                 ", at \(TextFormat.value($0, .bytes)) each without the kernel's memory"
             }
-            return "\(formattedCount("streams_at_end")) streams stayed open" + (each ?? "")
+            return "\(formattedCount("subscribers_at_end")) subscribers stayed connected"
+                + (each ?? "")
         case "drops":
             return "\(arrived) of the events arrived, through \(formattedCount("outages")) outages"
         case "storm":
             guard let ms = metric("last_live") else {
-                return "Only \(formattedCount("live_again")) listeners came back"
+                return "Only \(formattedCount("live_again")) subscribers came back"
             }
             return
-                "\(formattedCount("live_again")) listeners were live again after \(TextFormat.duration(ns: ms * 1e6))"
+                "\(formattedCount("live_again")) subscribers were live again after \(TextFormat.duration(ns: ms * 1e6))"
         case "busy": return "\(arrived) arrived: " + busyResult
         case "push":
             guard latency("delivery") != nil else { return "No event arrived" }
-            let stopped = metricOrZero("stopped.listeners")
-            let reading = TextFormat.counted(metricOrZero("streams") - stopped, "listener")
+            let stopped = metricOrZero("stopped.subscribers")
+            let reading = TextFormat.counted(metricOrZero("subscribers") - stopped, "subscriber")
             return "With \(reading) connected, \(arrived) of the accepted events arrived, "
                 + "99 % of them within \(formattedP99("delivery"))"
                 + (stopped > 0
-                    ? ", beside \(formattedCount("stopped.listeners")) that stopped reading" : "")
+                    ? ", beside \(formattedCount("stopped.subscribers")) that stopped reading" : "")
                 + (metricOrZero("conflated") > 0
                     ? ". The server could not keep up or has a --bandwidth, and said that it "
                         + "skipped events" : "")

@@ -18,11 +18,11 @@ extension Page {
         "read": "From a read to its reply",
         "write": "From a write to its reply",
         "publish": "From a write to its reply",
-        "delivery": "From a write until a listener has read it",
-        "by the kernel": "From a write to a listener's socket",
-        "last listener": "From a write until its last listener has read it",
-        "by the kernel, last": "From a write to its last listener's socket",
-        "behind": "How long a listener was out of date",
+        "delivery": "From a write until a subscriber has read it",
+        "by the kernel": "From a write to a subscriber's socket",
+        "last subscriber": "From a write until its last subscriber has read it",
+        "by the kernel, last": "From a write to its last subscriber's socket",
+        "behind": "How long a subscriber was out of date",
         "own lateness": "How late the generator sent a request",
         "connection wait": "How long a request waited for a free connection",
         "from the send": "From a request's real send to its reply",
@@ -31,7 +31,7 @@ extension Page {
         "quiet topic": "A push on another topic meanwhile",
         "GET": "A GET by another client meanwhile",
         "others' GET": "A GET by another client meanwhile",
-        "live again": "From the restart until a listener is live again",
+        "live again": "From the restart until a subscriber is live again",
     ]
 
     init(_ report: Report) {

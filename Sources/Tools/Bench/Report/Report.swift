@@ -113,7 +113,7 @@ struct Report {
             ("command", .string(command)), ("target", .string(target)), ("label", .string(label)),
             ("answer", .string(conclusion)), ("conditions", .array(conditions.map { .string($0) })),
             ("load", .string(load)), ("whole", .bool(isComplete)),
-            ("figures", .object(metrics.map { ($0.name, .number($0.value)) })),
+            ("metrics", .object(metrics.map { ($0.name, .number($0.value)) })),
             ("latencies_ns", Self.json(latencies)),
             ("bottlenecks", .array(bottlenecks.map { .string($0.text) })),
             ("refusals", .array(refusals.map { .string($0) })),

@@ -28,12 +28,12 @@ extension Report {
         add("events", counts.measured, note: "accepted by the server in the measured time")
         // On a busy topic only one subscriber's events are timed.
         if settings.command != .busy {
-            add(Latency("last listener", ours))
+            add(Latency("last subscriber", ours))
             add(Latency("by the kernel, last", kernel))
             add("events_heard_by_all", counts.complete, note: "of those")
         }
         let seconds = Double(settings.durationMs) / 1000
-        add("deliveries", received.deliveries, note: "distinct events received by all listeners")
+        add("deliveries", received.deliveries, note: "distinct events received by all subscribers")
         add(
             "bytes_in", Double(received.bytesIn) / (seconds + Double(settings.warmupMs) / 1000),
             unit: .bytes, note: "a second, warm-up included")
@@ -42,13 +42,13 @@ extension Report {
             let share = Double(received.deliveries) / Double(expected) * 100
             add("arrived", share, unit: .share, note: "of the expected events")
         }
-        add("missed", received.missed, note: "events that a listener missed without notice")
+        add("missed", received.missed, note: "events that a subscriber missed without notice")
         add("duplicates", received.duplicates, note: "events received twice")
         add("out_of_order", received.outOfOrder, note: "events received out of order")
         add("stale", received.stale, note: "events received later than --stale")
         add(
             "behind_at_end", received.behindAtEnd,
-            note: "listeners not at the newest state in the end")
+            note: "subscribers not at the newest state in the end")
         addStoppedSubscribers(received.stopped)
         addStreamMetrics(received, requested: settings.subscribers)
     }
@@ -56,7 +56,7 @@ extension Report {
     private mutating func addStoppedSubscribers(_ stopped: SubscriberStats.Stopped) {
         guard stopped.subscribers > 0 else { return }
         add(
-            "stopped.listeners", stopped.subscribers,
+            "stopped.subscribers", stopped.subscribers,
             note: "that read nothing while events were written")
         add("stopped.told", stopped.notified, note: "of them were told lagged")
         add(
@@ -70,13 +70,13 @@ extension Report {
     }
 
     mutating func addStreamMetrics(_ received: SubscriberStats, requested: Int) {
-        add("streams", received.connected, note: "opened, of \(requested)")
-        add("streams_at_end", received.openAtEnd, note: "still open, or open again")
+        add("subscribers", received.connected, note: "connected, of \(requested)")
+        add("subscribers_at_end", received.openAtEnd, note: "still connected, or connected again")
         add(
             "connect_seconds", Double(received.connectNs) / 1e9, unit: .seconds,
             note: "to open all of them, with response headers")
         let rest: [(String, UInt64, String)] = [
-            ("outages", received.outages, "times that a listener lost its network"),
+            ("outages", received.outages, "times that a subscriber lost its network"),
             ("initial", received.initial, "initial events with the current state"),
             ("foreign", received.foreign, "events without a stamp of this run"),
             ("conflated", received.conflated, "events that the stream reported as skipped"),
@@ -94,14 +94,14 @@ extension Report {
         ]
         for (name, count, note) in rest where count > 0 { add(name, count, note: note) }
         if received.connected < UInt64(requested) {
-            cautions.append("only \(received.connected) of \(requested) streams were opened")
+            cautions.append("only \(received.connected) of \(requested) subscribers connected")
         }
     }
 
     mutating func addSubscriberThreadMetrics(
         _ received: SubscriberStats, busiest: (running: Double, waiting: Double)
     ) {
-        addCPUUsage(of: "listening", busiest: busiest)
+        addCPUUsage(of: "subscribing", busiest: busiest)
         add(Latency("own read delay", received.readDelay))
         let delay = received.readDelay.percentile(0.99)
         let whole = received.delivery.percentile(0.99)
@@ -122,23 +122,23 @@ extension Report {
         guard subscribers > 0 else { return }
         let parts: [(String, UInt64?, UInt64?, String)] = [
             (
-                "server.own_a_stream", held.ownMemory, before.ownMemory,
+                "server.own_a_subscriber", held.ownMemory, before.ownMemory,
                 "of the process's own memory"
             ),
             (
-                "server.rss_a_stream", held.rss, before.rss,
+                "server.rss_a_subscriber", held.rss, before.rss,
                 "of the process, with the code that was read in meanwhile"
             ),
             (
-                "server.group_a_stream", held.groupCharge, before.groupCharge,
+                "server.group_a_subscriber", held.groupCharge, before.groupCharge,
                 "charged to its control group, sockets included"
             ),
             (
-                "server.kernel_a_stream", held.groupKernelMemory, before.groupKernelMemory,
+                "server.kernel_a_subscriber", held.groupKernelMemory, before.groupKernelMemory,
                 "of kernel memory in its cgroup"
             ),
             (
-                "machine.kernel_a_stream", held.machineKernelMemory, before.machineKernelMemory,
+                "machine.kernel_a_subscriber", held.machineKernelMemory, before.machineKernelMemory,
                 "of kernel memory on the machine, for both ends"
             ),
         ]
@@ -154,7 +154,7 @@ extension Report {
         opened: ServerStats, before: ServerStats, subscribers: UInt64
     ) {
         addBytesPerStream(
-            "server.opening_a_stream", after: opened.ownMemory, before: before.ownMemory,
+            "server.opening_a_subscriber", after: opened.ownMemory, before: before.ownMemory,
             subscribers: subscribers,
             note: "of the process's own memory, when the last one was opened")
     }

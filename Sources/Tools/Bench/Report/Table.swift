@@ -26,7 +26,7 @@ extension Report {
             text += "\n"
         }
         for metric in metrics {
-            text += TextFormat.alignLeft(metric.name, width: 26)
+            text += TextFormat.alignLeft(metric.name, width: 29)
             text += TextFormat.alignRight(TextFormat.value(metric.value, metric.unit), width: 14)
             text += metric.note.isEmpty ? "\n" : "  \(metric.note)\n"
         }

@@ -42,11 +42,11 @@ struct MeasureRun {
             let (push, report) = try measurePush(settings, metrics: metrics)
             verdicts.lines = [push, get]
             verdicts.memoryBytes = report?.metric("server.rss")
-            if let bytes = verdicts.memoryBytes, let records = metrics?["keyspace_bytes"]?.number,
+            if let bytes = verdicts.memoryBytes, let records = metrics?["data_bytes"]?.number,
                 records <= Self.recordBytesMax
             {
                 var promise = Promise.memory
-                promise.template = "resident, with those listeners"
+                promise.template = "resident, with those subscribers"
                 verdicts.lines.append(
                     Verdicts.Line(promise: promise, measured: bytes, remark: "", isComplete: true))
             }
@@ -62,7 +62,7 @@ struct MeasureRun {
     }
 
     private var wantedSubscribers: Int {
-        target.settings.given.contains("listeners")
+        target.settings.given.contains("subscribers")
             ? target.settings.subscribers : Promise.push.subscribers
     }
 
@@ -72,7 +72,7 @@ struct MeasureRun {
         if settings.hasTarget { parts.insert("at \(settings.target)", at: 0) }
         if settings.isWebSocket { parts.append("WebSocket") }
         if settings.http2Streams != nil { parts.append("HTTP/2") }
-        if let driver = metrics?["io_driver"]?.string {
+        if let driver = metrics?["io_backend"]?.string {
             parts.append(driver == "uring" ? "io_uring" : "epoll")
         }
         if let keys = metrics?["key_count"]?.number {
@@ -106,7 +106,7 @@ struct MeasureRun {
         settings.usePromisedPush(subscribers: max(limit?.subscribers ?? wanted, 1))
         var promise = Promise.push
         promise.template =
-            TextFormat.counted(Double(settings.subscribers), "listener")
+            TextFormat.counted(Double(settings.subscribers), "subscriber")
             + ", \(TextFormat.counted(rate, "write")) a second"
         var result = try runStep(
             "2 of 2: push", for: promise, settings: settings, latency: "by the kernel")
@@ -115,7 +115,7 @@ struct MeasureRun {
         result.line.promise.subscribers = settings.subscribers
         if let limit {
             result.line.cautions.insert(
-                "\(TextFormat.counted(Double(wanted), "listener")) would \(limit.reason)", at: 0)
+                "\(TextFormat.counted(Double(wanted), "subscriber")) would \(limit.reason)", at: 0)
         }
         return result
     }
@@ -157,11 +157,11 @@ struct MeasureRun {
             let bytes = settings.usesTLS ? Self.subscriberBytes.tls : Self.subscriberBytes.plain
             sockets.append((free * 0.6 / bytes, "take too much of the machine's free memory"))
         }
-        if !settings.given.contains("listeners"), let ns = try? measureConnectNs(settings) {
+        if !settings.given.contains("subscribers"), let ns = try? measureConnectNs(settings) {
             sockets.append(
                 (
                     Self.openingNsMax / ns,
-                    "take too long to connect; to force them, add --listeners 5000"
+                    "take too long to connect; to force them, add --subscribers 5000"
                 ))
         }
         return sockets.map { (Int(min(max($0.0, 0), 1e9)) * (settings.http2Streams ?? 1), $0.1) }

@@ -3,7 +3,7 @@ struct Promise: Sendable {
     enum Unit: String, Sendable { case bytes, ms, percent }
 
     let name: String
-    /// `{listeners}` stands for their number.
+    /// `{subscribers}` stands for their number.
     var template: String
     /// The maximum that passes, in `unit`; of a percentage, the minimum. If it is nil, only the
     /// workload must be complete.
@@ -18,7 +18,7 @@ struct Promise: Sendable {
     var summary: String {
         template.split(separator: " ")
             .map {
-                $0 == "{listeners}" ? TextFormat.value(Double(subscribers), .count) : String($0)
+                $0 == "{subscribers}" ? TextFormat.value(Double(subscribers), .count) : String($0)
             }
             .joined(separator: " ")
     }
@@ -41,7 +41,8 @@ struct Promise: Sendable {
     static let get = Promise(
         name: "get", template: "GET p99 at 500 requests/s", promised: 20, aim: 1, unit: .ms)
     static let push = Promise(
-        name: "push", template: "push p99, {listeners} listeners, 300 inserts/s", promised: pushMs,
+        name: "push", template: "push p99, {subscribers} subscribers, 300 inserts/s",
+        promised: pushMs,
         aim: 1, unit: .ms, subscribers: 5_000)
 
     static let table: [Promise] = [
@@ -54,26 +55,27 @@ struct Promise: Sendable {
             aim: 400, unit: .ms),
         get,
         Promise(
-            name: "push-one", template: "push p99, 1 listener, 300 inserts/s", promised: 5, aim: 1,
+            name: "push-one", template: "push p99, 1 subscriber, 300 inserts/s", promised: 5,
+            aim: 1,
             unit: .ms),
         push,
         Promise(
-            name: "broadcast", template: "one write reaches all {listeners} listeners",
+            name: "broadcast", template: "one write reaches all {subscribers} subscribers",
             promised: nil, aim: 200, unit: .ms, subscribers: 5_000),
         Promise(
-            name: "busy", template: "a busy topic reaches {listeners} listeners", promised: 100,
+            name: "busy", template: "a busy topic reaches {subscribers} subscribers", promised: 100,
             aim: 100, unit: .percent, subscribers: 1_000),
         Promise(
             name: "drops", template: "log entries that arrive despite outages", promised: 100,
             aim: 100, unit: .percent, subscribers: 1_000),
         Promise(
-            name: "drops-key", template: "listeners that end at the true state", promised: 100,
+            name: "drops-key", template: "subscribers that end at the true state", promised: 100,
             aim: 100, unit: .percent, subscribers: 1_000),
         Promise(
-            name: "storm", template: "{listeners} listeners live again after /ready",
+            name: "storm", template: "{subscribers} subscribers live again after /ready",
             promised: 5000, aim: 2000, unit: .ms, subscribers: stormSubscribers),
         Promise(
-            name: "browsers", template: "push p99, {listeners} with TLS and HTTP/2", promised: 5,
+            name: "browsers", template: "push p99, {subscribers} with TLS and HTTP/2", promised: 5,
             aim: 1, unit: .ms, subscribers: 5_000),
     ]
 }

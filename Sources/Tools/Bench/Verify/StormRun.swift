@@ -67,16 +67,16 @@ struct StormRun {
         let recovered = Report.Latency("live again", received.stormRecovery)
         if recovered.count > 0 { report.latencies.insert(recovered, at: 0) }
         report.add(
-            "live_again", recovered.count, note: "listeners that have their key's state again")
+            "live_again", recovered.count, note: "subscribers that have their key's state again")
         if recovered.count == settings.subscribers {
             report.add(
                 "last_live", Double(recovered.maximum) / 1e6, unit: .ms, note: "after /ready")
         } else {
             report.cautions.append(
-                "only \(recovered.count) of \(settings.subscribers) listeners returned")
+                "only \(recovered.count) of \(settings.subscribers) subscribers returned")
         }
         report.addStreamMetrics(received, requested: settings.subscribers)
-        report.addCPUUsage(of: "listening", busiest: subscribers.busiest)
+        report.addCPUUsage(of: "subscribing", busiest: subscribers.busiest)
         report.bottlenecks = Bottleneck.findAll(in: report, settings: settings)
         return report
     }

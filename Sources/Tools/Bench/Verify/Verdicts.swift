@@ -161,7 +161,7 @@ struct Verdicts {
     private func json(of line: Line) -> JSONValue {
         .object([
             ("target", .string(line.promise.name)), ("says", .string(line.promise.summary)),
-            ("listeners", .number(Double(line.promise.subscribers))),
+            ("subscribers", .number(Double(line.promise.subscribers))),
             ("unit", .string(line.promise.unit.rawValue)),
             ("promised", .optional(line.promise.promised)), ("ours", .number(line.promise.aim)),
             ("measured", .optional(line.measured)),

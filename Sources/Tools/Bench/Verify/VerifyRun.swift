@@ -53,7 +53,7 @@ struct VerifyRun {
         guard settings.sockets <= Self.subscribersMax(files: files) else {
             throw RunError(
                 "the limit of \(files) open files allows \(Self.subscribersMax(files: files)) "
-                    + "sockets: raise ulimit -n, or ask for fewer --listeners")
+                    + "sockets: raise ulimit -n, or ask for fewer --subscribers")
         }
         return try withNode { node, token, _ throws(RunError) in
             var workload = makeWorkload(for: node, command: .storm, token: token)
@@ -101,7 +101,7 @@ struct VerifyRun {
                 if promise.subscribers < wanted {
                     line.isPartial = true
                     line.remark =
-                        "\(wanted) listeners don't fit the limit of \(files) open files: raise "
+                        "\(wanted) subscribers don't fit the limit of \(files) open files: raise "
                         + "ulimit -n" + (line.remark.isEmpty ? "" : "; \(line.remark)")
                 }
                 verdicts.lines.append(line)
@@ -306,7 +306,8 @@ struct VerifyRun {
         var fault = describeFaults(in: report, subscribers: subscribers)
         // A few subscribers share what the first handshake takes, so a smoke run has no such
         // metric.
-        let bytes = areBrowsers && !settings.isSmoke ? report.metric("server.own_a_stream") : nil
+        let bytes =
+            areBrowsers && !settings.isSmoke ? report.metric("server.own_a_subscriber") : nil
         if let bytes, bytes > Promise.browserBytesMax {
             fault = fault ?? "more than \(TextFormat.value(Promise.browserBytesMax, .count))"
         }
@@ -413,7 +414,7 @@ struct VerifyRun {
         var line = makeLine(
             for: promise, report: report, latencyNames: ["live again", "others' GET"],
             metric: { $0.maximum },
-            fault: away > 0 ? "\(away) listeners did not return" : report.faults.first)
+            fault: away > 0 ? "\(away) subscribers did not return" : report.faults.first)
         if line.remark.isEmpty, let p99 = report.latency("others' GET")?["p99"] {
             line.remark = "others' GET p99 \(Verdicts.formatted(Double(p99) / 1e6, unit: .ms))"
         }
@@ -422,8 +423,8 @@ struct VerifyRun {
 
     private func describeFaults(in report: Report, subscribers: Int) -> String? {
         var faults = report.faults
-        if (report.metric("streams") ?? 0) < Double(subscribers) {
-            faults.append("\(Int(report.metric("streams") ?? 0)) streams")
+        if (report.metric("subscribers") ?? 0) < Double(subscribers) {
+            faults.append("\(Int(report.metric("subscribers") ?? 0)) subscribers")
         }
         return faults.isEmpty ? nil : faults.joined(separator: ", ")
     }

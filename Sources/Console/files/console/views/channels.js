@@ -69,7 +69,7 @@ function events(path, signal) {
   let newest = [], isPaused = false, serial = 0
   const list = table('Events', ['Event', 'Channel', 'Data', 'Time>'], ({ name, channel, data, time }) =>
     [rowHead(name), h('td.long', link(channel)), h('td.m.long', h('span.now', data)), h('td.r.dim', clock(time))],
-  'Listening. The next event appears here.')
+  'Subscribed. The next event appears here.')
   const toggle = button('Pause', () => setText(toggle, (isPaused = !isPaused) ? 'Resume' : 'Pause'), '.link')
   follow(`${path}?initial=false`, signal, ({ event, key, value }) => {
     // Keys with a slash are the node's own.

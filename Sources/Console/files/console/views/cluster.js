@@ -43,7 +43,7 @@ export function show(container, { signal }) {
   const list = table('Nodes', ['Node', `Lag, last ${ticks} seconds`, 'Behind>', 'Last heartbeat>'], ({ node, lags, isMe, silence }) => {
     const isSilent = node.status === 'dead'
     const roles = [node.leader && 'leader', isMe && 'this one', node.status === 'draining' && 'shutting down',
-      node.engine === 'away' && 'NATS disconnected', node.caught_up === false && 'catching up'].filter(Boolean)
+      node.engine === 'disconnected' && 'NATS disconnected', node.caught_up === false && 'catching up'].filter(Boolean)
     return [
       rowHead(isSilent ? h('b.bad', `${node.node_id} is silent`) : node.node_id, ' ', h('small', roles.join(', ')), h('br'),
         h('span.m.dim', node.address)),

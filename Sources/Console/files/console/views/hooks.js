@@ -7,7 +7,7 @@ const rowsMax = 100
 
 export function show(container, { me, signal }) {
   const path = me.isAdmin ? '/admin/hooks' : '/hooks', head = headline('Hooks'), more = h('p.dim')
-  const list = table('Hooks', ['Name', 'Listens to', 'Sends to', 'Pending>', 'Last error', '_Delete'], (hook) => [
+  const list = table('Hooks', ['Name', 'Subscribes to', 'Sends to', 'Pending>', 'Last error', '_Delete'], (hook) => [
     rowHead(hook.name, me.isAdmin && h('div', h('small.dim', hook.owner))),
     h('td.m.long', hook.topics.join(', ')),
     h('td.long', hook.kind === 'push' && 'Web Push at ', h('span.m', hook.url),

@@ -109,7 +109,7 @@ export function connectionList(onEnded) {
       h('td.r', guarded('End', address, 'Its client may connect again.', end)),
     ]
   }
-  const columns = ['Who', 'Listens to', 'Open for', 'Last event', 'Token expires', 'Protocol', '_End']
+  const columns = ['Who', 'Subscribes to', 'Open for', 'Last event', 'Token expires', 'Protocol', '_End']
   const list = table('Connections', columns, cells, 'None is open.')
   const more = h('p.dim')
   const made = section('Connections', list, more)

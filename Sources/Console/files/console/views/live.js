@@ -7,7 +7,7 @@ import { changeList, connectionList, eventList, searchAddress } from './live-lis
 
 const refreshMs = 3000
 const typingMs = 250
-// A user who listens now may have missed something this long ago.
+// A user who is subscribed now may have missed something this long ago.
 const recentMs = 15 * 60_000
 
 const verbs = { refused: 'was refused', ended: 'lost a stream', lagged: 'read too slowly' }
@@ -16,8 +16,8 @@ const verbs = { refused: 'was refused', ended: 'lost a stream', lagged: 'read to
 const headlines = { all: headlineForAll, address: headlineForAddress, user: headlineForUser, topic: headlineForTopic }
 
 function subscriberCountText({ streams, unlisted }) {
-  if (unlisted) return `At least ${count(streams.length, 'listener')}`
-  return streams.length ? count(streams.length, 'listener') : 'No listeners'
+  if (unlisted) return `At least ${count(streams.length, 'subscriber')}`
+  return streams.length ? count(streams.length, 'subscriber') : 'No subscribers'
 }
 
 function headlineForAll(found) {
@@ -33,22 +33,22 @@ function headlineForAddress({ subject, connections, events: [last] }) {
 
 function headlineForUser({ subject, streams, likely, events: [last] }) {
   if (likely && !last) {
-    return [`${subject} is not listening.`, `A refusal without a user may be theirs. ${explain(likely)}`]
+    return [`${subject} is not subscribed.`, `A refusal without a user may be theirs. ${explain(likely)}`]
   }
   if (!streams.length && !last) {
-    return [`${subject} is not listening.`, 'The node remembers no refusal of this user. Type the whole id, as in the token’s sub.']
+    return [`${subject} is not subscribed.`, 'The node remembers no refusal of this user. Type the whole id, as in the token’s sub.']
   }
   if (!streams.length) {
-    return [`${subject} ${verbs[last.kind]} at ${moment(last.time)}, and is not listening.`, explain(last)]
+    return [`${subject} ${verbs[last.kind]} at ${moment(last.time)}, and is not subscribed.`, explain(last)]
   }
   if (last && now() - last.time < recentMs) {
-    return [`${subject} listens, but ${verbs[last.kind]} at ${moment(last.time)}.`, explain(last)]
+    return [`${subject} is subscribed, but ${verbs[last.kind]} at ${moment(last.time)}.`, explain(last)]
   }
   const topics = new Set(streams.flatMap((stream) => stream.topics))
   const lastEvent = Math.max(...streams.map((stream) => stream.last_event ?? 0))
   const sent = lastEvent ? `The last event was sent at ${moment(lastEvent)}.` : 'No event was sent yet.'
   return [
-    `${subject} listens to ${topics.size === 1 ? streams[0].topics[0] : 'several topics'}.`,
+    `${subject} is subscribed to ${topics.size === 1 ? streams[0].topics[0] : 'several topics'}.`,
     `${sent} If one is missing, check what the token may read, and choose the topic to see what was written.`,
   ]
 }

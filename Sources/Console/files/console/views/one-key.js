@@ -160,7 +160,7 @@ export function keyPanel(table, signal, { onBack, onSaved, onOutdated }) {
     if (table === ownSpace || !shown || /^\.\.?$/.test(key)) return
     countedAt = Date.now()
     const reply = await get(`/${table}/subscribers/${encodeURIComponent(key)}`)
-    if (requestedKey === key) setText(subscribers, `${count(reply.count, 'listener')} on this node, including this page`)
+    if (requestedKey === key) setText(subscribers, `${count(reply.count, 'subscriber')} on this node, including this page`)
   }
   every(300, signal, countSubscribers)
 
@@ -180,7 +180,7 @@ export function keyPanel(table, signal, { onBack, onSaved, onOutdated }) {
       countedAt = 0
       if (editing === 'old') editing = null
       setText(subscribers, '\u00a0')
-      actions.replaceChildren(edit, copy, guarded('Delete', clip(nameOf() ?? '', 80), 'Its listeners are notified at once.', remove))
+      actions.replaceChildren(edit, copy, guarded('Delete', clip(nameOf() ?? '', 80), 'Its subscribers are notified at once.', remove))
     }
     if (isOther || record !== shown) {
       value.replaceChildren(record ? drawValue(record, !isOther && events.length ? shown : undefined, true)

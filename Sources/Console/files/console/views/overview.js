@@ -75,7 +75,7 @@ function charts(signal) {
     draw()
   }))
   const pick = h('div.pick.flat.range', { role: 'group', 'aria-label': 'Range of the charts' }, choices)
-  const deliveries = h('section.stack', h('div.row.apart', h('div', h('h2', 'Changes delivered a second'), peak), pick), large)
+  const deliveries = h('section.stack', h('div.row.apart', h('div', h('h2', 'Events delivered a second'), peak), pick), large)
 
   function draw() {
     const { metrics, samples } = pulse
@@ -88,13 +88,13 @@ function charts(signal) {
     const measured = (value) => value === undefined ? '–' : number(value)
     const small = (label, name, latest) => figure(label, measured(latest), line(label, name))
     figures.replaceChildren(
-      small('Listening now', 'listeners', metrics.streams.open),
+      small('Subscribers', 'subscribers', metrics.subscribers.open),
       small(ownMap() ? 'Keys on this node' : 'Keys', 'keys', metrics.key_count),
       small('Requests a second', 'requests', samples.at(-1)?.requests),
-      figure('Delivery latency', metrics.streams.events ? `${number(metrics.push_ms.p50)} ms` : '–',
-        h('small', metrics.streams.events ? `99 % within ${number(metrics.push_ms.p99)} ms` : 'No change was sent yet')))
+      figure('Delivery latency', metrics.subscribers.events ? `${number(metrics.push_ms.p50)} ms` : '–',
+        h('small', metrics.subscribers.events ? `99 % within ${number(metrics.push_ms.p99)} ms` : 'No event was sent yet')))
     setText(peak, peakOf(steps, stepMs))
-    large.replaceChildren(line('Changes delivered a second', 'events', '.tall'),
+    large.replaceChildren(line('Events delivered a second', 'events', '.tall'),
       h('figcaption.row.apart.dim.m', h('span', since), h('span', `now ${measured(samples.at(-1)?.events)}`)))
   }
 
@@ -185,8 +185,8 @@ function showNode(container, { signal }) {
 
     const meter = (label, used, limit, unit) => h('tr', rowHead(label), h('td.whole', `${unit(used)} of ${unit(limit)}`),
       h('td', h('svg.meter', { 'aria-hidden': 'true' }, h('rect', { width: `${100 * used / (limit || Infinity)}%`, height: '100%' }))))
-    meters.replaceChildren(meter('Records', metrics.keyspace_bytes, metrics.memory.limit_bytes, bytes),
-      meter('Buffers', metrics.client_memory.used_bytes, metrics.client_memory.limit_bytes, bytes),
+    meters.replaceChildren(meter('Data', metrics.data_bytes, metrics.memory.limit_bytes, bytes),
+      meter('Client memory', metrics.client_memory.used_bytes, metrics.client_memory.limit_bytes, bytes),
       meter('Connections', metrics.connections.open, metrics.connections.limit, number))
     if (metrics.bandwidth) {
       const used = linkUse(metrics), limit = metrics.bandwidth.limit_bytes
@@ -234,7 +234,7 @@ function justChanged(signal, space) {
   const toggle = button('Pause', () => setText(toggle, (isPaused = !isPaused) ? 'Resume' : 'Pause'), '.link')
   const made = h('section.stack', h('div.row.apart', h('h2', 'Just changed'), h('div.row', toggle, h('a', { href: '#keys' }, 'All keys'))),
     h('table.changes', body), waiting)
-  made.start = () => setText(waiting, 'Listening. The next change appears here.')
+  made.start = () => setText(waiting, 'Subscribed. The next change appears here.')
   made.handleEvent = (event) => {
     if (event.initial) return
     const name = space ? event.key : `${event.table}/${event.key}`, last = newest.get(name)?.event

@@ -92,7 +92,7 @@ extension CommandTable {
                     "Refused: there is no ACL file."),
                 CommandRow(
                     sub: "log", -2, userOwnerFlags, .server, "6.0.0", "[count|RESET]",
-                    "Always empty: failed logins are in the node's log."),
+                    "Always empty: failed logins are in the node's output."),
                 CommandRow(
                     sub: "save", 2, userOwnerFlags, .server, "6.0.0", "",
                     "Refused: there is no ACL file."),

@@ -19,7 +19,7 @@ extension CommandTable {
         CommandRow(
             .publish, 3, [.pubsub, .loading, .stale, .fast], .none, .pubsub, "2.0.0",
             "channel message", "Publishes a message, and returns the number of receivers.",
-            "O(N+M) for N listeners of the channel and M patterns",
+            "O(N+M) for N subscribers of the channel and M patterns",
             acrossShards: .everyShard),
         CommandRow(
             .ssubscribe, -2, [.pubsub, .noscript, .loading, .stale], .none, .pubsub, "7.0.0",
@@ -33,7 +33,7 @@ extension CommandTable {
         CommandRow(
             .spublish, 3, [.pubsub, .loading, .stale, .fast], .none, .pubsub, "7.0.0",
             "shardchannel message", "Publishes a message to a shard channel.",
-            "O(N) for N listeners",
+            "O(N) for N subscribers",
             acrossShards: .everyShard),
         CommandRow(
             .pubsub, -2, [], .none, .pubsub, "2.8.0", "", "Inspects subscriptions.",
