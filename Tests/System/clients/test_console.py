@@ -994,7 +994,7 @@ async def test_the_docs_lead_through_five_pages_and_copy_a_command_without_its_o
             reply.previousElementSibling.querySelector('button').click()
             return String(getSelection())
         })()""")
-        assert copied.startswith("curl --json ") and copied.endswith("keep_for=30d'"), copied
+        assert copied.startswith("curl --json ") and copied.endswith("ttl=30d'"), copied
         colours = await console.run("""['code', '.keyword', '.string', '.comment'].map(
             (part) => getComputedStyle(document.querySelector(`.cmd ${part}`)).color)""")
         assert len(set(colours)) == 4, colours
