@@ -189,7 +189,7 @@ async def test_chromium_shows_the_status_board_in_two_windows(browser, node):
 
 
 @pytest.mark.needs("curl")
-async def test_chromium_shows_the_private_notification_of_the_readme(browser, tmp_path):
+async def test_the_bell_of_the_readme_counts_the_same_in_two_windows(browser, tmp_path):
     # The first block builds the server.
     _, *blocks = pages.blocks((ROOT / "README.md").read_text())
     commands = []
@@ -202,11 +202,18 @@ async def test_chromium_shows_the_private_notification_of_the_readme(browser, tm
             environment = {"PATH": f"{os.path.dirname(binary())}:{os.environ['PATH']}", "JWT_SECRET": SECRET}
             subprocess.run(["bash", "-ec", script], cwd=tmp_path, env=environment, check=True)
 
-        run(command for command in commands if not command.startswith("curl -N"))
-        page = await browser.open((tmp_path / "inbox.html").as_uri())
-        await page.until("document.body.innerText.trim() === 'Your order has shipped.'")
+        async def both_show(count, *states):
+            text = "\n".join(f"{state}: Your order has shipped" for state in states)
+            for window in windows:
+                await window.until(f"bell.textContent === '🔔 {count}' && list.textContent === {text!r}")
+
+        run(commands)
+        windows = [await browser.open((tmp_path / "bell.html").as_uri()) for _ in range(2)]
+        await both_show(1, "unread")
         run(command for command in commands if "BACKEND" in command)
-        await page.until("document.body.innerText.trim() === 'Your order has shipped. Your order has shipped.'")
+        await both_show(2, "unread", "unread")
+        await windows[1].run("bell.click()")
+        await both_show(0, "read", "read")
         assert node.request("GET", "/inbox/entries/17")[0] == 401
 
 
