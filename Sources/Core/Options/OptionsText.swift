@@ -1,7 +1,7 @@
 /// Generates the text of `--help`, `--help-all` and `--version`.
 public enum OptionsText {
     /// Bumped by the commit that releases it; CHANGELOG.md has the same heading.
-    public static let versionNumber = "1.3.0"
+    public static let versionNumber = "2.0.0"
     public static let version = "needletail \(versionNumber)\n"
 
     /// The sections of `--help-all`, in order. The others appear only in docs/reference/options.md.
