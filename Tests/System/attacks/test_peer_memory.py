@@ -5,6 +5,7 @@ import itertools
 import multiprocessing
 import os
 import resource
+import secrets
 import socket
 import ssl
 import struct
@@ -484,3 +485,45 @@ def test_13_000_browsers_fit_into_512_mib_and_further_ones_are_told_to_come_back
         for link in links:
             receive_in_http2(link, b"second")
         assert [name for name, _ in scene.problems()] == ["pool_full"]
+
+
+@pytest.mark.measure
+@pytest.mark.root
+@pytest.mark.parametrize(("keep", "browsers_min"), [(20, 18_000), (50, 15_000)])
+def test_20_000_full_inboxes_and_their_browsers_fit_into_a_machine_of_1_gb(home, keep, browsers_min):
+    """The README quotes these figures. The node gets 850 MiB, and the system would have the rest."""
+    need_many_files()
+    users, browsers_max = 20_000, 18_000
+    backend = make_token("backend", needletail="backend", write=["inbox/*"])
+    options = [option.replace("300MiB", "600MiB") for option in PRODUCTION]
+    with (
+        limited("inboxes", 1, 850 * MIB) as (launcher, _),
+        start(home, None, *options, has_tls=True, shards=1, launcher=launcher) as scene,
+    ):
+
+        def notify_all(title):
+            for first in range(0, users, 10_000):
+                body = {"keys": [str(user) for user in range(first, first + 10_000)], "value": {"title": title}}
+                reply = scene.admin.expect(200, "POST", f"/inbox/append?keep={keep}&keep_for=30d", body, backend)
+                assert reply.json["errors"] == {}
+
+        def add_browser():
+            user = len(links)
+            fields = [(b"authorization", b"Bearer " + make_token(str(user), read=[f"inbox/{user}"]).encode())]
+            path = f"/inbox/subscribe/{user}?from=-1&states=true".encode()
+            link = Client(scene).say(preface() + head(1, b"GET", path, fields))
+            receive_in_http2(link, b"Appended")
+            links.append(link)
+
+        # Each notification has 200 bytes. An inbox reaches its full size only when it has dropped entries.
+        for _ in range(4 * keep):
+            notify_all(secrets.token_urlsafe(141))
+        links = []
+        while len(links) < browsers_max and not refusal_of(add_browser):
+            pass
+        data_bytes = scene.admin.expect(200, "GET", "/metrics", token=ADMIN).json["data_bytes"]
+        print(f"{users} inboxes with keep={keep} take {data_bytes / 1e6:.0f} MB, beside {len(links)} browsers")
+        assert len(links) >= browsers_min
+        notify_all("the last one")
+        for link in links:
+            receive_in_http2(link, b"the last one")
