@@ -57,7 +57,7 @@ def test_functions_cost_no_more_instructions(run_program):
 @pytest.mark.measure
 @pytest.mark.timeout(1800)
 @pytest.mark.needs("micromamba")
-def test_no_redis_command_takes_twice_valkeys_time(run_program):
+def test_no_redis_command_takes_three_times_valkeys_time(run_program):
     run_program("bench-scripts/cliffs.py")
 
 
