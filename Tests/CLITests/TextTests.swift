@@ -174,10 +174,11 @@ import Wire
     @Test func `passwords are not kept in the history`() {
         for line in [
             "AUTH secret", "hello 3 AUTH a b", "config set requirepass x", "acl setuser a >b",
-            "config set maxmemory 0 requirepass x",
+            "config set maxmemory 0 requirepass x", "connect a:secret@b 1",
+            "connect redis://a:secret@b", "needletail-cli -a secret ping",
             "2 AUTH secret", "auth\tsecret", #""AUTH" secret"#, #"AUTH "sec"ret"#,
         ] { #expect(History.mayContainPassword(line)) }
-        for line in ["get auth", "hello 3", "config get requirepass", "set a b"] {
+        for line in ["get auth", "hello 3", "config get requirepass", "set a b", "get u:a@b"] {
             #expect(!History.mayContainPassword(line))
         }
     }

@@ -305,6 +305,23 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         #expect(complaint(["--jwt-secret=s"])?.contains("as JWT_SECRET") == true)
     }
 
+    @Test(arguments: ["--data", "--read-timeout"])
+    func `a flag that resembles none gets no suggestion`(_ flag: String) {
+        #expect(complaint([flag])?.hasSuffix("no such flag; see needletail --help-all") == true)
+    }
+
+    @Test(arguments: ["--header-bytes=1", "--idle-timeout", "--snapshot-every"])
+    func `a removed flag says when it was removed`(_ flag: String) {
+        #expect(complaint([flag])?.contains("was removed in 2.0.0") == true)
+    }
+
+    @Test func `a removed variable is found without a list of the environment`() {
+        let found = UnknownOption.findVariables(among: [], declared: []) {
+            $0 == "NEEDLETAIL_BODY_BUDGET" ? "1GiB" : nil
+        }
+        #expect(found.map(\.name) == ["NEEDLETAIL_BODY_BUDGET"])
+    }
+
     @Test(arguments: ["backup", "restore"])
     func `backup and restore need a source and a destination`(_ subcommand: String) {
         #expect(

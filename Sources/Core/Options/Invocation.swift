@@ -238,12 +238,8 @@ private struct MatchedArguments {
             return OptionsError(
                 "\(quoted): a secret is set in the environment only, as \(secret.name)")
         }
-        let known = flags.map(\.spelling)
-        let others = ["--help", "--help-all", "--version"]
-        guard let near = Spelling.nearest(to: flag, in: known + others) else {
-            return OptionsError("\(quoted): no such flag; see needletail --help-all")
-        }
-        return OptionsError("\(quoted): no such flag; did you mean \(near)?")
+        let known = flags.map(\.spelling) + ["--help", "--help-all", "--version"]
+        return OptionsError("\(quoted): \(UnknownOption.reason(forFlag: flag, known: known))")
     }
 }
 
@@ -251,6 +247,8 @@ private struct MatchedArguments {
 enum Spelling {
     /// Longer words get no suggestion, because the cost is quadratic in the length.
     private static let lengthMax = 40
+    /// More edits make another word, even of a long one.
+    private static let editsMax = 3
 
     /// The known word with the smallest edit distance, if at most a third of its letters differ.
     static func nearest(to word: String, in known: [String]) -> String? {
@@ -258,7 +256,8 @@ enum Spelling {
         var best: (word: String, edits: Int)?
         for candidate in known {
             let edits = editDistance(from: Array(word.utf8), to: Array(candidate.utf8))
-            if edits * 3 <= candidate.utf8.count, edits < best?.edits ?? Int.max {
+            let letters = candidate.drop { $0 == "-" }.count
+            if edits <= min(letters / 3, editsMax), edits < best?.edits ?? Int.max {
                 best = (candidate, edits)
             }
         }

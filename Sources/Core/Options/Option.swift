@@ -56,11 +56,14 @@ public struct Option: Sendable {
         if kind == .environment {
             environment.append(name)
         } else {
-            let upper = name.uppercased().map { $0 == "-" ? "_" : String($0) }.joined()
-            environment.append("NEEDLETAIL_\(upper)")
+            environment.append(Self.variable(forName: name))
         }
         if let alias { environment.append(alias) }
         self.environment = environment
+    }
+
+    static func variable(forName name: String) -> String {
+        "NEEDLETAIL_" + name.uppercased().map { $0 == "-" ? "_" : String($0) }.joined()
     }
 
     /// Says why these options of features can't be added to the table, if they can't.

@@ -92,11 +92,11 @@ public enum ValueText {
         return choices.dropLast().joined(separator: ", ") + " or " + last
     }
 
-    /// Quotes text for a message: one short line of printable characters.
+    /// Quotes text for a message: one short line of printable characters, without secrets.
     static func quoted(_ text: String) -> String {
         let shownMax = 80
         var shown = ""
-        for (count, scalar) in text.unicodeScalars.enumerated() {
+        for (count, scalar) in Redaction.argument(text).unicodeScalars.enumerated() {
             if count == shownMax {
                 shown += "…"
                 break

@@ -16,6 +16,12 @@ extension Setup {
             ("memory", "\((keyspace.memoryBytesMax * shardCount) >> 20)MiB"),
             ("client_memory", "\(clientBytes >> 20)MiB"), ("dir", path))
         logIOBackend()
+        if let wanted = configuration.connectionsMax, wanted > connectionsMax {
+            log.warn(
+                "--max-connections is above the open file limit", ("wanted", wanted),
+                ("connections", connectionsMax),
+                ("hint", "raise LimitNOFILE or ulimit -Hn, or lower --max-connections"))
+        }
         warnOfLargeQuota()
         warnOfNoTLS(listeners.main.address)
         if configuration.clusterSecret != nil, configuration.listen.isUnspecified,

@@ -53,7 +53,9 @@ public enum Program {
             print(text, terminator: "")
             return 0
         case .serve(let configuration):
-            return try Node.run(configuration, features: declarations, log: Logger(configuration))
+            let log = Logger(configuration)
+            warnOfIgnoredVariables(declared: declarations.options, log: log)
+            return try Node.run(configuration, features: declarations, log: log)
         case .importDump(let file, let configuration):
             return try DumpCommand.importDump(
                 from: file, configuration: configuration, log: Logger(configuration))
@@ -72,6 +74,19 @@ public enum Program {
         case .token(let request): return TokenCommand.run(request)
         case .migrate(let accounts, let outbox):
             return try MigrateCommand.run(accounts: accounts, outbox: outbox)
+        }
+    }
+
+    /// Call it before the node turns core dumps off. Afterwards only root may read the list.
+    private static func warnOfIgnoredVariables(declared: [Option], log: Logger) {
+        let entries = ((try? FileBytes.read("/proc/self/environ")) ?? []).split(separator: 0)
+        let names = entries.map { entry in
+            String(decoding: entry.prefix { $0 != UInt8(ascii: "=") }, as: UTF8.self)
+        }
+        let ignored = UnknownOption.findVariables(
+            among: names, declared: declared, environment: SystemInfo.environment)
+        for (name, reason) in ignored {
+            log.warn("variable ignored", ("name", name), ("hint", reason))
         }
     }
 

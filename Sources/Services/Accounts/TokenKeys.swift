@@ -2,6 +2,7 @@ import Glibc
 import Identity
 import Keyspace
 public import Machine
+import Options
 import Synchronization
 
 /// The public keys of `--token-keys`, for all shards.
@@ -35,7 +36,8 @@ public final class TokenKeys: Sendable {
         do throws(Unreadable) {
             keys = try load(from: source)
         } catch {
-            throw SystemError("--token-keys \(source)", error.code, hint: error.reason)
+            throw SystemError(
+                "--token-keys \(Redaction.argument(source))", error.code, hint: error.reason)
         }
         let worker = try WorkerPool.start(
             name: "signatures", threads: 1,
@@ -43,7 +45,7 @@ public final class TokenKeys: Sendable {
         let made = TokenKeys(
             source: source, keys: keys, waker: try Waker.make(), worker: worker, log: log,
             revocations: revocations)
-        log.info("token keys", ("source", source), ("count", keys.count))
+        log.info("token keys", ("source", Redaction.argument(source)), ("count", keys.count))
         _ = try Thread.start(name: "token-keys") { made.reloadPeriodically() }
         return made
     }
@@ -98,7 +100,8 @@ public final class TokenKeys: Sendable {
                 if !former.isSubset(of: read) { revocations.revokeApplicationTokens() }
             } catch {
                 log.warn(
-                    "token keys not read", ("source", source), ("why", error.reason),
+                    "token keys not read", ("source", Redaction.argument(source)),
+                    ("why", error.reason),
                     ("hint", "the previous keys stay in use"))
             }
         }

@@ -1,4 +1,5 @@
 import Glibc
+import Options
 
 /// The command history and its file.
 struct History {
@@ -34,11 +35,17 @@ struct History {
         guard case .arguments(let parsed) = CommandTokenizer.split(Array(line.utf8)) else {
             return true
         }
+        return mayContainPassword(arguments: parsed)
+    }
+
+    static func mayContainPassword(arguments parsed: [[UInt8]]) -> Bool {
         var arguments = parsed.map { String(decoding: $0, as: UTF8.self).lowercased() }
+        if arguments.contains(where: Redaction.mayHoldPassword) { return true }
         // A line may begin with a repeat count.
         if let first = arguments.first, Int(first) != nil { arguments.removeFirst() }
         switch arguments.first {
         case "auth": return true
+        case "connect": return !arguments.allSatisfy(Settings.isHost)
         case "hello", "migrate": return arguments.contains("auth") || arguments.contains("auth2")
         case "config":
             return arguments.count > 2 && arguments[1] == "set"

@@ -1,5 +1,6 @@
 import Glibc
 import NodeAccess
+import Options
 
 /// The program: one command, the commands of standard input, or a prompt.
 public enum Program {
@@ -66,7 +67,9 @@ public enum Program {
         return 0
     }
 
-    static func printError(_ text: String) { FileIO.write(to: 2, Array((text + "\n").utf8)) }
+    static func printError(_ text: String) {
+        FileIO.write(to: 2, Array((Redaction.message(text) + "\n").utf8))
+    }
 
     private static func promptForPassword(_ terminal: Terminal) -> String {
         FileIO.write(to: 2, Array("Please input password: ".utf8))

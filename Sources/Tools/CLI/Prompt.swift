@@ -39,7 +39,9 @@ struct Prompt {
             case .arguments(let arguments):
                 // With several commands, echo each one before its reply.
                 if commands.count > 1 {
-                    FileIO.write(to: 1, Array(session.prompt.utf8) + command + [10])
+                    let isSecret = History.mayContainPassword(arguments: arguments)
+                    let echo = isSecret ? Array("…".utf8) : command
+                    FileIO.write(to: 1, Array(session.prompt.utf8) + echo + [10])
                 }
                 if session.run(arguments) == .quit { return true }
             }

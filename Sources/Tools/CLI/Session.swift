@@ -50,7 +50,7 @@ struct Session {
 
     private func printOutput(_ bytes: [UInt8]) { FileIO.write(to: 1, bytes) }
 
-    private func printError(_ text: String) { FileIO.write(to: 2, Array((text + "\n").utf8)) }
+    private func printError(_ text: String) { Program.printError(text) }
 
     /// Prints a reply. An error goes to stdout at the prompt, and to stderr otherwise.
     private func printReply(_ value: RESPValue, isPlain: Bool = false) -> Outcome {
@@ -282,7 +282,10 @@ struct Session {
             printOutput(Array("\u{1B}[H\u{1B}[2J".utf8))
             return .done
         case "connect" where isInteractive && text.count == 3:
-            guard let port = UInt16(text[2]) else { return nil }
+            guard Settings.isHost(text[1]), let port = UInt16(text[2]) else {
+                printError("Error: connect takes a host and a port")
+                return .failed
+            }
             if topology != nil { topology = Topology() }
             settings.host = text[1]
             settings.port = port
@@ -305,6 +308,9 @@ struct Session {
         default: return nil
         }
     }
+
+    private static let unknownCommandText =
+        "ERR unknown command; it is not shown, because it may hold a password"
 
     private mutating func runOnServer(
         _ arguments: [[UInt8]], name: String, isPlain: Bool, named first: [UInt8]
@@ -334,6 +340,11 @@ struct Session {
             where hops < Self.hopsMax && !isInTransaction && followRedirection(bytes):
                 hops += 1
                 result = sendAndAwaitReply(arguments)
+            // The server repeats the arguments, as for `needletail-cli localhost -a PASSWORD`.
+            case .reply(.error(let bytes))
+            where bytes.starts(with: "ERR unknown ".utf8)
+                && History.mayContainPassword(arguments: arguments):
+                return printReply(.error(Array(Self.unknownCommandText.utf8)))
             case .reply(let value):
                 let outcome = printReply(value, isPlain: isPlain)
                 // EXEC ends a transaction even if it fails.

@@ -122,8 +122,7 @@ struct Settings: Equatable, Sendable {
             case "-c": break
             default:
                 guard optionsWithValue.contains(flag) else {
-                    // What follows `=` may be a password.
-                    let name = flag.firstIndex(of: "=").map { flag[...$0] + "…" } ?? flag[...]
+                    let name = Redaction.argument(flag)
                     return .refused("\(name): no such option; see needletail-cli --help")
                 }
                 guard let value = rest.popFirst() else {
@@ -148,18 +147,20 @@ struct Settings: Equatable, Sendable {
         "--cacert", "--cacertdir", "--sni", "--cert", "--key",
     ]
 
-    /// Sets an option. Returns the error message if the value is invalid.
+    /// Sets an option. Returns the error message if the value is invalid. It does not repeat the
+    /// value: in other programs, `-p` gives the password.
     private mutating func setOption(_ flag: String, to value: String) -> String? {
         switch flag {
-        case "-h": host = value
+        case "-h":
+            guard Self.isHost(value) else { return "-h: takes only a host; give a URL with -u" }
+            host = value
         case "-p":
             guard let number = UInt16(value), number > 0 else {
-                return "-p: \(value) is not a port from 1 to 65535"
+                return "-p: the value is not a port from 1 to 65535"
             }
             port = number
         case "-u":
-            guard applyURL(value) else {
-                // The URL may contain a password, so the message does not repeat it.
+            guard applyURL(value), Self.isHost(host) else {
                 return "-u: the URL is not redis://[user:password@]host[:port][/database]"
             }
         case "-a", "--pass":
@@ -176,19 +177,25 @@ struct Settings: Equatable, Sendable {
         case "--pattern": pattern = Array(value.utf8)
         case "-n":
             guard let number = Int(value), number >= 0 else {
-                return "-n: \(value) is not a database number"
+                return "-n: the value is not a database number"
             }
             database = number
         case "-r":
-            guard let number = Int(value) else { return "-r: \(value) is not a number" }
+            guard let number = Int(value) else { return "-r: the value is not a number" }
             times = number
         default:
             guard let seconds = Double(value), seconds >= 0, seconds < 1e6 else {
-                return "-i: \(value) is not a number of seconds"
+                return "-i: the value is not a number of seconds"
             }
             pauseMs = Int(seconds * 1000)
         }
         return nil
+    }
+
+    /// The prompt and errors show the host, so it must not be a URL, a login or a flag.
+    static func isHost(_ text: String) -> Bool {
+        !text.hasPrefix("-") && !text.contains(where: "@/?=".contains)
+            && text.count { $0 == ":" } != 1
     }
 
     private mutating func applyURL(_ url: String) -> Bool {

@@ -16,6 +16,7 @@ enum OptionsPage {
 
             - `--flag value` and `--flag=value` are the same. If a flag is repeated, the last one wins. `--` ends the flags.
             - A flag overrides the environment, which overrides the default. An empty variable counts as unset.
+            - An unknown flag stops the start. An unknown variable that begins with `NEEDLETAIL_` gets a warning.
             - Sizes are bytes, or have a unit. Units are always binary: `1GiB`, `1GB` and `1g` are the same.
             - Durations are seconds, or have the unit `ms`, `s`, `m`, `h` or `d`. Decimals are allowed: `1.5s`.
 

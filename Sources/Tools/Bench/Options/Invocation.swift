@@ -99,8 +99,8 @@ enum Invocation {
             throw UsageError("\(spelling): needs a value: \(option.expects)")
         }
         guard option.parse(value, &settings) else {
-            // A header may hold a token.
-            let shown = option.name == "header" ? "its value" : OptionValues.quoted(value)
+            let mayBeSecret = ["header", "user"].contains(option.name)
+            let shown = mayBeSecret ? "its value" : OptionValues.quoted(value)
             throw UsageError(
                 "\(spelling): \(shown) is not \(option.expects)")
         }

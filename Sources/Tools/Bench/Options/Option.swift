@@ -370,16 +370,22 @@ struct Option: Sendable {
             "header", .transport, placeholder: "LINE", expects: "a line such as \"X-API-Key: abc\"",
             doc: "A header for every HTTP request. Repeatable."
         ) { text, settings in
-            guard OptionValues.isPrintableLine(text), text.contains(":") else { return false }
+            // Without quotes, the shell makes the header's value the next argument.
+            guard OptionValues.isPrintableLine(text), text.dropLast().contains(":") else {
+                return false
+            }
             settings.headers.append(text)
             return true
         },
-        text(
-            "user", .transport, placeholder: "NAME", expects: "a user's name",
+        Option(
+            "user", .transport, placeholder: "NAME", expects: "a user's name without a password",
             doc:
                 "Sign in as this user at POST /auth/NAME with the secret in NEEDLETAIL_BENCH_SECRET, "
                 + "and send the token with every request."
-        ) { $1.user = $0 },
+        ) { text, settings in
+            settings.user = text
+            return OptionValues.isPrintableLine(text) && !text.contains(":")
+        },
         number(
             "pid", .transport, range: 1...Int(Int32.max),
             doc: "The server's process id, to measure its memory and CPU time."

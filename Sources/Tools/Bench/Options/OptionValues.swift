@@ -65,6 +65,9 @@ enum OptionValues {
             if !host.isEmpty { settings.host = String(host) }
             rest = rest[host.endIndex...]
         }
+        // Errors and reports show the host.
+        guard !settings.host.contains("@"), Redaction.argument(settings.host) == settings.host
+        else { return false }
         if rest.isEmpty { return !settings.host.isEmpty }
         guard rest.hasPrefix(":"), let port = parsePort(rest.dropFirst()) else { return false }
         settings.port = port
@@ -72,7 +75,9 @@ enum OptionValues {
         return isPrintableLine(settings.host) && !settings.host.contains(" ")
     }
 
-    static func quoted(_ text: String) -> String { "\"\(printable(text, lengthMax: 80))\"" }
+    static func quoted(_ text: String) -> String {
+        "\"\(printable(Redaction.argument(text), lengthMax: 80))\""
+    }
 
     /// Text from the outside, without the control characters that a terminal would obey.
     static func printable(_ text: String, lengthMax: Int) -> String {

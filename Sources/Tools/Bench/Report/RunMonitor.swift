@@ -1,6 +1,7 @@
 import CMachine
 import Glibc
 import Machine
+import Options
 import Synchronization
 
 /// Runs on the main thread during a measurement. Shows progress, watches the link, and samples the
@@ -177,7 +178,9 @@ enum Interrupt {
 
 /// Writes text to stdout and stderr.
 enum Output {
-    static func printError(_ text: String) { FileBytes.write(Array(text.utf8), to: 2) }
+    static func printError(_ text: String) {
+        FileBytes.write(Array(Redaction.message(text).utf8), to: 2)
+    }
 
     static func print(_ text: String) { FileBytes.write(Array(text.utf8), to: 1) }
 

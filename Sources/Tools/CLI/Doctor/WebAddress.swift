@@ -29,7 +29,9 @@ struct WebAddress: Equatable {
             hostAndPort.hasPrefix("[")
             ? String(hostAndPort.dropFirst().dropLast()) : String(hostAndPort)
         let isPlain = target.utf8.allSatisfy { $0 > 0x20 && $0 < 0x7F }
-        guard !host.isEmpty, isPlain, host.utf8.allSatisfy({ $0 > 0x20 && $0 < 0x7F }) else {
+        guard !host.isEmpty, Settings.isHost(host), isPlain,
+            host.utf8.allSatisfy({ $0 > 0x20 && $0 < 0x7F })
+        else {
             return nil
         }
     }
