@@ -7,6 +7,7 @@ import urllib.parse
 from clients.node import ADMIN
 
 PASSWORD = "correct horse"
+CONTROLS = "button, a, [role=option] b"
 js = json.dumps
 
 
@@ -25,8 +26,16 @@ class Console:
     async def misses(self, text, where):
         await self.until(f"document.querySelector({js(where)})?.innerText.includes({js(text)}) === false")
 
-    async def click(self, label, kind="button, a, [role=option] b"):
-        # It waits until nothing lies over the element.
+    async def click(self, label, kind=CONTROLS):
+        spot = await self.find(label, kind)
+        for event in ["mousePressed", "mouseReleased"]:
+            await self.mouse(event, spot)
+
+    async def mouse(self, event, spot):
+        await self.call("Input.dispatchMouseEvent", type=event, button="left", clickCount=1, **spot)
+
+    async def find(self, label, kind=CONTROLS):
+        """The middle of the element, once nothing lies over it."""
         await self.until(f"""{{
             const found = [...document.querySelectorAll({js(kind)})].find((e) => e.checkVisibility() && !e.disabled
                 && [e.ariaLabel, e.textContent, e.firstChild?.textContent].includes({js(label)}))
@@ -34,9 +43,7 @@ class Console:
             const box = found?.getBoundingClientRect()
             window.spot = box && {{ x: box.x + box.width / 2, y: box.y + box.height / 2 }}
             Boolean(found?.contains(document.elementFromPoint(spot.x, spot.y))) }}""")
-        spot = await self.run("spot")
-        for kind in ["mousePressed", "mouseReleased"]:
-            await self.call("Input.dispatchMouseEvent", type=kind, button="left", clickCount=1, **spot)
+        return await self.run("spot")
 
     async def fill(self, field, text):
         await self.until(f"""{{ const e = document.querySelector({js(field)})

@@ -744,6 +744,58 @@ async def test_the_menu_folds_away_what_the_node_does_not_use(browser, node):
         await has_links("Overview", "Live", "Hooks", "Keys", "Files", "API keys", "Admin")
 
 
+async def test_a_phone_shows_the_whole_menu(browser, node):
+    fits = """[...document.querySelectorAll('.side nav a, .side nav button')]
+        .map((part) => part.getBoundingClientRect()).every((box) => box.left >= 0 && box.right <= innerWidth)"""
+    async with as_admin(browser, node, "overview") as console:
+        await console.look(360)
+        await console.page.shoot("console-menu-360-closed")
+        assert await console.run(fits)
+        await console.click("Not in use")
+        await console.sees("Hooks", ".side nav")
+        await console.page.shoot("console-menu-360-open")
+        assert await console.run(fits)
+
+
+async def test_a_click_counts_although_its_row_changes_while_the_button_is_pressed(browser, node):
+    node.token("ben")
+    async with as_admin(browser, node, "admin") as console:
+        await console.sees("No tables.")
+        spot = await console.find("Delete ben")
+        await console.run("addEventListener('click', (event) => { window.clicked = event.target.ariaLabel }, true)")
+        await console.mouse("mousePressed", spot)
+        assert node.request("PATCH", "/admin/users/ben", {"is_active": False}, admin_token(node))[0] == 200
+        await console.run("""new Promise((done) => {
+            const original = fetch
+            window.fetch = async (path, options) => {
+                const reply = await original(path, options)
+                if (path.startsWith('/admin/users')) reply.clone().text().then(() => setTimeout(done))
+                return reply
+            } })""")
+        await console.look(1280)
+        await console.mouse("mouseReleased", spot)
+        await console.until("window.clicked === 'Delete ben'")
+        await console.sees("Enable", "[aria-label='Everybody with an account']")
+
+
+async def test_the_next_page_of_files_opens_while_the_folder_reloads(browser, node):
+    token = admin_token(node)
+    for number in range(201):
+        assert node.request("PUT", f"/file/admin/{number:03}/", None, token)[0] == 201
+    async with as_admin(browser, node, "files") as console:
+        await console.sees("200 folders on page 1.")
+        await console.run("""{ const original = fetch
+            window.fetch = (path, options) => {
+                if (!path.endsWith('/?limit=200')) return original(path, options)
+                window.isReloading = true
+                return new Promise(() => {})
+            } }""")
+        assert node.request("PUT", "/file/admin/last/", None, token)[0] == 201
+        await console.until("window.isReloading")
+        await console.click("Next")
+        await console.sees("2 folders on page 2.")
+
+
 async def test_the_admin_revokes_the_tokens_of_an_applications_user(browser, node):
     token = subprocess.check_output([binary(), "token", "--dir", node.directory, "--sub", "alice"], text=True).strip()
     node.put("/notes/key/hers", 1, token)

@@ -22,6 +22,22 @@ export function toLogin(fragment = location.hash) {
   return new Promise(() => {})
 }
 
+// A click is lost if its button is replaced or moves while it is pressed. So news from the node waits for the release.
+let released = Promise.resolve()
+addEventListener('pointerdown', (event) => {
+  if (event.button !== 0 || !event.target.closest('a, button, [role=option]')) return
+  const listening = new AbortController()
+  released = new Promise((resolve) => {
+    for (const type of ['pointerup', 'pointercancel', 'contextmenu', 'visibilitychange']) {
+      addEventListener(type, resolve, { signal: listening.signal })
+    }
+  }).then(() => {
+    listening.abort()
+    // The click follows the release.
+    return pause(0)
+  })
+})
+
 let lastReplyAt = Date.now(), user
 
 export async function send(method, path, { body, headers, signal = AbortSignal.timeout(timeoutMs) } = {}) {
@@ -43,6 +59,7 @@ export async function send(method, path, { body, headers, signal = AbortSignal.t
   }
   lastReplyAt = Date.now()
   setNodeTime(Date.parse(reply.headers.get('Date')))
+  await released
   notice('silent')
   if (reply.ok) return reply
   // A write to somebody else's record is 401, too. A path of the account tells whether the login has ended.
@@ -53,6 +70,7 @@ export async function send(method, path, { body, headers, signal = AbortSignal.t
 
 export async function request(method, path, body) {
   const text = await (await send(method, path, { body: JSON.stringify(body) })).text()
+  await released
   return text && parse(text)
 }
 
@@ -93,6 +111,8 @@ export async function follow(path, signal, onEvent, onStart = () => {}, onContro
 async function read(reader, signal, onEvent, onStart, onControl) {
   let rest = '', control = '', restedAt = performance.now()
   for (let piece; !(piece = await reader.read()).done;) {
+    await released
+    if (signal.aborted) return
     const lines = piece.value.split('\n')
     lines[0] = rest + lines[0]
     rest = lines.pop()

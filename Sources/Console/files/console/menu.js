@@ -29,12 +29,6 @@ export function startMenu(nav, views, me) {
     toggle.ariaExpanded = isOpen
     setText(toggle.lastChild, isOpen ? 'hide' : 'show')
     draw()
-    // In the strip of a narrow window, the links appear beyond the edge.
-    if (isOpen) reveal(toggle, 'start')
-  }
-
-  function reveal(part, inline) {
-    if (nav.scrollWidth > nav.clientWidth) part.scrollIntoView({ block: 'nearest', inline })
   }
 
   // While the fold is closed, the open view stands in its group.
@@ -71,6 +65,5 @@ export function startMenu(nav, views, me) {
     current = opened
     for (const [view, link] of links) link.ariaCurrent = view === current ? 'page' : null
     draw()
-    reveal(links.get(current), 'center')
   }
 }

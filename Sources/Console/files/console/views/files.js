@@ -52,6 +52,8 @@ export function show(container, { me, signal, path }) {
     command(`curl -T cat.jpg -H "X-API-Key: $KEY" ${location.origin}${isRoot ? `/file/${me.name}/` : here}`))
   const turn = (change) => () => {
     change()
+    // Only a turn disables them. A reload does not, or a click during it would be lost.
+    back.disabled = forward.disabled = true
     load().catch(complain)
   }
   const back = button('Previous', turn(() => cursors.pop())), forward = button('Next', turn(() => cursors.push(next)))
@@ -65,7 +67,6 @@ export function show(container, { me, signal, path }) {
 
   async function load() {
     const cursor = cursors.at(-1)
-    back.disabled = forward.disabled = true
     const page = await get(`${here}?limit=${pageEntries}${cursor && `&cursor=${encodeURIComponent(cursor)}`}`)
       // A folder without a record of its own is gone with its last file, and comes with the first.
       .catch((error) => error.status === 404 ? { entries: [] } : Promise.reject(error))
