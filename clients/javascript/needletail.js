@@ -302,6 +302,10 @@ async function requestWithToken(url, options, init) {
   const error = new Error(body.error || `${response.status} ${response.statusText}`)
   error.status = response.status
   error.isSignedOut = response.status === 401 && !token
+  // A token function that gave nothing makes `token` null. Its users can't use the node's login.
+  if (token === null && error.isSignedOut && error.message.includes('POST /auth/')) {
+    error.message = 'Nobody is signed in: the option `token` gave no token'
+  }
   error.retryAfter = Number(response.headers.get('Retry-After')) || undefined
   // The node answers a failed condition with the current record.
   if (body.version) error.record = body
@@ -500,7 +504,7 @@ async function withToken(options, send) {
       cache.forget(cached)
     }
   }
-  const fresh = await cache.get()
+  const fresh = await cache.get() ?? null
   try {
     return await send(fresh)
   } catch (error) {
@@ -1453,7 +1457,7 @@ class Feed {
   async freshCredentials() {
     if (!this.tokenCache) return this.options
     this.forgetToken()
-    return { ...this.options, token: await this.tokenCache.get() }
+    return { ...this.options, token: await this.tokenCache.get() ?? null }
   }
 
   forgetToken() {

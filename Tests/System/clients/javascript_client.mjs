@@ -434,6 +434,13 @@ const tests = {
     same([states, world.open.length, world.timers.size], [['live', 'away', 'refused'], 0, 0])
   },
 
+  async 'says that nobody is signed in when the token function returns nothing'(world) {
+    world.answer = (request) => request.refuse(401, 'This needs a token: get one with POST /auth/NAME')
+    const reports = []
+    await world.listen({ token: () => undefined, onState: (state, error) => reports.push(`${state}: ${error.message}`) })
+    same(reports, ['refused: Nobody is signed in: the option `token` gave no token'])
+  },
+
   async 'calls a token function again that has thrown or hangs'(world) {
     const calls = [() => { throw new Error('No backend') }, hang, () => 'good']
     const { states } = await world.listen({ token: () => calls.shift()() })

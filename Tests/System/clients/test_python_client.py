@@ -99,7 +99,8 @@ def test_stops_watching_when_its_user_is_signed_out(kind):
         changes = kind(address(node), lambda: tokens.get("laptop")).watch("inbox", "17")
         assert next(changes)["value"]["value"] == "hello"
         old = tokens.pop("laptop")
-        backend.revoke(17, sid="laptop")
+        assert backend.revoke(17, sid="laptop")["known"] is True
+        assert backend.revoke("nobody")["known"] is False
         assert refusal(next, changes).status == 401
         assert refusal(kind(address(node), old).get, "inbox", "17").status == 401
         assert kind(address(node), tokens["phone"]).get("inbox", "17")["value"] == "hello"

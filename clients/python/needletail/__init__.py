@@ -878,9 +878,12 @@ class Client:
 
     def revoke(
         self, sub: str | int, *, sid: str | None = None, iss: str | None = None, keep: str | None = None
-    ) -> None:
-        """Ends a user's tokens, streams and pushes, or only those of one sign-in. It takes up to a second."""
-        self._execute(_revoke(sub, sid, iss, keep))
+    ) -> dict[str, Any]:
+        """Ends a user's tokens, streams and pushes, or only those of one sign-in. It takes up to a second.
+
+        The reply's `known` is False if the node has not seen this user lately: check `sub` and `iss`.
+        """
+        return self._execute(_revoke(sub, sid, iss, keep))
 
     def set_rules(self, table: str, *, read: Rule | None = None, write: Rule | None = None) -> None:
         """Says who may read and write a table. It needs the admin's token."""
@@ -1127,8 +1130,8 @@ class AsyncClient:
 
     async def revoke(
         self, sub: str | int, *, sid: str | None = None, iss: str | None = None, keep: str | None = None
-    ) -> None:
-        await self._execute(_revoke(sub, sid, iss, keep))
+    ) -> dict[str, Any]:
+        return await self._execute(_revoke(sub, sid, iss, keep))
 
     async def set_rules(self, table: str, *, read: Rule | None = None, write: Rule | None = None) -> None:
         await self._execute(_set_rules(table, read, write))
