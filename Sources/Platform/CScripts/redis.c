@@ -520,7 +520,6 @@ static int redis_sha1hex(lua_State *L) {
 }
 
 static int redis_log(lua_State *L) {
-    script *s = script_of(L);
     int count = lua_gettop(L);
     if (count < 2) return fail(L, 1, "ERR redis.log() requires two arguments or more.");
     if (!lua_isnumber(L, 1)) {
@@ -528,17 +527,7 @@ static int redis_log(lua_State *L) {
     }
     double level = lua_tonumber(L, 1);
     if (!(level >= 0 && level <= 3)) return fail(L, 1, "ERR Invalid log level.");
-    // One line a run, of a kilobyte at most: a log is not for data.
-    if (s->log.count > 0) return 0;
-    for (int i = 2; i <= count && s->log.count < 1024; i++) {
-        size_t size;
-        const char *text = lua_tolstring(L, i, &size);
-        if (!text) continue;
-        if (i > 2) bytes_add(&s->log, " ", 1);
-        bytes_add(&s->log, text, size < 1024 ? size : 1024);
-    }
-    bytes_add(&s->log, "", 1);
-    s->log_level = (int)level;
+    // The text is dropped: a script could otherwise flood the node's output.
     return 0;
 }
 

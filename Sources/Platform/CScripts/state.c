@@ -343,7 +343,6 @@ void script_free(script *s) {
     free(s->out.at);
     free(s->scratch.at);
     free(s->function.at);
-    free(s->log.at);
     free(s);
 }
 
@@ -358,7 +357,6 @@ void script_begin(script *s, const char *name, int version) {
     s->argument_counts[0] = s->argument_counts[1] = 0;
     bytes_clear(&s->arguments);
     bytes_clear(&s->out);
-    bytes_clear(&s->log);
     bytes_clear(&s->scratch);
     reset_json(s);
     s->is_library = 0;
@@ -645,14 +643,6 @@ void script_reply(script *s, const void *bytes, size_t count) {
 const void *script_text(const script *s, size_t *count) {
     *count = s->out.count;
     return s->out.at;
-}
-
-const char *script_log(script *s, int *level) {
-    // The timer may have interrupted `redis.log`.
-    if (s->log.count == 0 || s->state == SCRIPT_YIELDED) return NULL;
-    s->log.count = 0;
-    *level = s->log_level;
-    return s->log.at;
 }
 
 // MARK: Numbers

@@ -142,8 +142,6 @@ struct script {
     struct bytes function;
     // The run only compiles the text, and leaves the function or the mistake on Lua's stack.
     int only_compiles;
-    struct bytes log;
-    int log_level;
     // The state of math.random, for erand48.
     unsigned short random[3];
 };

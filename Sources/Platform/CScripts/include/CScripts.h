@@ -59,9 +59,6 @@ void script_reply(script *s, const void *bytes, size_t count);
 
 const void *script_text(const script *s, size_t *count);
 
-// What redis.log was given, since the last look; NULL: nothing.
-const char *script_log(script *s, int *level);
-
 // Whether a text can be compiled, and in a short time; else `why` says what is wrong.
 int script_compiles(const void *text, size_t count, char why[256]);
 
