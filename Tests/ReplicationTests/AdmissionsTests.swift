@@ -90,6 +90,12 @@ extension Applicant.Answer {
         return lists
     }
 
+    @Test func `a nonce that was not used for 30 seconds is refused`() throws {
+        let request = try applicant.makeRequest()
+        node.wait(ms: 30_001)
+        #expect(applicant.send(request) == .status(403))
+    }
+
     @Test func `a node is admitted only once the engine has stored the new members`() throws {
         let request = try applicant.makeRequest()
         #expect(applicant.send(request) == .notYet)

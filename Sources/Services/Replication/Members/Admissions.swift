@@ -46,9 +46,9 @@ final class Admissions: ClusterPart {
         guard let sealed = JoinMessages.parseSealedBytes(in: body) else {
             return refuse(status: 400, why: "The body looks like {\"sealed\":\"…\"}")
         }
+        hellos.removeAll { nowMs - $0.sinceMs > Self.helloMs }
         if let hello = keys.open(sealed, for: "join hello") {
             let nonce = Randomness.bytes(JoinMessages.nonceBytes)
-            hellos.removeAll { nowMs - $0.sinceMs > Self.helloMs }
             if hellos.count >= Self.hellosMax { hellos.removeFirst() }
             hellos.append((nonce, nowMs))
             return reply(nonce, for: "hello", nonce: Array(hello.dropFirst()))
