@@ -32,20 +32,6 @@ func parseHead(_ bytes: [UInt8]) {
     parseHead(samples.pointee.browserHead)
 }
 
-@_silgen_name("count_http_reply_head") @inline(never) func countReplyHead() {
-    let buffer = samples.pointee.buffer.assumingMemoryBound(to: UInt8.self).baseAddress!
-    let date = HTTPDate(epochSeconds: 1_700_000_000)
-    // A length that differs, or the compiler writes the same head once.
-    for length in 0..<times {
-        var writer = ByteWriter(buffer, capacity: 4096)
-        HTTPReplyHead.write(
-            .ok, contentType: "application/json", contentLength: length, keepAlive: true,
-            date: date,
-            into: &writer)
-        check(writer.count > 100, "no reply head")
-    }
-}
-
 // MARK: JSON
 
 @_silgen_name("count_json_validate_348") @inline(never) func countJSON() {
