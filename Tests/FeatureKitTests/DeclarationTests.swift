@@ -98,7 +98,7 @@ import Testing
         #expect(Option.findMistake(in: server.options)?.contains(reason) == true)
     }
 
-    @Test(arguments: ["posted", "posted_total", "has space", "9lives", ""])
+    @Test(arguments: ["posted", "posted_total", "has space", "9lives", "", "needletail_tables"])
     func `a bad metric is named`(_ name: String) throws {
         var server = try Declarations(of: [])
         _ = server.counter("posted", help: "Notes posted.")

@@ -9,7 +9,7 @@ public enum Readings: Feature {
         let keep = server.option(
             "readings-keep", default: 1000, in: 1...1_000_000,
             help: "How many readings the history of a sensor keeps.")
-        let reported = server.counter("needletail_readings", help: "Readings that were stored.")
+        let reported = server.counter("readings_stored", help: "Readings that were stored.")
         let sensors = Sensors(keep: keep, reported: reported)
 
         server.route(.post, "/readings/{sensor}", summary: "Report a reading", bodyMax: 64) {

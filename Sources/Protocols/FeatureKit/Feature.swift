@@ -15,6 +15,8 @@ public protocol Feature: SendableMetatype {
 public struct Declarations: Sendable {
     package internal(set) var options: [Option] = []
     package internal(set) var metrics: [DeclaredMetric] = []
+    /// The metrics that were declared with the marked import. They may begin with `needletail_`.
+    var runtimeMetricNames: Set<String> = []
     /// Makes the servers that plug into the runtime directly.
     package var servers: [@Sendable (Logger) -> any ShardModule] = []
     var ports: [DeclaredPort] = []

@@ -21,7 +21,7 @@ public struct Gauge: Sendable {
 
 extension Declarations {
     /// Declares a counter of this node. In the text for Prometheus, `/metrics` adds `_total` to
-    /// its name.
+    /// its name. No name may begin with `needletail_`, so that none clashes with the node's own.
     public mutating func counter(_ name: String, help: String) -> Counter {
         let metric = DeclaredMetric(name, .counter, of: .node, help: help)
         metrics.append(metric)
@@ -37,7 +37,10 @@ extension Declarations {
 
     /// Declares metrics that have a value for each shard, or that are computed.
     @_spi(Runtime)
-    public mutating func publish(_ declared: DeclaredMetric...) { metrics += declared }
+    public mutating func publish(_ declared: DeclaredMetric...) {
+        metrics += declared
+        runtimeMetricNames.formUnion(declared.map(\.name))
+    }
 
     /// One bad line would make Prometheus refuse the whole page.
     func findMistakeInMetrics() -> String? {
@@ -48,6 +51,9 @@ extension Declarations {
             guard isWord, name.first?.isLetter == true, !name.hasSuffix("_total") else {
                 return
                     "metric \"\(name)\": use a-z, 0-9 and _, begin with a letter, and leave out _total"
+            }
+            guard !name.hasPrefix("needletail_") || runtimeMetricNames.contains(name) else {
+                return "metric \(name): needletail_ is for the node's own; use your feature's name"
             }
             guard names.insert(name).inserted else {
                 return "metric \(name): is declared twice; choose another name"

@@ -186,7 +186,7 @@ def test_the_option_and_the_metric_are_the_features_own(home):
             site.report("a", number, ROOT)
         assert expect(node, 200, "GET", "/readings/a/csv", token=ROOT).body.count(b"\n") == 2
         metrics = expect(node, 200, "GET", "/metrics", token=ROOT, headers=["Accept: text/plain"])
-        assert b"needletail_readings_total 5" in metrics.body
+        assert b"readings_stored_total 5" in metrics.body
         assert "listening for readings" not in node.log()
 
 
