@@ -111,11 +111,11 @@ class Postgres:
     def url(self, database, role="tests"):
         return f"postgres://{role}:{PASSWORD}@/{database}?host={self.home}"
 
-    def new_database(self):
+    def new_database(self, encoding="UTF8"):
         self.count += 1
         name = f"db{self.count}"
         with closing(Session(self.url("postgres"))) as sql:
-            sql(f"CREATE DATABASE {name}")
+            sql(f"CREATE DATABASE {name} TEMPLATE template0 ENCODING {encoding}")
         return name
 
     def __enter__(self):

@@ -35,9 +35,9 @@ HINT = "call needletail.unmirror first, and needletail.mirror after"
 class Scene(ExitStack):
     """A database of its own, and the nodes that read it."""
 
-    def __init__(self, postgres, home, size):
+    def __init__(self, postgres, home, size, encoding="UTF8"):
         super().__init__()
-        self.postgres, self.database = postgres, postgres.new_database()
+        self.postgres, self.database = postgres, postgres.new_database(encoding)
         self.home, self.url = home, postgres.url(self.database)
         #: The value of --size, or None.
         self.size = size
@@ -153,6 +153,16 @@ def scene(postgres, home, pytestconfig):
         yield scene
         for node in scene.nodes:
             node.forbid_log_lines(PASSWORD, "the log has the password")
+
+
+def test_a_database_in_latin1_is_migrated_and_read(postgres, home):
+    with Scene(postgres, home, None, encoding="LATIN1") as scene:
+        migrated = scene.migrate(DATABASE_URL=scene.url, OUTBOX_URL=scene.url)
+        assert migrated.returncode == 0, migrated.stderr
+        scene.start()
+        scene.sql("SET client_encoding = UTF8")
+        scene.drain("SELECT needletail.put('shop/a', '\"café\"')")
+        assert scene.get("shop/a") == "café"
 
 
 def test_a_commit_is_applied_and_a_rollback_is_not(scene):

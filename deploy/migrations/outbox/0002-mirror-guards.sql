@@ -147,7 +147,7 @@ CREATE FUNCTION needletail.mirror_query(
     old_row text DEFAULT 'OLD', new_row text DEFAULT 'NEW'
 ) RETURNS text LANGUAGE plpgsql SET quote_all_identifiers = on AS $$
 DECLARE
-    -- … UPDATE OF "a", "b" ON "s"."t" … WHEN ((false AND ("old"."key" = "new"."key"))) …
+    -- ... UPDATE OF "a", "b" ON "s"."t" ... WHEN ((false AND ("old"."key" = "new"."key"))) ...
     guard text := needletail.guard_definition(source);
     identifier constant text := '(?:"[^"]*")+';
     names text[] := ARRAY(SELECT (regexp_matches(guard, identifier, 'g'))[1]);
