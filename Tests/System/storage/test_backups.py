@@ -376,6 +376,20 @@ def test_a_restore_into_a_running_node_keeps_held_records_and_counts_what_hooks_
     assert (new.request("GET", "/t/key/doc").status, b" 2 pending changes" in said) == (200, True)
 
 
+def test_a_restore_that_gets_413_names_the_max_value_with_which_it_works(sandbox):
+    old, small = sandbox.node("old"), sandbox.node("small", "--max-value", "64KiB")
+    with closing(Redis(old)) as redis:
+        redis.pipeline(("RPUSH", "list", *[b"x" * 100] * 1000))
+    sandbox.back_up(old)
+    ended = sandbox.run("restore", "backup", f"http://127.0.0.1:{small.port}", "--dir", "small")
+    refused(ended, "start this node with a higher --max-value")
+    needed = re.search(r"a record has (\d+) bytes", ended.stderr.decode())[1]
+    large = sandbox.node("large", "--max-value", needed)
+    sandbox.do("restore", "backup", f"http://127.0.0.1:{large.port}", "--dir", "large")
+    with closing(Redis(large)) as redis:
+        assert redis.pipeline(("LLEN", "list")) == [1000]
+
+
 def test_after_a_clean_stop_storage_db_has_the_last_write(sandbox):
     for value in "first", "second":
         node = sandbox.node("old")
