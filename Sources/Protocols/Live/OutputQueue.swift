@@ -136,8 +136,8 @@ package struct Pieces: ~Copyable {
         piece.recycleFrame()
     }
 
-    /// Combines the small pieces that follow `before`, or those at the front, into one, if so many
-    /// bytes may be copied.
+    /// Copies a run of small pieces into one piece. The run begins after `before`, or at the front
+    /// if that is nil. `mayCopy` gets the run's size in bytes, and can refuse.
     @inline(__always)
     package mutating func coalesce(
         _ queue: OutputQueue, after before: PieceID?, in frames: Immortal<FramePool>,

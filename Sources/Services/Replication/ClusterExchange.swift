@@ -172,8 +172,8 @@ public final class ClusterExchange: @unchecked Sendable {
     public let startsNew: Bool
     /// The node's origin, if it belongs to a cluster from its first request on; otherwise 0.
     public let startsAs: Origin
-    /// Bytes of records and published messages that wait for the shards. Whoever sends them adds,
-    /// and the shard subtracts.
+    /// Bytes of records and published messages that wait for the shards. The sender adds a
+    /// message's bytes, and the shard subtracts them when it has handled the message.
     public let mergingBytes = Atomic(0)
 
     // Only the cluster thread writes these, in the type that each comment names first.
