@@ -8,6 +8,7 @@
 #include <string.h>
 #include <sys/mman.h>
 #include <time.h>
+#include <unistd.h>
 
 #ifdef ADDRESS_SANITIZER
 #include <sanitizer/common_interface_defs.h>
@@ -245,7 +246,8 @@ script *script_of(lua_State *L) {
 size_t script_bytes(const script *s) {
     // Most of Lua's blocks are small, so our header and malloc's take about as much again.
     size_t header_bytes = s->block_count * (sizeof(struct block) + sizeof(size_t));
-    return s->used + header_bytes + s->out.capacity + s->arguments.capacity + s->scratch.capacity;
+    size_t buffer_bytes = s->out.capacity + s->arguments.capacity + s->scratch.capacity;
+    return s->used + header_bytes + buffer_bytes + s->stack_bytes;
 }
 
 // MARK: The state
@@ -619,6 +621,15 @@ static void work(script *s) {
     }
 }
 
+static void measure_stack(script *s) {
+    // No system has smaller pages.
+    unsigned char is_resident[STACK_BYTES / 4096];
+    if (mincore((char *)s->stack + GUARD_BYTES, STACK_BYTES, is_resident) != 0) return;
+    size_t page_bytes = (size_t)sysconf(_SC_PAGESIZE), count = 0;
+    for (size_t page = 0; page < STACK_BYTES / page_bytes; page++) count += is_resident[page] & 1;
+    s->stack_bytes = count * page_bytes;
+}
+
 int script_run(script *s, uint64_t until_ns) {
     s->until_ns = until_ns;
     timer_hold();
@@ -626,6 +637,8 @@ int script_run(script *s, uint64_t until_ns) {
     go_in(s);
     timer_watch(NULL);
     timer_release();
+    // Only scripts that outlast their slice can be many at once, so short ones save this call.
+    if (s->state == SCRIPT_YIELDED) measure_stack(s);
     return s->state;
 }
 

@@ -100,6 +100,8 @@ int open_bit(lua_State *L);
 struct script {
     lua_State *L;
     void *stack;
+    // How much of the stack was in memory when the script last yielded.
+    size_t stack_bytes;
     // Where the script's stack and the caller's stand.
     void *inside, *outside;
     // For the address sanitizer: the caller's stack.

@@ -1,8 +1,12 @@
 """Commands across shards and scripts, sent by users who lack rights or keys."""
 
+import select
 from contextlib import closing, suppress
 from itertools import takewhile
 
+import pytest
+
+from harness import until
 from harness.http1 import Connection
 from harness.node import Node, binary
 from harness.resp import Redis, Refusal
@@ -169,3 +173,23 @@ def test_a_client_that_waits_for_a_slow_exec_is_not_taken_for_a_slow_reader(home
                 except Refusal as refusal:
                     replies.add(str(refusal).split()[0])
             assert replies - {"OK"} == {value, "OOM"}
+
+
+def test_the_stacks_of_running_scripts_count_as_client_memory(home):
+    # Each call of gsub keeps a buffer of 8 KiB on the stack.
+    script = """
+        local text = string.rep('x', 8000) .. 'y'
+        local function descend(depth)
+            while depth == 0 do end
+            string.gsub(text, 'y', function() descend(depth - 1) end)
+        end
+        descend(150)
+    """
+    with start(home, "--scripts", "everyone", "--client-memory", "32MiB") as node:
+        clients = [log_in(node, "mallory") for _ in range(40)]
+        for number, redis in enumerate(clients):
+            redis.send_only(("EVAL_RO", script, 1, f"key{number}"))
+        sockets = {redis.socket: redis for redis in clients}
+        answered = until(lambda: select.select(sockets, [], [], 0)[0], "all scripts still run", node)
+        with pytest.raises(Refusal, match="OOM"):
+            sockets[answered[0]].reply()

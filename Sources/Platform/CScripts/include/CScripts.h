@@ -31,7 +31,7 @@ int script_timer_refusal(void);
 // thread that made it.
 script *script_new(size_t bytes_max);
 void script_free(script *s);
-// The memory that is in use, the stack not counted.
+// The memory that is in use. The stack counts as it was at the last SCRIPT_YIELDED.
 size_t script_bytes(const script *s);
 
 // Prepares a run. `name` is the 40 digits of the text's SHA-1, under which the compiled script is kept.
