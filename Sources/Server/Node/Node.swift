@@ -63,10 +63,11 @@ public struct Node {
             log: log)
         let node = try Node(setup, features: features, postgres: postgres)
         try node.startShards()
-        try node.loadStoredData(signals)
+        let hasEvicted = try node.loadStoredData(signals)
         try node.openToCluster()
         try node.startFeatures()
         node.waitUntilShardsHaveRecords()
+        if hasEvicted { node.removeEvictedRecordsFromDisk() }
         node.notifySystemd()
         let earlySignal = node.releaseHeldClients(signals)
         node.adminPassword?.check()
@@ -162,8 +163,8 @@ public struct Node {
         if let failure = latch.waitUntilReady() { throw failure }
     }
 
-    /// Reads what earlier runs have left, and hands it to the shards.
-    private func loadStoredData(_ signals: Signals) throws {
+    /// Reads what earlier runs have left, and hands it to the shards. True: records were evicted.
+    private func loadStoredData(_ signals: Signals) throws -> Bool {
         var configuration = setup.configuration
         let dump = DumpFile(
             path: shardStart.durability.dumpPath, valueBytesMax: configuration.valueBytesMax)
@@ -206,6 +207,7 @@ public struct Node {
             wakers: (0..<setup.shardCount).map { state.value.wakers[$0] }, log: log)
         try database?.start()
         state.value.wakeAllShards()
+        return loaded.hasEvicted
     }
 
     /// Opens the node to the other members, and logs that it is ready.
@@ -237,6 +239,11 @@ public struct Node {
     /// Each shard takes its records over in its next turn. Until then /ready answers 503.
     private func waitUntilShardsHaveRecords() {
         while !shardStart.durability.isReady { usleep(200) }
+    }
+
+    /// The deletion of such a key finds nothing, and so stores nothing. A later start would bring it back.
+    private func removeEvictedRecordsFromDisk() {
+        shardStart.durability.snapshotter?.requestSnapshot(at: Clock.monotonicMs())
     }
 
     private func notifySystemd() {

@@ -165,6 +165,21 @@ def test_no_advice_names_a_table_of_a_private_space(home):
         assert "db7" not in text + node.log() + local_status(node)[1]
 
 
+def test_a_key_that_a_start_has_evicted_does_not_return_after_its_deletion(home):
+    def restart(limit):
+        node.kill()
+        node.port = None
+        node.argv[node.argv.index("--max-memory") + 1] = limit
+        node.start()
+        return Redis(node.wait_ready())
+
+    with start(home, "--eviction", "lru") as node:
+        Redis(node).pipeline(*[("SET", number, LARGE) for number in range(200)])
+        assert restart("16MiB")("DEL", *range(200)) < 200
+        until(lambda: "snapshot records=" in node.log(), "the node keeps the evicted keys on its disk", node)
+        assert restart("32MiB")("DBSIZE") == 0
+
+
 def test_eviction_takes_values_but_no_inbox_and_then_the_node_says_that_it_refuses(home):
     with start(home, "--eviction", "lru") as node:
         redis, admin = Redis(node), sign(node, "--admin")

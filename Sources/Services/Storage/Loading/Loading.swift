@@ -127,6 +127,7 @@ public struct Loading: Sendable {
         }
         let files = RunFiles(
             disk, after: recovery, verdicts, shards: shardCount, zeroed: policy.zeroesSegments)
+        let hasEvicted = loaders.contains { $0.value.hasEvicted }
         var loaded: [MoveBox<LoadedShard>] = []
         for (number, loader) in loaders.enumerated() {
             let writer = try makeWriter(for: number, files: files)
@@ -143,7 +144,8 @@ public struct Loading: Sendable {
         }
         return Loaded(
             shards: loaded, files: files, journalBytes: UInt64(journalBytes),
-            snapshotBytes: UInt64(recovery.snapshot?.bytes ?? 0), found: found)
+            snapshotBytes: UInt64(recovery.snapshot?.bytes ?? 0), found: found,
+            hasEvicted: hasEvicted)
     }
 
     /// The loaded state with which the node starts.
@@ -154,6 +156,8 @@ public struct Loading: Sendable {
         let journalBytes: UInt64
         let snapshotBytes: UInt64
         public let found: StoredValues
+        /// The files may have records that did not fit, and no journal says that they are gone.
+        public let hasEvicted: Bool
     }
 
     /// Reads everything and changes no file: a torn end is skipped, but not cut.

@@ -41,7 +41,7 @@ public struct ShardLoader: ~Copyable {
     private(set) var clearings: [ClearingRecord] = []
     public private(set) var found = StoredValues()
     private(set) var failure: LoadFailure?
-    private var hasEvicted = false
+    private(set) var hasEvicted = false
 
     /// The table, the owner and the content type of the previous record. The next record often has
     /// the same ones.
