@@ -3,6 +3,7 @@
 import glob
 import os
 import subprocess
+import tempfile
 import time
 from contextlib import closing, suppress
 from pathlib import Path
@@ -12,12 +13,14 @@ import pytest
 from cluster.guards import LARGE_VALUE, Cluster, damage_memory, next_entry, run_command
 from cluster.probes import await_minority, await_warning, is_down, make_key, option
 from harness import until
+from harness.faults import HANG, Faults
 from harness.http1 import Connection, encode_request
 from harness.machine import need
 from harness.members import LONG_TIMEOUT_S, await_replication, eventually, log_in, parallel_map
 from harness.network import HUB_HOST, has_network
 from harness.receiver import PUSH_KEYS, Receiver
 from harness.resp import Redis, Refusal
+from harness.spread import group_of
 from harness.strong import Strong
 from harness.subscribers import Stream, make_token
 
@@ -436,6 +439,58 @@ class TestExcludedUsers:
         for key in keys:
             spread.check_entries(f"{table}/{key}", ["later"])
 
+    def test_a_stale_node_counts_no_later_record_for_a_revoked_user(self, spread):
+        one, _, late = spread.nodes
+        table = spread.new_table(read="granted")
+        keys = spread.keys_missing_on(late, table)
+        http = spread.enter_context(closing(Connection(late, LONG_TIMEOUT_S)))
+        count = ("GET", f"/{table}/count?prefix=", None, token_for(table))
+        eventually(lambda: http.request(*count).status == 200, "the user counts nothing")
+        with spread.frozen(late):
+            http.send(encode_request(*count))
+            revoke(spread, one, table)
+            for key in keys:
+                spread.append(one, f"{table}/{key}", "later")
+        with suppress(ConnectionError):
+            assert http.read().status in (401, 503)
+
+    def test_a_session_that_is_forwarded_before_a_logout_is_agreed_does_not_outlast_it(self, home):
+        with Cluster(home, "--replicas", "2") as spread:
+            one, two, late = spread.nodes
+            disks = {node: Faults(tempfile.mkdtemp(dir=home)) for node in (one, late)}
+            for node, disk in disks.items():
+                node.environment |= disk.environment
+            table = spread.start().new_table(read="authenticated", write="authenticated")
+            groups = spread.await_map()["groups"]
+            key = next(key for key in range(1000) if groups[group_of(str(key), table)] == [one.address, two.address])
+            spread.append(one, f"{table}/{key}", "first")
+            token = log_in(one, "leaving", "a secret")
+            spread.await_stable()
+            redis = spread.enter_context(closing(Redis(late, LONG_TIMEOUT_S)))
+            redis.pipeline(("AUTH", "leaving", "a secret"), ("SELECT", table))
+            # A node merges nothing that follows a guard until it has synced that guard.
+            for disk in disks.values():
+                disk.arm("sync", HANG)
+            spread.change(two, "PUT", "/barrier", {"read": "admin"})
+            spread.await_rules("barrier", {"read": "admin"})
+            http = spread.enter_context(closing(Connection(one, LONG_TIMEOUT_S)))
+            http.send(encode_request("POST", "/logout", {"all": True}, token))
+            eventually(lambda: one.request("GET", "/apikeys", None, token).status == 401, "the logout does not hold")
+            # The session opens as soon as the first node goes on, and the logout is agreed after that.
+            redis.send_only(("XLEN", key))
+            spread.append(two, "warm/up", 0)
+            disks[one].disarm("sync")
+            if http.read().status != 200:
+                # On a busy machine, the disk has hung for too long.
+                spread.change(one, "PATCH", "/admin/users/leaving", {"is_active": False})
+            spread.append(one, f"{table}/{key}", "later")
+            with suppress(ConnectionError):
+                redis.send_only(("XADD", key, "*", "value", "late"))
+            spread.append(one, "warm/up", 0)
+            disks[late].disarm("sync")
+            spread.await_stable()
+            spread.check_entries(f"{table}/{key}", ["first", "later"])
+
     def test_a_stale_node_forwards_no_redis_command_of_a_banned_user(self, spread):
         one, _, late = spread.nodes
         table = spread.new_table(read="authenticated", write="authenticated")
@@ -570,6 +625,9 @@ class TestWithoutAMajority:
             statuses = {request[:2]: alone.request(*request, cluster.admin).status for request in requests}
             assert statuses == dict.fromkeys(statuses, 503)
             assert is_down(alone, "CONFIG", "SET", "table-read", "admin")
+            # The others may have changed an option that is still the same here.
+            with pytest.raises(Refusal, match="of its own"):
+                alone.redis("CONFIG", "SET", "table-read", option(alone, "table-read"), "loglevel", "info")
             assert guards(alone) == before
         cluster.await_stable()
         for node in cluster.nodes:

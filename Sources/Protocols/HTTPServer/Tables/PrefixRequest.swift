@@ -102,13 +102,24 @@ struct PrefixRequest {
         guard deletes else {
             let client = (shard: shard.shardIndex, ticket: ticket, checkedMs: shard.turn.nowMs)
             let job = PrefixCount(walk: walk, credential: credential, client: client)
-            return shard.gather(job, in: table, having: freshness) {
-                finish(with: PrefixResult($1), on: &$0)
+            return shard.gather(job, in: table, having: freshness) { shard, result in
+                let isRevoked = wasRevokedMeanwhile(on: &shard)
+                finish(with: isRevoked ? .revokedMeanwhile : PrefixResult(result), on: &shard)
             }
         }
         let job = PrefixDeletion(
             walk, credential, by: author, endsSeen: revocationsSeen, needsSync: needsSync)
         shard.gather(job, in: table, having: freshness) { finish(with: PrefixResult($1), on: &$0) }
+    }
+
+    /// A count may include records that came after the revocation. This node has that by now,
+    /// because a replica's reply waits for the replica's guards.
+    private func wasRevokedMeanwhile(on shard: inout Shard) -> Bool {
+        var seen = revocationsSeen
+        guard let ends = shard.accounts.authenticator.revocations(since: &seen) else {
+            return false
+        }
+        return credential.isRevoked(by: ends, owners: shard.store.owners)
     }
 
     /// Asks the replicas for a table that this node does not know, and runs the request if they have it.

@@ -72,7 +72,7 @@ enum ConfigCommand {
                 change.parse(
                     arguments, current: current,
                     options: shard.nodeState.options.current, limits: shard.store.limits,
-                    isLoading: shard.isLoading, into: &out)
+                    isLoading: shard.isLoading, isInCluster: shard.store.isInCluster, into: &out)
             else { return }
             change.apply(on: &shard)
             out.writeOK()
@@ -116,7 +116,7 @@ private struct ConfigChange {
     /// False: the error has been written.
     mutating func parse(
         _ arguments: RESPArguments, current: [(String, String)], options: Configuration,
-        limits: StoreLimits, isLoading: Bool, into out: inout RESPWriter
+        limits: StoreLimits, isLoading: Bool, isInCluster: Bool, into out: inout RESPWriter
     ) -> Bool {
         guard arguments.count % 2 == 0 else {
             out.writeWrongSubcommandArityError(.config, arguments[1])
@@ -132,7 +132,9 @@ private struct ConfigChange {
             } else if Tunables.isKnown(name) {
                 refusal = tune(name, to: value)
             } else if let option = SharedOption(rawValue: name) {
-                let isSame = value == options[option] ?? ""
+                // The cluster or the disk may have a newer value.
+                let mayBeStale = option.canChange && (isInCluster || isLoading)
+                let isSame = !mayBeStale && value == options[option] ?? ""
                 refusal =
                     isSame
                     ? nil

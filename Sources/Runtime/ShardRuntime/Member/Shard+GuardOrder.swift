@@ -41,19 +41,36 @@ extension Shard {
             recordRevocations(of: entries.compactMap { ownerOfDeletedKey($0) }, at: stamp)
         }
         guard mergeRemoteEntries(entries, until: endNs) else { return false }
-        recordRevocations(of: entries.compactMap { ownerOfEndedLogins($0) }, at: stamp)
+        let ends = entries.compactMap { endedLogins(in: $0) }
+        recordRevocations(of: ends.compactMap(\.revokedUser), at: stamp)
+        let signedOut = Set(ends.compactMap(\.userOfAllLogins))
         sendArrivedAccountsToService()
         // No crash may leave a later entry on the disk without these guards. One journal keeps its
         // order by itself. And shard 0 has accounts and hooks to take in, by earlier steps.
         whenCommitted(needsSync: peers.exchange.shardCount > 1) { shard, _ in
-            shard.runLater(onShard: 0) { $0.applyGuardsOnAllShards() }
+            shard.runLater(onShard: 0) { $0.applyGuardsOnAllShards(signedOut: signedOut) }
         }
         return true
     }
 
-    private mutating func applyGuardsOnAllShards() {
-        runOnAllShards(SingleStep { $0.applyNewGuards() }, for: nil) { shard, _ in
-            shard.peers.exchange.didApplyGuardBatch()
+    private mutating func applyGuardsOnAllShards(signedOut: Set<Identifier>) {
+        let step = SingleStep { shard in
+            shard.applyNewGuards()
+            shard.closeProxiedSessions(of: signedOut)
+        }
+        runOnAllShards(step, for: nil) { shard, _ in shard.peers.exchange.didApplyGuardBatch() }
+    }
+
+    /// A revocation closes sessions when this node first has it, which may be before it is agreed.
+    /// Until then, `mayBeRevoked` lets a node that is behind open new ones.
+    private mutating func closeProxiedSessions(of users: Set<Identifier>) {
+        guard !users.isEmpty else { return }
+        for number in transport.connectionNumbers {
+            let connection = transport.connection(number)
+            guard connection.state == .open, let flow = transport.flow(of: connection),
+                users.contains(store.owners.identifier(of: flow.user.rawValue))
+            else { continue }
+            close(connection)
         }
     }
 
@@ -82,15 +99,26 @@ extension Shard {
     }
 
     /// A ban and a new password end the user's logins by a revocation of their own.
-    private mutating func ownerOfEndedLogins(_ entry: Entry) -> Identifier? {
+    private mutating func endedLogins(in entry: Entry) -> EndedLogins.End? {
         guard let name = store.recordName(of: entry), name.table == ReservedTable.logins,
             let id = Identifier(name.key.bytes), let value = store.value(of: name)
         else { return nil }
-        return switch EndedLogins.End(id, encoded: value.bytes) {
+        return EndedLogins.End(id, encoded: value.bytes)
+    }
+}
+
+extension EndedLogins.End {
+    fileprivate var revokedUser: Identifier? {
+        switch self {
         case .one(let login): login.user
         case .all(let user, _): user
         case .application(let revocation): revocation.user
-        case .renewed, nil: nil
+        case .renewed: nil
         }
+    }
+
+    /// Only this kind ends a session of Redis, which has no token.
+    fileprivate var userOfAllLogins: Identifier? {
+        if case .all(let user, _) = self { user } else { nil }
     }
 }

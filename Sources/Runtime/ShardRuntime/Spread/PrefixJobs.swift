@@ -54,7 +54,7 @@ package struct PrefixResult: GatherResult {
         unsafe PrefixResult(.error(.unauthorized, "The token expired during the request"))
     }
 
-    fileprivate static var revokedMeanwhile: PrefixResult {
+    package static var revokedMeanwhile: PrefixResult {
         var result = PrefixResult(count: 0)
         result.failure = (
             .serviceUnavailable, "A token or key of this user was revoked meanwhile: try again"
