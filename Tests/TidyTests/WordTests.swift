@@ -22,7 +22,7 @@ import Testing
         // That folder is a link to the tests' code.
         let paths = Tree.files(below: folder).filter { !$0.hasPrefix("bench-scripts/harness/") }
         #expect(!paths.isEmpty)
-        for path in paths where path != "docs/guides/capacity.md" {
+        for path in paths {
             let text = Tree.text(path)
             let found = Self.retired.filter { Tree.has(text, $0) }
             #expect(found.isEmpty, "\(path) has a retired name: see docs/internals/GLOSSARY.md")
