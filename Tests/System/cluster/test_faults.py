@@ -649,35 +649,61 @@ def test_a_node_that_deletes_a_log_while_it_is_cut_off_takes_no_entry_from_the_o
             assert numbers(redis, "contested") == list(range(101))
 
 
+class EventualInbox:
+    """An inbox in a Redis database, with entries that all nodes have."""
+
+    def __init__(self, nodes, key):
+        self.nodes, self.key = nodes, key
+        self.admin = log_in(nodes[0], "admin", ADMIN)
+        self.confirmed = {f"old-{number}" for number in range(40)}
+        for name in self.confirmed:
+            assert self.append(nodes[0], name)
+        await_replication(nodes)
+
+    def append(self, node, name):
+        path = f"/default/append/{self.key}?keep=100&id={name}"
+        return node.request("POST", path, {"value": "x" * 200}, self.admin).status < 300
+
+    def check_after_the_sweep(self, newest):
+        await_replication(self.nodes)
+        # Each node's sweep gets its turn.
+        time.sleep(3)
+        for node in self.nodes:
+            page = node.request("GET", f"/default/entries/{self.key}?limit=100", None, self.admin)
+            assert page.status == 200
+            assert {entry["id"] for entry in page.json["entries"]} >= {*self.confirmed, newest}
+
+
 def test_a_leader_that_rewrites_an_inbox_while_it_is_cut_off_loses_no_older_entry(nodes):
-    def append(node, name):
-        return node.request("POST", f"/default/append/rewritten?keep=100&id={name}", {"value": "x" * 200}, admin).status
-
-    def names(node):
-        page = node.request("GET", "/default/entries/rewritten?limit=100", None, admin)
-        return page.status == 200 and {entry["id"] for entry in page.json["entries"]}
-
     need(has_network(), "network namespaces")
     alone, *others = nodes
-    admin = log_in(alone, "admin", ADMIN)
-    confirmed = [f"old-{number}" for number in range(40)]
-    for name in confirmed:
-        assert append(alone, name) < 300
-    await_replication(nodes)
-    assert append(alone, "holds-the-lease") < 300
+    inbox = EventualInbox(nodes, "rewritten")
+    assert inbox.append(alone, "holds-the-lease")
     alone.cut(others)
     # Each replacement leaves a hole in a page. They go on until the lease ends.
     replaced_count = 0
-    while append(alone, f"busy-{replaced_count % 20}") < 300:
+    while inbox.append(alone, f"busy-{replaced_count % 20}"):
         replaced_count += 1
     assert replaced_count > 60
-    eventually(lambda: append(others[0], "of-the-majority") < 300, "the majority takes no entry")
+    eventually(lambda: inbox.append(others[0], "of-the-majority"), "the majority takes no entry")
     alone.cut(others, "del")
-    await_replication(nodes)
-    # Each node's sweep gets its turn.
+    inbox.check_after_the_sweep("of-the-majority")
+
+
+def test_with_minority_writes_a_majority_that_rewrites_an_inbox_loses_no_older_entry(nodes):
+    need(has_network(), "network namespaces")
+    alone, *others = nodes
+    set_option(others[0], "minority-writes", "yes", nodes)
+    inbox = EventualInbox(nodes, "rewritten-by-most")
+    alone.cut(others)
+    for number in range(200):
+        eventually(lambda name=f"busy-{number % 20}": inbox.append(others[0], name), "the majority takes no entry")
+    # The majority's sweep gets its turn.
     time.sleep(3)
-    for node in nodes:
-        assert names(node) >= {*confirmed, "of-the-majority"}
+    eventually(lambda: inbox.append(alone, "of-the-minority"), "the minority takes no entry")
+    alone.cut(others, "del")
+    inbox.check_after_the_sweep("of-the-minority")
+    set_option(others[0], "minority-writes", "no", nodes)
 
 
 def test_an_append_to_a_log_of_200_mb_sends_little_while_a_node_is_down(nodes):

@@ -1,6 +1,7 @@
 import Cluster
 import Keyspace
 import Machine
+import Options
 import Pools
 import Replication
 import Safety
@@ -43,6 +44,9 @@ extension Shard {
         if 2 * nodes.count(where: \.isAlive) <= nodes.count {
             peers.logCleanup.remaining.removeAll(where: \.needsMajority)
         }
+        if nodeState.options.current.minorityWrites, !nodes.allSatisfy(\.isAlive) {
+            peers.logCleanup.remaining.removeAll(where: \.needsReplicaAcks)
+        }
         if let mapView = store.mapView {
             let left = peers.logCleanup.remaining
             peers.logCleanup.remaining = left.filter {
@@ -76,7 +80,7 @@ extension Shard {
         }
     }
 
-    /// Drops the tasks whose heads no majority confirms. A later round finds them again.
+    /// Drops the tasks whose heads may still lose. A later round finds them again.
     private mutating func confirmFreedPages() {
         let tasks = peers.logCleanup.remaining.filter(\.needsReplicaAcks)
         let groups = Set(tasks.map { leaseGroup(of: $0.head) })
@@ -85,8 +89,8 @@ extension Shard {
         peers.logCleanup.hasAskedReplicas = true
         peers.logCleanup.isWaiting = true
         for group in groups {
-            afterMajorityAcks(of: group) { shard, isMajority in
-                if !isMajority || shard.overtakenCount != formerOvertakenCount {
+            confirmHeads(of: group) { shard, isConfirmed in
+                if !isConfirmed || shard.overtakenCount != formerOvertakenCount {
                     let left = shard.peers.logCleanup.remaining
                     shard.peers.logCleanup.remaining = left.filter {
                         !$0.needsReplicaAcks || shard.leaseGroup(of: $0.head) != group
@@ -98,6 +102,20 @@ extension Shard {
                 shard.peers.logCleanup.foundMs = shard.turn.nowMs
                 shard.store.rescheduleLogSweep(atMs: shard.turn.wallMs)
             }
+        }
+    }
+
+    /// Tells `step` whether no older head can win any more. With `--minority-writes`, any node may
+    /// have continued one. So all must have this node's changes, and it must have theirs.
+    private mutating func confirmHeads(
+        of group: Int?, _ step: @escaping (inout Shard, Bool) -> Void
+    ) {
+        guard nodeState.options.current.minorityWrites else {
+            return afterMajorityAcks(of: group, step)
+        }
+        afterReplicaAcks(count: .max, of: GroupSet { $0 == group }) { shard, receipts in
+            guard receipts.count == receipts.others else { return step(&shard, false) }
+            shard.afterCatchingUp(step)
         }
     }
 
