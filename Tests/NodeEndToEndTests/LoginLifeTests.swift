@@ -188,8 +188,8 @@ import Testing
             environment: ["JWT_SECRET=\(TableNode.jwtSecret)"], on: "0.0.0.0:0")
         #expect(server.log.contains("needletail token --admin"))
         let anonymous = Caller(try server.connect(), nil)
-        let backend = Caller(try server.connect(), try Server.signedToken("backend"))
-        expect(201, try backend.put("/news/key/k", "\"hello\""))
+        let billing = Caller(try server.connect(), try Server.signedToken("billing"))
+        expect(201, try billing.put("/news/key/k", "\"hello\""))
         expect(200, try anonymous.get("/news/key/k"))
         expect(401, try server.login("mallory", "a secret"))
         expect(401, try anonymous.put("/news/key/k", "1"))
@@ -206,7 +206,7 @@ import Testing
         for path in ["/health", "/ready", "/membership", "/metrics", "/stats"] {
             let reply = try anonymous.get(path)
             expect(200, reply)
-            #expect(!reply.text.contains("backend") && !reply.text.contains("news"), "\(path)")
+            #expect(!reply.text.contains("billing") && !reply.text.contains("news"), "\(path)")
         }
         let admin = Caller(try server.connect(), try Server.signedToken("ops", "--admin"))
         expect(200, try admin.post("/auth/alice", "{\"secret\":\"alice's secret\"}"))
