@@ -243,6 +243,9 @@ public struct Node {
 
     /// The deletion of such a key finds nothing, and so stores nothing. A later start would bring it back.
     private func removeEvictedRecordsFromDisk() {
+        log.warn(
+            "the stored records exceed --max-memory, so some were evicted for good",
+            ("hint", "with --eviction none, such a start fails instead"))
         shardStart.durability.snapshotter?.requestSnapshot(at: Clock.monotonicMs())
     }
 

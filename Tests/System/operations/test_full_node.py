@@ -176,6 +176,7 @@ def test_a_key_that_a_start_has_evicted_does_not_return_after_its_deletion(home)
     with start(home, "--eviction", "lru") as node:
         Redis(node).pipeline(*[("SET", number, LARGE) for number in range(200)])
         assert restart("16MiB")("DEL", *range(200)) < 200
+        assert "some were evicted for good" in node.log()
         until(lambda: "snapshot records=" in node.log(), "the node keeps the evicted keys on its disk", node)
         assert restart("32MiB")("DBSIZE") == 0
 
