@@ -250,7 +250,7 @@ def test_a_single_node_that_is_still_in_the_list_goes_on_serving(scene):
     parallel_map(Member.drain, [one, two])
     one.environment["NEEDLETAIL_JOIN"] += "," + single.address
     await_line(one.start(), "cluster id=")
-    single.forbid_log_lines("expects a member", "the single node was taken for a member")
+    single.forbid_log_lines("expects a node", "the single node was taken for a member")
 
 
 @pytest.mark.all
