@@ -6,7 +6,8 @@ import Testing
         ("-apw", "-a…"), ("--passpw", "--pass…"), ("--key=pw", "--key=…"), ("--key pw", "--key…"),
         ("redis://u:pw@h:1/0", "redis://…@h:1/0"), ("redis://pw@h", "redis://…@h"),
         ("redis://u:p/w@=x@h", "redis://…@h"), ("u:pw@h", "…@h"), ("ntl_pw", "ntl_…"),
-        ("http://h/x?token=pw", "http://h/x?token=…"), ("http://h:1/?token=p@w", "http://…"),
+        ("http://h/x?token=pw", "http://h/x?…"), ("http://h/x?pw", "http://h/x?…"),
+        ("http://h:1/?token=p@w", "http://…"),
         ("JWT_SECRET=pw", "JWT_SECRET=…"), ("Authorization: Bearer pw", "Authorization:…"),
     ])
     func `a secret is left out`(_ text: String, _ shown: String) {

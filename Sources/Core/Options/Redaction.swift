@@ -43,9 +43,9 @@ public enum Redaction {
             ?? String(text.prefix { $0.isLetter || $0.isNumber || $0 == "-" || $0 == "_" })
     }
 
-    /// Drops what follows the name in `JWT_SECRET=value`, `?token=value` and `Header: value`.
+    /// Drops a URL's query, and what follows the name in `JWT_SECRET=value` and `Header: value`.
     private static func withoutValue(_ text: String) -> String {
-        let end = text.indices.first { text[$0] == "=" || text[$0...].hasPrefix(": ") }
+        let end = text.indices.first { "=?".contains(text[$0]) || text[$0...].hasPrefix(": ") }
         return end.map { text[...$0] + "…" } ?? text
     }
 
