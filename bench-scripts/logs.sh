@@ -81,7 +81,7 @@ def bar(text, holds, found):
 
 def all_arrive(appends):
     faults = sum(figure(run, name) for run in appends
-                 for name in ("missed", "duplicates", "out_of_order", "behind_at_end", "stream_disconnects", "lagged"))
+                 for name in ("missed", "duplicates", "out_of_order", "behind_at_end", "subscriber_disconnects", "lagged"))
     bar("every entry arrives once and in order", faults == 0, f"{faults:.0f} faults")
 
 def crowd(protocol):

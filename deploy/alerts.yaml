@@ -38,7 +38,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A snapshot of {{ $labels.instance }} failed, so its journal grows. Free disk space."
-      # One member of a cluster backs up for all. With the hour of `for`, a nightly backup may be two hours late.
+      # One node of a cluster backs up for all. With the hour of `for`, a nightly backup may be two hours late.
       - alert: NeedletailBackupOld
         expr: time() - max by (job) (needletail_last_backup_time_seconds) > 25 * 3600
         for: 1h

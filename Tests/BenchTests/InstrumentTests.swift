@@ -404,7 +404,7 @@ import func TestClient.requireInTime
         #expect(deliveries + conflated == report.metricOrZero("events") * 3)
         #expect(conflated > 0 && conflated == report.metricOrZero("lagged"))
         #expect(report.metricOrZero("duplicates") > 0)
-        #expect(report.metric("foreign") == nil && report.metric("stream_violations") == nil)
+        #expect(report.metric("foreign") == nil && report.metric("subscriber_violations") == nil)
     }
 
     @Test func `a write that is refused for good stops the run, with the reason`() throws {
@@ -421,7 +421,7 @@ import func TestClient.requireInTime
             #expect(report.metric("subscribers") == 40)
             try requireInTime(report.metric("comments") ?? 0 >= 40)
             #expect(report.metricOrZero("comments") <= 40)
-            #expect(report.metric("stream_disconnects") == nil)
+            #expect(report.metric("subscriber_disconnects") == nil)
         }
     }
 

@@ -68,7 +68,7 @@ struct PushRun {
         guard subscribers.connectedSoFar > 0 else {
             control.startNs.store(.max, ordering: .releasing)
             subscribers.join()
-            throw RunError(refusalText(for: subscribers.merged()) ?? "no stream was opened")
+            throw RunError(refusalText(for: subscribers.merged()) ?? "no subscriber has connected")
         }
         return subscribers
     }
@@ -81,18 +81,18 @@ struct PushRun {
             let reason = Array(
                 "closed at once, as when a node is full or its --rate is exceeded".utf8)
             return Refusal(status: Int(subscription.status), body: reason).text(
-                count: received.closedAtOnce, of: "stream")
+                count: received.closedAtOnce, of: "subscriber")
         }
         guard missing > 0, !Interrupt.wasReceived else { return nil }
-        if let refusal = received.refusal { return refusal.text(count: missing, of: "stream") }
+        if let refusal = received.refusal { return refusal.text(count: missing, of: "subscriber") }
         // HTTP/2's statuses are not decoded, so one more request asks for the reason.
         let reply = try? HTTPExchange.perform(
             "GET", settings.effectiveSubscribePath, headers: headers, peer: peer,
             host: settings.target, timeoutSeconds: 5, isStream: true)
         if let reply, reply.status >= 300 {
-            return reply.refusal.text(count: missing, of: "stream")
+            return reply.refusal.text(count: missing, of: "subscriber")
         }
-        return "\(TextFormat.counted(Double(missing), "stream")) could not be opened"
+        return "\(TextFormat.counted(Double(missing), "subscriber")) could not connect"
     }
 
     /// Writes the events. Returns the server's resource usage after the warm-up.

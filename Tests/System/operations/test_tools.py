@@ -146,7 +146,7 @@ def test_refusals_come_first_with_the_reason_of_the_node(home):
         )
         # A target that somebody types gets no token of the service.
         for kind in ([], ["--ws"], ["--h2", "5"]):
-            begins(run(home, *push(), *kind), 1, r".*10 streams were refused with 401: \w")
+            begins(run(home, *push(), *kind), 1, r".*10 subscribers were refused with 401: \w")
         begins(run(home, "-bench", *BRIEF, "--html", "report.html"), 1, r"FAIL: a write was refused with 403: \w")
         assert os.path.exists(home + "/report.html")
 
@@ -154,7 +154,7 @@ def test_refusals_come_first_with_the_reason_of_the_node(home):
 def test_a_node_with_few_connections_keeps_half_of_them(home):
     with service(home, "--max-connections", "64"):
         assert "half of the node's free connections" in run(home, "-bench", *BRIEF[2:])[1]
-        begins(run(home, "-bench", "hold", *BRIEF, "--subscribers", "80"), 1, r"\d+ streams were refused.*full")
+        begins(run(home, "-bench", "hold", *BRIEF, "--subscribers", "80"), 1, r"\d+ subscribers were refused.*full")
 
 
 def test_a_run_on_the_service_neither_evicts_nor_overwrites_records(home):

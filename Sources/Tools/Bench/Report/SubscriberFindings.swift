@@ -85,12 +85,18 @@ extension Report {
             ("resets", received.resets, "events named reset"),
             ("byes", received.byes, "events named bye"),
             ("comments", received.comments, "heartbeats, by comment or ping"),
-            ("refused", received.refused, "streams answered with another status"),
-            ("stream_connect_failures", received.connectFailures, "streams that did not connect"),
-            ("stream_disconnects", received.disconnects, "streams closed by the server"),
-            ("reconnects", received.reconnects, "streams reopened"),
+            ("refused", received.refused, "subscribers answered with another status"),
+            (
+                "subscriber_connect_failures", received.connectFailures,
+                "subscribers that did not connect"
+            ),
+            (
+                "subscriber_disconnects", received.disconnects,
+                "subscribers disconnected by the server"
+            ),
+            ("reconnects", received.reconnects, "subscribers that reconnected"),
             ("resumed", received.resumed, "of them resumed from their last event id"),
-            ("stream_violations", received.violations, "malformed replies"),
+            ("subscriber_violations", received.violations, "malformed replies"),
         ]
         for (name, count, note) in rest where count > 0 { add(name, count, note: note) }
         if received.connected < UInt64(requested) {
