@@ -100,7 +100,7 @@ public struct LoginReply {
         case .notAllowed:
             status = .unauthorized
             body = .error(
-                "Nobody can log in with this name; for admin, start the node with ADMIN_PASSWORD in its environment"
+                "This account is disabled, or can't log in this way. For admin, start the node with ADMIN_PASSWORD in its environment"
             )
         case .busy:
             status = .serviceUnavailable
