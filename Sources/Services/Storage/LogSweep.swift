@@ -29,8 +29,12 @@ public struct LogCleanupTask {
     /// The log's first page when the task was found, if `freesPagesAfterMajority`. Only the pages
     /// before it may be deleted, and only after a majority has this node's changes up to then.
     var firstPageToConfirm: UInt64?
+    /// The log is eventual and has ended here. Another node may still continue it, and win.
+    public fileprivate(set) var mayReturn = false
+    /// Set if such a log still has more than its anchor, which must then be written anew.
+    var anchorOwner: Principal?
 
-    public var needsReplicaAcks: Bool { firstPageToConfirm != nil }
+    public var freesRewrittenPages: Bool { firstPageToConfirm != nil }
 }
 
 /// The progress of a scan over all anchors of a shard. The scan finds heads that were overwritten,
@@ -153,6 +157,7 @@ extension Store {
 
     private mutating func cleanupTask(for parts: LogParts, hasEnded: Bool) -> LogCleanupTask? {
         guard let anchor = unsafe keyspace.firstPart(.anchor, of: parts) else { return nil }
+        let (anchorStamp, anchorOwner) = unsafe (anchor.stamp, anchor.owner)
         let value = unsafe RawSpan(unsafeBuffer: anchor.value)
         let keyAt = 9 + Int(value[8])
         let space = Space(rawValue: value.integer(at: 0))
@@ -164,9 +169,12 @@ extension Store {
         // A node that does not serve the log may have its parts and lack its head.
         guard unsafe location(of: key.bytes.bytes, in: table) == .here else { return nil }
         let last = unsafe keyspace.recordOrTombstone(for: key)
+        let (lastStamp, mayHaveExpired) = unsafe (last?.stamp, last == nil || last?.expiry != nil)
+        var isGone = true
         var trims = false
         var firstPageToConfirm: UInt64?
         if let last = unsafe last, let log = unsafe matchingLog(last, with: parts) {
+            isGone = false
             let dueMs = unsafe retentionDueMs(of: log, in: table)
             logs.sweep.dueMs = min(logs.sweep.dueMs, dueMs)
             trims = dueMs <= wallMs
@@ -175,32 +183,41 @@ extension Store {
             else {
                 return nil
             }
-            if unsafe freesPagesAfterMajority(log, in: table) {
-                firstPageToConfirm = unsafe log.firstPage
-            }
+            firstPageToConfirm =
+                unsafe freesPagesAfterMajority(log, in: table) ? log.firstPage : nil
         }
         logs.sweep.dueMs = 0
-        let isMine = unsafe !isInCluster || last.map { unsafe isFirstToClean($0) } ?? hasEnded
-        guard isMine || logs.sweep.round % LogSweep.takeoverRounds == 0 else { return nil }
+        let mayReturn = isGone && mayLoseEntries(in: table)
+        let dropsAnchor = mayReturn && hasOnlyAnchor(parts)
+        if dropsAnchor, !keyspace.hasAllWrites(upTo: anchorStamp) { return nil }
         let name = unsafe RecordName(table: table, key: Array(key.bytes))
-        let mayHaveExpired = unsafe last.map { unsafe $0.expiry != nil } ?? true
+        let lastWrite = dropsAnchor ? anchorStamp : lastStamp
+        let isMine =
+            !isInCluster
+            || lastWrite.map { isFirstToClean(name.key.bytes, in: table, writtenAt: $0) }
+                ?? hasEnded
+        guard isMine || logs.sweep.round % LogSweep.takeoverRounds == 0 else { return nil }
         let needsMajority = trims || mayHaveExpired || firstPageToConfirm != nil
         let task = LogCleanupTask(
             head: name, trims: trims, needsMajority: needsMajority, parts: parts,
-            hasEnded: hasEnded, firstPageToConfirm: firstPageToConfirm)
-        return unsafe last.flatMap { unsafe matchingLog($0, with: parts) } != nil
-            || hasLogEnded(task, lastVersion: last)
-            ? task : nil
+            hasEnded: hasEnded, firstPageToConfirm: firstPageToConfirm, mayReturn: mayReturn,
+            anchorOwner: mayReturn && !dropsAnchor ? anchorOwner : nil)
+        return !isGone || hasLogEnded(task, lastStamp: lastStamp) ? task : nil
+    }
+
+    private mutating func hasOnlyAnchor(_ parts: LogParts) -> Bool {
+        [.page, .side].allSatisfy { unsafe keyspace.firstPart($0, of: parts) == nil }
     }
 
     /// The node that wrote a log last cleans it up. An agreed record names no node, so the first of
     /// its living replicas does.
-    mutating func isFirstToClean(_ head: Record) -> Bool {
-        let (stamp, table) = unsafe (head.stamp, head.table)
+    mutating func isFirstToClean(_ key: RawSpan, in table: TableNumber, writtenAt stamp: Stamp)
+        -> Bool
+    {
         guard stamp.isAgreed else { return stamp.origin == pendingChanges.origin }
         var nodes = logs.sweep.living
         if let mapView, isSpread(table) {
-            let replicas = unsafe mapView.map.replicas(of: group(of: head.key.bytes, in: table))
+            let replicas = mapView.map.replicas(of: group(of: key, in: table))
             nodes = replicas.filter(nodes.contains)
         }
         return nodes.first == pendingChanges.origin
@@ -211,10 +228,10 @@ extension Store {
     }
 
     /// Whether a log whose head is not there has ended. In a cluster the head may be on its way.
-    private mutating func hasLogEnded(_ task: LogCleanupTask, lastVersion last: Record?) -> Bool {
+    private mutating func hasLogEnded(_ task: LogCleanupTask, lastStamp: Stamp?) -> Bool {
         guard isInCluster, !task.hasEnded, let parts = task.parts else { return true }
         if keyspace.hasAllWrites(upTo: parts.id) { return true }
-        return unsafe last.map { unsafe !parts.id.replaces($0.stamp) } == true
+        return lastStamp.map { !parts.id.replaces($0) } == true
     }
 
     /// Applies the retention of the log and of its table. False: more entries must go.
@@ -243,7 +260,12 @@ extension Store {
         }
         let last = unsafe lastVersion(of: task.head)
         let log = unsafe last.flatMap { unsafe self.matchingLog($0, with: parts) }
-        guard unsafe log != nil || hasLogEnded(task, lastVersion: last) else { return true }
+        let (isGone, lastStamp) = unsafe (log == nil, last?.stamp)
+        guard !isGone || hasLogEnded(task, lastStamp: lastStamp) else { return true }
+        if isGone, mayLoseEntries(in: table) {
+            // If it has ended since the task was found, no replica has confirmed that.
+            return !task.mayReturn || dropEventualLog(parts, for: task, budget: &budget)
+        }
         var firstPage = unsafe log?.firstPage
         if let log = unsafe log, unsafe freesPagesAfterMajority(log, in: table) {
             firstPage = unsafe min(log.firstPage, task.firstPageToConfirm ?? 0)
@@ -251,8 +273,26 @@ extension Store {
         return dropLogParts(parts, before: firstPage, budget: &budget)
     }
 
-    mutating func dropLogParts(_ parts: LogParts, before page: UInt64?, budget: inout Int) -> Bool {
+    /// If a head without its pages wins after all, the sweep must find it, and make it begin after
+    /// them. So the anchor is written anew, and stays until all members have passed that write.
+    private mutating func dropEventualLog(
+        _ parts: LogParts, for task: LogCleanupTask, budget: inout Int
+    ) -> Bool {
+        let keepsAnchor = task.anchorOwner != nil
+        guard dropLogParts(parts, before: nil, keepsAnchor: keepsAnchor, budget: &budget) else {
+            return false
+        }
+        if let owner = task.anchorOwner {
+            _ = writeAnchor(of: parts, table: task.head.table, key: task.head.key.bytes, by: owner)
+        }
+        return true
+    }
+
+    mutating func dropLogParts(
+        _ parts: LogParts, before page: UInt64?, keepsAnchor: Bool = false, budget: inout Int
+    ) -> Bool {
         while let part = unsafe keyspace.oldestObsoletePart(of: parts, before: page) {
+            if keepsAnchor, hasOnlyAnchor(parts) { break }
             guard budget > 0 else { return false }
             budget -= 1
             let status = unsafe withUnsafeTemporaryAllocation(

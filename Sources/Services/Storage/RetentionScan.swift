@@ -64,7 +64,9 @@ struct RetentionScan {
         }
         let includesAll = !store.isInCluster || round.isMultiple(of: LogSweep.takeoverRounds)
         return unsafe heads.compactMap { head in
-            guard unsafe includesAll || store.isFirstToClean(head),
+            guard
+                unsafe includesAll
+                    || store.isFirstToClean(head.key.bytes, in: table, writtenAt: head.stamp),
                 unsafe store.retentionDueMs(of: Log(head), in: table) <= store.wallMs,
                 unsafe store.location(of: head.key.bytes, in: table) == .here
             else { return nil }

@@ -316,7 +316,7 @@ extension Store {
         growth.ownersBytes += max(0, logs.plan.growth.ownersBytes)
         growth.writersBytes += max(0, logs.plan.growth.writersBytes)
         if logs.plan.newParts != nil {
-            let valueBytes = unsafe anchor(of: write.key).count
+            let valueBytes = unsafe anchor(table: write.key.table, key: write.key.bytes.bytes).count
             growth.ownersBytes += LogParts.storedBytes(nameBytes: 0, valueBytes: valueBytes)
         }
         if writer.principal == owner { growth.ownersBytes += growth.writersBytes }
@@ -327,23 +327,29 @@ extension Store {
             ? nil : writer.principal
     }
 
-    private mutating func anchor(of key: Key) -> [UInt8] {
-        unsafe LogAnchor.encode(
-            space: space(of: key.table), table: tableName(key.table).bytes, key: key.bytes.bytes)
+    private mutating func anchor(table: TableNumber, key: RawSpan) -> [UInt8] {
+        unsafe LogAnchor.encode(space: space(of: table), table: tableName(table).bytes, key: key)
+    }
+
+    mutating func writeAnchor(
+        of parts: LogParts, table: TableNumber, key: RawSpan, by owner: Principal
+    ) -> Reply.Status {
+        unsafe anchor(table: table, key: key).withUnsafeBytes { value in
+            parts.withKey(.anchor) { name in
+                var command = unsafe Command(
+                    .put, Key(LogParts.table, name.unsafeBuffer, hasher: keyspace.hasher),
+                    by: owner, value: Value(.bytes, value))
+                command.isContinuation = true
+                return unsafe changeLogPart(command).status
+            }
+        }
     }
 
     /// Writes the anchor and the pages of the plan. Returns why that was refused.
     private mutating func writeLogParts(of key: Key) -> Reply.Status? {
         if let parts = logs.plan.newParts {
-            let status = unsafe anchor(of: key).withUnsafeBytes { value in
-                parts.withKey(.anchor) { name in
-                    var command = unsafe Command(
-                        .put, Key(LogParts.table, name.unsafeBuffer, hasher: keyspace.hasher),
-                        by: logs.plan.owner, value: Value(.bytes, value))
-                    command.isContinuation = true
-                    return unsafe changeLogPart(command).status
-                }
-            }
+            let status = unsafe writeAnchor(
+                of: parts, table: key.table, key: key.bytes.bytes, by: logs.plan.owner)
             guard status == .created else { return status }
             scheduleLogSweep()
         }

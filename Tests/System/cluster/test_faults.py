@@ -649,6 +649,56 @@ def test_a_node_that_deletes_a_log_while_it_is_cut_off_takes_no_entry_from_the_o
             assert numbers(redis, "contested") == list(range(101))
 
 
+def accepts(node, *arguments):
+    with suppress(Refusal):
+        return node.redis(*arguments) is not None
+
+
+def test_a_leader_that_deletes_a_log_within_its_lease_takes_no_entry_from_the_others(nodes):
+    need(has_network(), "network namespaces")
+    alone, *others = nodes
+    with closing(Redis(alone)) as redis:
+        fill(redis, "deleted-early", 100, 1000)
+        await_replication(nodes)
+        redis("INCR", "holds-the-lease")
+        alone.cut(others)
+        assert redis("DEL", "deleted-early") == 1
+    eventually(lambda: accepts(others[0], "XADD", "deleted-early", "*", "n", 100), "the majority takes no entry")
+    alone.cut(others, "del")
+    await_replication(nodes)
+    # Each node's sweep gets its turn.
+    time.sleep(3)
+    for node in nodes:
+        with closing(Redis(node)) as redis:
+            assert numbers(redis, "deleted-early") == list(range(101))
+
+
+def test_a_log_that_wins_over_its_deletion_goes_on_without_the_deleted_entries(nodes):
+    def data_bytes():
+        return others[0].request("GET", "/metrics").json["data_bytes"]
+
+    def is_whole(node):
+        with closing(Redis(node)) as redis, suppress(Refusal):
+            found = numbers(redis, "revived")
+            return found[-1] == 6000 and len(found) == redis("XLEN", "revived")
+
+    need(has_network(), "network namespaces")
+    alone, *others = nodes
+    set_option(others[0], "minority-writes", "yes", nodes)
+    with closing(Redis(alone)) as redis:
+        fill(redis, "revived", 6000, 1000)
+    await_replication(nodes)
+    alone.cut(others)
+    full_bytes = data_bytes()
+    eventually(lambda: accepts(others[0], "DEL", "revived"), "the majority deletes nothing")
+    eventually(lambda: data_bytes() < full_bytes - 2_000_000, "the majority keeps the pages")
+    eventually(lambda: accepts(alone, "XADD", "revived", "*", "n", 6000), "the minority takes no entry")
+    alone.cut(others, "del")
+    await_replication(nodes)
+    eventually(lambda: all(map(is_whole, nodes)), "the log waits for pages that are gone")
+    set_option(others[0], "minority-writes", "no", nodes)
+
+
 class EventualInbox:
     """An inbox in a Redis database, with entries that all nodes have."""
 
@@ -690,12 +740,15 @@ def test_a_leader_that_rewrites_an_inbox_while_it_is_cut_off_loses_no_older_entr
     inbox.check_after_the_sweep("of-the-majority")
 
 
-def test_with_minority_writes_a_majority_that_rewrites_an_inbox_loses_no_older_entry(nodes):
+@pytest.mark.parametrize("majoritys_option", ["yes", "no"])
+def test_with_minority_writes_a_majority_that_rewrites_an_inbox_loses_no_older_entry(nodes, majoritys_option):
     need(has_network(), "network namespaces")
     alone, *others = nodes
     set_option(others[0], "minority-writes", "yes", nodes)
-    inbox = EventualInbox(nodes, "rewritten-by-most")
+    inbox = EventualInbox(nodes, f"rewritten-under-{majoritys_option}")
     alone.cut(others)
+    change = "CONFIG", "SET", "minority-writes", majoritys_option
+    eventually(lambda: accepts(others[0], *change), "the majority changes no option")
     for number in range(200):
         eventually(lambda name=f"busy-{number % 20}": inbox.append(others[0], name), "the majority takes no entry")
     # The majority's sweep gets its turn.

@@ -501,9 +501,14 @@ extension Keyspace {
         var cursor = unsafe seek(log, to: .end)
         var count = 0
         var bytes = 0
+        var marked = old
+        marked.markedCount = 0
         var oldest = old.end
         while let entry = unsafe stepBackward(&cursor) {
-            if !entry.isHole { (count, bytes) = unsafe (count + 1, bytes + entry.bytes.count) }
+            if !entry.isHole {
+                (count, bytes) = unsafe (count + 1, bytes + entry.bytes.count)
+                marked.countState(entry.state, sign: 1)
+            }
             // No entry has this offset, so every earlier reader gets `gone`.
             oldest = .max
             oldest.stamp.rawValue = entry.offset.stamp.rawValue - 1
@@ -514,6 +519,7 @@ extension Keyspace {
         }
         planned.state.count = count
         planned.state.bytes = bytes
+        planned.state.markedCount = marked.markedCount
         planned.state.start = oldest
         planned.state.firstPage = cursor.page.number
         planned.state.firstPageStamp = cursor.page.stamp

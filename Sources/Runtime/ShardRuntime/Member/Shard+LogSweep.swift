@@ -17,6 +17,22 @@ struct LogCleanupTasks {
     var hasAskedReplicas = false
 }
 
+/// Which replicas must have the head of an eventual log, or its deletion, before its pages go.
+/// Otherwise another node's head may win, and name those pages.
+private struct CleanupRule {
+    enum Quorum { case majority, all }
+
+    /// Only then is it promised that what a majority has survives the writes of a minority.
+    let writesNeedMajority: Bool
+    /// `--minority-writes` is on, or a node may not know yet that it is off.
+    let mayMinorityWrite: Bool
+
+    func quorum(for task: LogCleanupTask) -> Quorum? {
+        if task.freesRewrittenPages { return mayMinorityWrite ? .all : .majority }
+        return task.mayReturn && writesNeedMajority ? .majority : nil
+    }
+}
+
 /// Trims logs by their retention, and deletes the parts of logs that have ended. Both are decided
 /// from what the head says, so in a cluster they run like any write that reads first.
 extension Shard {
@@ -41,11 +57,15 @@ extension Shard {
         guard store.isInCluster else { return runLogCleanupTasks { _ in true } }
         // One of two members may write alone. Its trim must not replace the other's appends, and it
         // must keep the pages of an expired log, which the other may have renewed.
-        if 2 * nodes.count(where: \.isAlive) <= nodes.count {
-            peers.logCleanup.remaining.removeAll(where: \.needsMajority)
-        }
-        if nodeState.options.current.minorityWrites, !nodes.allSatisfy(\.isAlive) {
-            peers.logCleanup.remaining.removeAll(where: \.needsReplicaAcks)
+        let livingCount = nodes.count(where: \.isAlive)
+        let hasMajority = 2 * livingCount > nodes.count
+        let rule = cleanupRule
+        peers.logCleanup.remaining.removeAll { task in
+            switch rule.quorum(for: task) {
+            case nil: task.needsMajority && !hasMajority
+            case .majority: !hasMajority
+            case .all: livingCount < nodes.count
+            }
         }
         if let mapView = store.mapView {
             let left = peers.logCleanup.remaining
@@ -55,9 +75,9 @@ extension Shard {
         }
         guard let first = peers.logCleanup.remaining.first else { return }
         if !peers.logCleanup.hasAskedReplicas,
-            peers.logCleanup.remaining.contains(where: \.needsReplicaAcks)
+            peers.logCleanup.remaining.contains(where: { rule.quorum(for: $0) != nil })
         {
-            return confirmFreedPages()
+            return confirmFreedPages(by: rule)
         }
         let authority = sweepAuthority(for: first)
         let step = { (shard: inout Shard, mayRun: Bool) in
@@ -80,20 +100,39 @@ extension Shard {
         }
     }
 
+    private var cleanupRule: CleanupRule {
+        mutating get {
+            let isOn = nodeState.options.current.minorityWrites
+            return CleanupRule(
+                writesNeedMajority: clusterNodes.count > 2 && !isOn,
+                mayMinorityWrite: isOn
+                    || !store.keyspace.hasAllWrites(upTo: nodeState.options.minorityWritesChange))
+        }
+    }
+
     /// Drops the tasks whose heads may still lose. A later round finds them again.
-    private mutating func confirmFreedPages() {
-        let tasks = peers.logCleanup.remaining.filter(\.needsReplicaAcks)
-        let groups = Set(tasks.map { leaseGroup(of: $0.head) })
+    private mutating func confirmFreedPages(by rule: CleanupRule) {
+        struct Question: Hashable {
+            let quorum: CleanupRule.Quorum
+            let group: Int?
+        }
+        let questionOf = { (task: LogCleanupTask, shard: inout Shard) in
+            rule.quorum(for: task).map {
+                Question(quorum: $0, group: shard.leaseGroup(of: task.head))
+            }
+        }
+        let tasks = peers.logCleanup.remaining
+        let questions = Set(tasks.compactMap { questionOf($0, &self) })
         let formerOvertakenCount = overtakenCount
-        var openCount = groups.count
+        var openCount = questions.count
         peers.logCleanup.hasAskedReplicas = true
         peers.logCleanup.isWaiting = true
-        for group in groups {
-            confirmHeads(of: group) { shard, isConfirmed in
+        for question in questions {
+            confirmHeads(of: question.group, by: question.quorum) { shard, isConfirmed in
                 if !isConfirmed || shard.overtakenCount != formerOvertakenCount {
                     let left = shard.peers.logCleanup.remaining
                     shard.peers.logCleanup.remaining = left.filter {
-                        !$0.needsReplicaAcks || shard.leaseGroup(of: $0.head) != group
+                        questionOf($0, &shard) != question
                     }
                 }
                 openCount -= 1
@@ -105,14 +144,12 @@ extension Shard {
         }
     }
 
-    /// Tells `step` whether no older head can win any more. With `--minority-writes`, any node may
-    /// have continued one. So all must have this node's changes, and it must have theirs.
+    /// Tells `step` whether these replicas have this node's changes. With all, it has theirs too.
     private mutating func confirmHeads(
-        of group: Int?, _ step: @escaping (inout Shard, Bool) -> Void
+        of group: Int?, by quorum: CleanupRule.Quorum,
+        _ step: @escaping (inout Shard, Bool) -> Void
     ) {
-        guard nodeState.options.current.minorityWrites else {
-            return afterMajorityAcks(of: group, step)
-        }
+        guard quorum == .all else { return afterMajorityAcks(of: group, step) }
         afterReplicaAcks(count: .max, of: GroupSet { $0 == group }) { shard, receipts in
             guard receipts.count == receipts.others else { return step(&shard, false) }
             shard.afterCatchingUp(step)
