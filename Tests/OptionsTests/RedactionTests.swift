@@ -15,6 +15,21 @@ import Testing
     }
 
     @Test(arguments: [
+        ("no host \"ntl_pw\" here", "no host \"ntl_…\" here"), ("eyJpw is bad", "eyJ… is bad"),
+        ("open http://u:pw@h/x?key=pw failed", "open http://…@h/x?… failed"),
+    ])
+    func `a message repeats no token and no query`(_ text: String, _ shown: String) {
+        #expect(Redaction.message(text) == shown)
+    }
+
+    @Test(arguments: [
+        "ntl_pw", "eyJpw", "https://h/k?key=pw", "ADMIN_PASSWORD=pw", "JWT_SECRET=pw",
+    ])
+    func `a token, a query or a variable may hold a password`(_ text: String) {
+        #expect(Redaction.mayHoldPassword(text))
+    }
+
+    @Test(arguments: [
         "", "-", "--", "-15", "-x", "--shard", "[::1]:6660", "http://h:1/a", "mailto:a@b.example",
         "https://social.example/@ada", "/var/lib/node@2", "postgres://USER:PASSWORD@HOST",
     ])

@@ -20,17 +20,31 @@ public enum Redaction {
         return withoutValue(withoutLogin(text))
     }
 
-    /// A whole message. It may name a path or a host that is really a URL with a password.
+    /// A whole message. It may name a path or a host that is really a URL with a secret, or a token.
     public static func message(_ text: String) -> String {
         text.split(separator: " ", omittingEmptySubsequences: false)
-            .map(String.init).map { schemeEnd(in: $0) == nil ? $0 : withoutLogin($0) }
-            .joined(separator: " ")
+            .map { withoutSecret(word: String($0)) }.joined(separator: " ")
     }
 
-    /// Whether the text is a URL with a login, or a flag that gives a password.
+    /// Whether the text is a token, a URL with a login or a query, or a flag or variable that gives
+    /// a password.
     public static func mayHoldPassword(_ text: String) -> Bool {
         if text.hasPrefix("-a") || passwordFlags.contains(where: text.hasPrefix) { return true }
+        let name = text.prefix { $0 != "=" }.uppercased()
+        if text.contains("="), ["PASSWORD", "SECRET"].contains(where: name.hasSuffix) {
+            return true
+        }
         return message(text) != text
+    }
+
+    private static func withoutSecret(word: String) -> String {
+        let quotes = word.prefix { "\"'".contains($0) }
+        if let start = tokenStarts.first(where: word.dropFirst(quotes.count).hasPrefix) {
+            return quotes + start + "…" + quotes
+        }
+        guard schemeEnd(in: word) != nil else { return word }
+        let url = withoutLogin(word)
+        return url.firstIndex(of: "?").map { url[...$0] + "…" + quotes } ?? url
     }
 
     /// The `-a` of `-apassword`, or the `--name` of `--name=value`.

@@ -39,8 +39,9 @@ struct History {
     }
 
     static func mayContainPassword(arguments parsed: [[UInt8]]) -> Bool {
-        var arguments = parsed.map { String(decoding: $0, as: UTF8.self).lowercased() }
-        if arguments.contains(where: Redaction.mayHoldPassword) { return true }
+        let typed = parsed.map { String(decoding: $0, as: UTF8.self) }
+        if typed.contains(where: Redaction.mayHoldPassword) { return true }
+        var arguments = typed.map { $0.lowercased() }
         // A line may begin with a repeat count.
         if let first = arguments.first, Int(first) != nil { arguments.removeFirst() }
         switch arguments.first {
