@@ -883,7 +883,7 @@ class Client:
 
         The reply's `known` is False if the node has not seen this user lately: check `sub` and `iss`.
         """
-        return self._execute(_revoke(sub, sid, iss, keep))
+        return cast("dict[str, Any]", self._execute(_revoke(sub, sid, iss, keep)))
 
     def set_rules(self, table: str, *, read: Rule | None = None, write: Rule | None = None) -> None:
         """Says who may read and write a table. It needs the admin's token."""
@@ -1131,7 +1131,7 @@ class AsyncClient:
     async def revoke(
         self, sub: str | int, *, sid: str | None = None, iss: str | None = None, keep: str | None = None
     ) -> dict[str, Any]:
-        return await self._execute(_revoke(sub, sid, iss, keep))
+        return cast("dict[str, Any]", await self._execute(_revoke(sub, sid, iss, keep)))
 
     async def set_rules(self, table: str, *, read: Rule | None = None, write: Rule | None = None) -> None:
         await self._execute(_set_rules(table, read, write))
