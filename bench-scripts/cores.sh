@@ -112,7 +112,8 @@ for ((round = 1; round <= ROUNDS; round++)); do
         read -r shards cores shared threads SERVER_CPUS CLIENT_CPUS <<<"$line"
         echo "$script: round $round of $ROUNDS, --shards $shards" >&2
         start_needletail node --shards "$shards"
-        sign_in node
+        # A user who writes faster than snapshots compact the journal gets 503, and a backend does not.
+        auth=(--header "Authorization: Bearer $("$NEEDLETAIL" token --backend --read '*' --write '*' --dir "${dir[node]}")")
         records=(--keys 100000 --size 348 --connections $((32 * shards)) --pipeline 16)
         measure GET get "${records[@]}" --fill
         measure PUT put "${records[@]}"
