@@ -362,9 +362,15 @@ def test_sessions_give_their_memory_back_as_fast_as_records_and_replies_take_it(
         decoy = Client(scene)
         for _ in range(3000):
             decoy.say(b"")
-        for number in range(2600):
-            refusal_of(lambda: hoarders[number % 4].say(hoard))
-        until(lambda: scene.refusals()["sessions"], "the pool does not fill", pause=0.1)
+
+        def fills_pool(count):
+            for number in range(count):
+                refusal_of(lambda: hoarders[number % 4].say(hoard))
+            return scene.refusals()["sessions"]
+
+        fills_pool(2600)
+        # Those that have outrun the node were closed for their unread input, so others take their place.
+        until(lambda: fills_pool(20), "the pool does not fill", pause=0.1)
         for link, request in batches:
             link.send(request[:-1])
         for link, request in batches:
