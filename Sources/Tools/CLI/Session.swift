@@ -343,7 +343,8 @@ struct Session {
             // The server repeats the arguments, as for `needletail-cli localhost -a PASSWORD`.
             case .reply(.error(let bytes))
             where bytes.starts(with: "ERR unknown ".utf8)
-                && History.mayContainPassword(arguments: arguments):
+                && [arguments, Array(arguments.dropFirst())].contains(
+                    where: History.mayContainPassword(arguments:)):
                 return printReply(.error(Array(Self.unknownCommandText.utf8)))
             case .reply(let value):
                 let outcome = printReply(value, isPlain: isPlain)

@@ -56,7 +56,12 @@ def test_no_error_repeats_a_secret(home, line):
 
 def test_a_password_that_is_taken_for_a_command_does_not_come_back(home):
     with Node(binary(), home + "/data", shards=1).wait_ready() as node:
-        for words in [URL, "ping"], ["localhost", "-a", SECRET], ["config", f"-a{SECRET}"]:
+        for words in (
+            [URL, "ping"],
+            ["localhost", "-a", SECRET],
+            ["localhost", "auth", SECRET],
+            ["config", f"-a{SECRET}"],
+        ):
             fails_without_the_secret(home, "-cli", "-p", str(node.port), *words)
 
 
