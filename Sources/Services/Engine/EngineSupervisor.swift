@@ -331,6 +331,8 @@ public final class EngineSupervisor {
 
     private func restart(logging line: String) -> String {
         findings.health = Health()
+        // What it stored may be gone, so it counts as a copy only once it stores again.
+        findings.storedMs = nil
         do throws(EngineFailure) {
             try start()
             return line
