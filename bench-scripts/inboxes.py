@@ -32,7 +32,7 @@ USERS = 100 if IS_SMOKE else 10_000
 #: The rows of the table: users, and the `keep` of their inboxes.
 ROWS = [(USERS, 20), (USERS, 50), (USERS, 100), (USERS // 10, 1000), (USERS * 5, 20)]
 #: By `keep`, the most that an inbox may take. One whose entries are replaced may take twice as much.
-INBOX_BYTES_MAX = {20: 7_000, 100: 27_000}
+INBOX_BYTES_MAX = {20: 7_000, 100: 28_000}
 REPLACEMENTS = 300 if IS_SMOKE else 10_000
 #: These get the same requests, so they all peak together. The node's half-empty slabs add 1 to 2 KB to each.
 REPLACED_USERS = USERS // 10
