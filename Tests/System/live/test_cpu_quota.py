@@ -32,6 +32,8 @@ PERIOD_US = 100_000
 PERIODS = 50 if MEASURING else 12
 #: The kernel may pause the node in this part of them. Without pacing, it does so in nearly all.
 PAUSED_PART_MAX = 0.1 if MEASURING else 0.5
+#: A snapshot's worker packs the two blocks that it has without pausing. That can use up the end of a period.
+SNAPSHOT_PAUSED_PART_MAX = 0.25 if MEASURING else 0.5
 #: The promises for the 99th percentile.
 QUIET_TOPIC_MS_MAX = 5
 GET_MS_MAX = 20
@@ -213,7 +215,7 @@ def quiet_client(node):
     assert p99.get_ms <= GET_MS_MAX, "a GET's p99 in ms"
 
 
-def stays_below_the_quota(scene, work):
+def stays_below_the_quota(scene, work, paused_part_max=PAUSED_PART_MAX):
     """`work` gets the number of its round, and checks that the round is complete."""
     pid = scene.node.process.pid
     with quiet_client(scene.node):
@@ -229,7 +231,7 @@ def stays_below_the_quota(scene, work):
         print(
             f"  {(number + 1) / seconds:.1f} rounds a second in {cores:.2f} cores, paused in {paused} of {periods:.0f} periods"
         )
-    assert paused / periods <= PAUSED_PART_MAX, "the part of the periods with a pause"
+    assert paused / periods <= paused_part_max, "the part of the periods with a pause"
     if MEASURING:
         assert cores >= CORES / 2, "the work has used too little of the quota"
 
@@ -416,7 +418,7 @@ def test_a_snapshot_has_every_record(scene):
         redis("BGREWRITEAOF")
         until(lambda: scene.metrics()["snapshots"]["taken"] > taken, "the snapshot does not end", node, pause=0.02)
 
-    stays_below_the_quota(scene, take_snapshot)
+    stays_below_the_quota(scene, take_snapshot, SNAPSHOT_PAUSED_PART_MAX)
     node.kill()
     scene.group.set_quota(None)
     scene.start()
