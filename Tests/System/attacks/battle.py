@@ -383,7 +383,10 @@ class Battle:
         self.is_verifying = True
         self.close()
         if not self.has_sanitizer:
-            self.node.assert_self_checks()
+            # A script may stall others (SECURITY.md): Lua fills its 64 MiB of fresh pages in a few instructions.
+            self.node.assert_self_checks(
+                excused_turn=r"ms=[12]\d\d request=EVAL " if "--scripts" in self.options else None
+            )
         self.node.drain() if self.drains else self.node.kill()
         sound = subprocess.run([self.binary, "check", self.directory], capture_output=True, text=True)
         if sound.returncode != 0:

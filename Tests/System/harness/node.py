@@ -113,9 +113,13 @@ class Server:
             raise AssertionError(f"SIGTERM ended the node with {code}:\n{self.log()}")
         self.forbid_log_lines(r" error not at rest |\"event\":\"not at rest\"", "the node did not come to rest")
 
-    def assert_self_checks(self):
-        """The node has found no memory that it can't explain, and no slow turn but the admin's."""
-        self.forbid_log_lines(r" warn slow turn |unexplained.memory", "the node's own checks have failed")
+    def assert_self_checks(self, excused_turn=None):
+        """The node has found no memory that it can't explain, and no slow turn but the admin's.
+
+        `excused_turn` is a pattern for the details of a slow turn that may happen.
+        """
+        slow_turn = " warn slow turn " + (f"(?!{excused_turn})" if excused_turn else "")
+        self.forbid_log_lines(slow_turn + "|unexplained.memory", "the node's own checks have failed")
 
     def forbid_log_lines(self, pattern, what):
         if found := [line for line in self.log().splitlines() if re.search(pattern, line)]:
