@@ -193,7 +193,7 @@ broadcast() {
 # flood RUN SERVER: `busy` times GETs and a quiet topic too, but on threads that wait for those that read the flood.
 # So two more generators take these times, and the flood goes on until they have ended.
 flood() {
-    local subscribers=$((SUBSCRIBERS / 5)) tls=() reads=() topic=() read_path=
+    local subscribers=$((SUBSCRIBERS / 5)) tls=() reads=() topic=() read_path= run
     [[ $1 != busy-tls.* ]] || tls=(--tls)
     # Without a pipeline, requests would pile up in the generator as soon as a reply takes 40 ms.
     local others=(--rate 100 --arrivals even --connections 4 --pipeline 64)
@@ -223,8 +223,11 @@ flood() {
     pid[sleep]=$!
     collect sleep
     count_link "$1.link"
-    collect "$1.get"
-    collect "$1.quiet"
+    # A flooded server may let no new client in. That is a result, which link-report shows as "-".
+    for run in "$1.get" "$1.quiet"; do
+        wait "${pid[$run]}" || true
+        unset "pid[$run]"
+    done
     kill -INT "${pid[$1]}"
     collect "$1"
 }
