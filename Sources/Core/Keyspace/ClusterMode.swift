@@ -132,7 +132,7 @@ extension Keyspace {
     }
 
     /// Drops at most `budget` tombstones that every node has: those up to `stamp`. Returns true if
-    /// more remain. Those that were made after `madeByMs` stay, and so do agreed ones after
+    /// more may remain. Those that were made after `madeByMs` stay, and so do agreed ones after
     /// `agreedUpTo`.
     public mutating func dropTombstones(
         upTo stamp: Stamp, agreedUpTo: Stamp = Stamp(rawValue: .max), madeByMs: Int64 = .max,
@@ -140,13 +140,14 @@ extension Keyspace {
     ) -> Bool {
         beginWrite(expecting: 0)
         unsafe logBookkeeping.pointee.horizon = max(stamp, logBookkeeping.pointee.horizon)
-        var left = budget
-        while let oldest = tombstones.oldest, oldest.stamp <= stamp, oldest.sinceMs <= madeByMs {
-            if oldest.stamp.isAgreed, oldest.stamp > agreedUpTo { break }
-            guard left > 0 else { return true }
-            dropOldestTombstone()
-            left -= 1
+        func isDue(_ entry: Tombstones.Entry) -> Bool {
+            let limit = entry.stamp.isAgreed ? min(stamp, agreedUpTo) : stamp
+            return entry.stamp <= limit && entry.sinceMs <= madeByMs
         }
-        return false
+        for _ in 0..<budget {
+            guard let oldest = tombstones.removeOldest(if: isDue) else { return false }
+            dropTombstone(oldest)
+        }
+        return true
     }
 }

@@ -131,7 +131,8 @@ extension Keyspace {
         if ref != 0 {
             unsafe records[ref].write(head, recency: recency, key: records[ref].key, value: none)
             unsafe trackTombstone(
-                hash: key.hash, stamp: incoming.stamp, keyBytes: records[ref].keyCount, at: now)
+                hash: key.hash, stamp: incoming.stamp, in: key.table,
+                keyBytes: records[ref].keyCount, at: now)
             return unsafe records[ref]
         }
         ensureTable(key.table)
@@ -144,7 +145,8 @@ extension Keyspace {
         unsafe records[new].write(head, recency: recency, key: key.bytes, value: none)
         unsafe index.insert(key.hash, ref: new, pages: &pages)
         unsafe trackTombstone(
-            hash: key.hash, stamp: incoming.stamp, keyBytes: records[new].keyCount, at: now)
+            hash: key.hash, stamp: incoming.stamp, in: key.table, keyBytes: records[new].keyCount,
+            at: now)
         return unsafe records[new]
     }
 }

@@ -20,10 +20,9 @@ extension Keyspace {
             unsafe removeExpired(ref, hash: index.hash(of: records[ref]), at: now)
             left -= 1
         }
-        while left > 0, let oldest = tombstones.oldest,
-            oldest.sinceMs + tombstoneLifeMs <= now
-        {
-            dropOldestTombstone()
+        let lifeMs = tombstoneLifeMs
+        while left > 0, let oldest = tombstones.removeOldest(if: { $0.sinceMs + lifeMs <= now }) {
+            dropTombstone(oldest)
             left -= 1
         }
         if settings.eviction == .lru, settings.memoryBytesMax > 0 {

@@ -409,7 +409,8 @@ extension Keyspace {
             unsafe records[new].write(head, recency: recency, key: old.key, value: none)
             unsafe index.replace(hash, ref: ref, with: new)
             unsafe arena.markDead(ref, old)
-            unsafe trackTombstone(hash: hash, stamp: stamp, keyBytes: old.keyCount, at: now)
+            unsafe trackTombstone(
+                hash: hash, stamp: stamp, in: head.table, keyBytes: old.keyCount, at: now)
             return unsafe records[new]
         }
         let oldBytes = unsafe old.blockBytes
@@ -417,7 +418,8 @@ extension Keyspace {
         unsafe old.write(head, recency: recency, key: old.key, value: none)
         unsafe arena.shrink(ref, from: oldBytes, to: bytes)
         cleaningDebt += (oldBytes - bytes) * 2
-        unsafe trackTombstone(hash: hash, stamp: stamp, keyBytes: old.keyCount, at: now)
+        unsafe trackTombstone(
+            hash: hash, stamp: stamp, in: head.table, keyBytes: old.keyCount, at: now)
         return unsafe old
     }
 
@@ -437,15 +439,17 @@ extension Keyspace {
         if unsafe records[ref].expiresAt != 0 { unsafe cancelExpiry(of: ref) }
     }
 
-    mutating func trackTombstone(hash: UInt64, stamp: Stamp, keyBytes: Int, at now: Int64) {
-        while tombstones.isFull { dropOldestTombstone() }
+    mutating func trackTombstone(
+        hash: UInt64, stamp: Stamp, in table: TableNumber, keyBytes: Int, at now: Int64
+    ) {
+        while tombstones.isFull { dropTombstone(tombstones.removeForSpace()) }
         tombstones.append(
-            Tombstones.Entry(hash: hash, stamp: stamp, sinceMs: now, keyBytes: keyBytes))
+            Tombstones.Entry(hash: hash, stamp: stamp, sinceMs: now, keyBytes: keyBytes),
+            isOfPart: table == LogParts.table)
     }
 
-    mutating func dropOldestTombstone() {
-        guard let oldest = tombstones.oldest else { return }
-        tombstones.dropOldest()
+    /// Frees the tombstone of an entry that has left the list, unless its key was written since.
+    mutating func dropTombstone(_ oldest: Tombstones.Entry) {
         let ref = unsafe index.find(hash: oldest.hash) {
             unsafe $0.isTombstone && $0.stamp == oldest.stamp
         }
