@@ -75,7 +75,7 @@ import Testing
     @Test func `only the last piece of a copy is sent again`() {
         let zero = Stamp(rawValue: 0)
         let copy = OutgoingCopy(
-            CopyHead(complete: zero, horizon: zero, cursors: [:]), to: "inbox", at: 0)
+            CopyHead(complete: zero, horizon: zero, cursors: [:]), history: nil, to: "inbox", at: 0)
         #expect(copy.answerRequest(forPiece: 0, at: 0) == .scan)
         _ = copy.makePiece(of: [record()], number: 1, isLast: false)
         let second = copy.makePiece(of: [record()], number: 1, isLast: false)

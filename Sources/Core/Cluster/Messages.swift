@@ -38,6 +38,16 @@ public struct Entry: Equatable, Sendable {
     /// Whether the record must be in effect before any later one is merged. See `GuardOrder`.
     public var isGuard: Bool { key == Self.guardMark }
 
+    /// Whether the record has reached all members through the strong log. A node that has passed it
+    /// there ignores it in a chain or a copy, because the log may have deleted it since.
+    public var isAgreed: Bool { stamp.isAgreed }
+
+    /// For an agreed record whose own stamp does not show that. The record in `value` keeps its stamp.
+    public mutating func markAgreed() {
+        stamp = Stamp(
+            milliseconds: stamp.milliseconds, counter: stamp.counter, origin: Stamp.agreedOrigin)
+    }
+
     /// The approximate size in a message, in bytes.
     var size: Int { key.count + value.count }
 
@@ -124,7 +134,7 @@ public struct CopyHead: Equatable, Sendable {
         public var requested: GroupSet
         /// The copy has no record of a table that is not spread.
         public var isGain: Bool
-        /// The copy has only newer records.
+        /// Of the records up to this stamp, the copy has only the keys.
         public var after: Stamp
         var ticket: UInt64
         /// The requested groups that are whole on the sender. The cursors are true only for them.

@@ -114,6 +114,7 @@ extension Replica {
         // The horizon may have moved since the copy began. Everything up to it is here already, or
         // was deleted and its tombstone dropped.
         for entry in entries where entry.stamp > horizon || head.isGain || flaw == .oldCopyMerged {
+            if let part = head.part, entry.stamp <= part.after { continue }
             clock.advance(to: entry.stamp)
             records.merge(entry)
         }

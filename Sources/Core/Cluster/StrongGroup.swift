@@ -20,6 +20,8 @@ public struct Proposal: Equatable, Sendable {
 public struct GroupCopy: Sendable {
     public var position: LogPosition
     public var entries: [Entry]
+    /// The history of the log up to `position`.
+    public var history = LogHistory()
 
     public init(position: LogPosition, entries: [Entry]) {
         self.position = position

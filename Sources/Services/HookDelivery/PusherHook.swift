@@ -9,9 +9,6 @@ public import Storage
 
 /// The hook of PUSHER_WEBHOOK_URL. It watches the held records of members and of occupied channels.
 extension Hook {
-    /// No request can make a hook of this user.
-    static let pusherID = HookRecord.id(user: OwnerNumbers.nobody, name: Array("pusher".utf8))
-
     init(pusherURL url: [UInt8]) {
         let creator = Creator(
             user: .admin, apiKey: nil, rights: Caller.admin.rights.rawValue, grants: nil,
@@ -29,7 +26,7 @@ extension HookService {
         let url = exchange.pusherURL
         guard url != nil || !isPusherHookSet else { return }
         if store.isInCluster, exchange.cluster.view.withLock({ $0?.isCaughtUp }) != true { return }
-        let old = store.hook(Hook.pusherID)
+        let old = store.hook(HookRecord.pusherID)
         if let old,
             isPusherHookSet
                 || old.hook.url == url && !status(of: old, in: &store).isStopped(old.hook)
@@ -44,7 +41,7 @@ extension HookService {
         var hook = Hook(pusherURL: url)
         hook.sinceMs = old?.hook.sinceMs ?? exchange.startMs
         hook.putMs = max(store.wallMs, (old?.hook.putMs ?? 0) + 1)
-        let name = HookRecord.hook(id: Hook.pusherID)
+        let name = HookRecord.hook(id: HookRecord.pusherID)
         isPusherHookSet = store.writeHookRecord(name, hook.encoded).isStored
         applyRecordChange(key: name.key, in: &store)
     }

@@ -45,6 +45,13 @@ public final class ClusterExchange: @unchecked Sendable {
         /// scan.
         case walk(ClusterWalk)
         case endWalk(number: UInt64)
+        /// The incoming copy has these records. The shard remembers their keys until `copyEnded`.
+        case copiedKeys([Entry])
+        /// Drops the agreed guards that the copy lacks. It counts as a message `guards`.
+        case dropGuards(missingFrom: CopyCoverage, stamp: Stamp)
+        /// Drops the other agreed records that the copy lacks, before any later message.
+        case dropRecords(missingFrom: CopyCoverage)
+        case copyEnded
         /// Removes all records of spread tables in these groups, before any later message.
         case drop(GroupSet, ClusterWalk)
         /// Every node has the deletions up to this stamp, so their tombstones can be dropped.
@@ -101,6 +108,8 @@ public final class ClusterExchange: @unchecked Sendable {
         case checkEmpty(table: [UInt8])
         /// An audit found this record to differ here, with the stamp `seen`.
         case repair(Entry, seen: Stamp, drops: Bool)
+        /// An audit found that another replica lacks this record.
+        case repropose(Entry)
         /// The cluster thread had a slow turn. Shard 0 counts it.
         case slowTurn
         /// The node is a single node again. Nothing waits for the cluster any longer.

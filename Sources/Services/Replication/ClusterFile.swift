@@ -12,7 +12,8 @@ import Safety
 /// source file changes it, which is why `ReplicaJournal` is here too.
 public struct ClusterFile: Equatable, Sendable {
     static let name = "cluster"
-    private static let signature = Array("NTLCLUS2".utf8)
+    private static let signature = Array("NTLCLUS3".utf8)
+    private static let signatureWithoutHistory = Array("NTLCLUS2".utf8)
     private static let olderSignature = Array("NTLCLUS1".utf8)
 
     /// The engine has stored all local changes up to here.
@@ -55,6 +56,8 @@ public struct ClusterFile: Equatable, Sendable {
     /// The last message of the strong log that is on the disk. Later ones have greater stamps.
     fileprivate(set) var committed = LogPosition.start
     public fileprivate(set) var committedStamp = Stamp(rawValue: 0)
+    /// The history of the strong log up to `committed`.
+    fileprivate(set) var history = LogHistory()
     /// The journals were synced up to here. The file would claim records that shorter ones lack.
     public fileprivate(set) var journalEnds = JournalEnds()
     /// The members have started empty engines, and this node may still lack records of the others.
@@ -130,6 +133,7 @@ public struct ClusterFile: Equatable, Sendable {
         file.cursors = [:]
         file.hasPendingRelay = true
         file.committed = .start
+        file.history = LogHistory()
         file.isRegrouping = true
         file.inventory = inventory?.regrouped
         return file
@@ -214,6 +218,7 @@ public struct ClusterFile: Equatable, Sendable {
         packer.put(journalEnds.epoch)
         packer.put(UInt32(journalEnds.positions.count))
         for position in journalEnds.positions { packer.put(position) }
+        history.pack(into: &packer)
         inventory?.pack(into: &packer)
         return Self.appendingChecksum(to: Self.signature + packer.bytes)
     }
@@ -227,9 +232,10 @@ public struct ClusterFile: Equatable, Sendable {
 
     private init?(packed bytes: [UInt8]) {
         let body = Array(bytes.dropLast(MemoryLayout<UInt32>.size))
-        guard body.starts(with: Self.signature), Self.appendingChecksum(to: body) == bytes else {
-            return nil
-        }
+        let hasHistory = body.starts(with: Self.signature)
+        guard hasHistory || body.starts(with: Self.signatureWithoutHistory),
+            Self.appendingChecksum(to: body) == bytes
+        else { return nil }
         var from = Unpacker(body[Self.signature.count...])
         clusterID = from.readText()
         origin = from.read(Origin.self)
@@ -266,6 +272,7 @@ public struct ClusterFile: Equatable, Sendable {
         journalEnds.positions = (0..<from.readCount(bytesMin: 8)).map { _ in
             from.read(UInt64.self)
         }
+        if hasHistory { history = LogHistory(from: &from) }
         if from.remainingBytes > 0 {
             guard let inventory = Inventory(from: &from) else { return nil }
             self.inventory = inventory
@@ -338,6 +345,9 @@ struct ReplicaJournal: Records {
     /// Under a map, the newest stamp that was merged for each lease. See
     /// `Leases.recordChanges`.
     private(set) var newestMerged: [Int?: Stamp] = [:]
+    /// How far copies have brought each group in the strong log, while the node still needs other
+    /// copies before it can skip to there. nil stands for the tables that are not spread.
+    private var copiedStamps: [Int?: Stamp] = [:]
 
     init(_ file: ClusterFile, shards: Int) {
         next = file
@@ -347,7 +357,31 @@ struct ReplicaJournal: Records {
         merges = Array(repeating: [], count: shards)
     }
 
+    /// Merges a record of a chain or a copy.
     mutating func merge(_ entry: Entry) {
+        if entry.isAgreed, !entry.isTombstone, hasPassedInStrongLog(entry) { return }
+        enqueue(entry)
+    }
+
+    /// Whether the strong log has brought this node the record, and any later change of it. The
+    /// sender may be behind, and this node may have dropped the tombstone that would stop the record.
+    /// While the nodes regroup, each may have records that the others' log has lacked.
+    private func hasPassedInStrongLog(_ entry: Entry) -> Bool {
+        let group = next.inventory?.map.group(of: entry)
+        if let group, next.inventory?.whole.has(group) != true { return false }
+        let passed = max(next.committedStamp, copiedStamps[group] ?? next.committedStamp)
+        return !next.isRegrouping && entry.stamp <= passed
+    }
+
+    /// Call once a copy has replaced the agreed records that it covers.
+    mutating func didReplaceRecords(coveredBy copy: CopyCoverage) {
+        guard copy.hasUnspreadTables else { return }
+        for group in [nil] + copy.groups.map(Optional.some) {
+            copiedStamps[group] = max(copy.stamp, copiedStamps[group] ?? copy.stamp)
+        }
+    }
+
+    private mutating func enqueue(_ entry: Entry) {
         guard let shard = shard(of: entry) else { return }
         if entry.isGuard {
             guards.append(entry)
@@ -364,11 +398,11 @@ struct ReplicaJournal: Records {
 
     /// Merges a record of the strong log, which every member reads whole, unless it is for others.
     private mutating func merge(committed entry: Entry) {
-        guard let map = next.inventory?.map else { return merge(entry) }
+        guard let map = next.inventory?.map else { return enqueue(entry) }
         let keeps = ([map] + maps).map { $0.isEntryKept(entry, by: next.origin) }
         guard keeps.contains(true) else { return }
         if keeps.contains(false) { hasLeftovers = true }
-        merge(entry)
+        enqueue(entry)
     }
 
     static func isLogPartWithoutTable(_ entry: Entry) -> Bool {
@@ -417,6 +451,7 @@ struct ReplicaJournal: Records {
 
     mutating func dropTombstones(upTo stamp: Stamp) {
         next.coverage.horizon = stamp
+        next.history.forgetRuns(before: stamp)
         horizon = stamp
     }
 
@@ -552,16 +587,20 @@ extension ReplicaJournal: GroupRecords {
         // The engine stores a subject and headers with each message.
         untrimmedBytes += StrongLog.bytes(of: proposal.entries) + 200
         advance(to: position, stamp: proposal.entries.last?.stamp)
+        if let stamp = proposal.entries.last?.stamp {
+            next.history.recordProposal(stamp: stamp, epoch: proposal.id.epoch)
+        }
         if let timeMs = proposal.entries.last?.proposalTimeMs { agreedTimeMs = timeMs }
         let guardCount = proposal.entries.count(where: \.isGuard)
         if guardCount > 0 { guardStamp = next.committedStamp }
         if proposal.entries.count > guardCount + 1 { hasStrongWrites = true }
     }
 
-    /// Takes only the log's position and stamp from the copy. The records came with the full copy
+    /// Takes only the log's position and history from the copy. The records came with the full copy
     /// of all tables.
     mutating func replace(with copy: GroupCopy) {
         advance(to: copy.position, stamp: copy.entries.last?.stamp)
+        next.history = copy.history
         guardStamp = next.committedStamp
     }
 

@@ -47,7 +47,9 @@ final class ClusterThread: ClusterPart {
         catchUp = CatchUp(core, health: health)
         moves = Moves(core, health: health, leases: leases, catchUp: catchUp)
         strong = StrongLog(core, watch: logWatch, regrouping: regrouping, moves: moves)
-        copies = Copies(core: core, leases: leases, moves: moves, strong: strong)
+        copies = Copies(
+            core: core, leases: leases, moves: moves, strong: strong, logWatch: logWatch,
+            regrouping: regrouping)
         changes = IncomingChanges(core, health: health, leases: leases, catchUp: catchUp)
         audits = Audits(core, catchUp: catchUp)
         flows = Flows(core)

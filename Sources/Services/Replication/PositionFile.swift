@@ -12,8 +12,14 @@ import Safety
 final class PositionFile: Sendable {
     private static let name = "strong-position"
 
+    struct Content: Equatable {
+        var position: LogPosition
+        /// The stamp of that message. The file of version 2.0.0 has none.
+        var stamp: Stamp?
+    }
+
     private struct Requests {
-        var position: LogPosition?
+        var content: Content?
         var stops = false
     }
 
@@ -21,19 +27,21 @@ final class PositionFile: Sendable {
     private let waker: Waker
 
     /// nil: the file is missing or damaged, or it is about the log of another cluster id.
-    static func read(in directory: String, clusterID: String) -> LogPosition? {
+    static func read(in directory: String, clusterID: String) -> Content? {
         guard let bytes = try? FileBytes.read(directory + "/" + name, followsLink: false) else {
             return nil
         }
         var from = Unpacker(bytes)
-        let position = from.readLogPosition()
-        return bytes == packed(position, clusterID: clusterID) ? position : nil
+        var content = Content(position: from.readLogPosition())
+        if from.remainingBytes > MemoryLayout<UInt32>.size { content.stamp = from.readStamp() }
+        return bytes == packed(content, clusterID: clusterID) ? content : nil
     }
 
-    /// The length is always the same, so each version replaces the last one in place.
-    private static func packed(_ position: LogPosition, clusterID: String) -> [UInt8] {
+    /// The file never gets shorter, so each version replaces the last one in place.
+    private static func packed(_ content: Content, clusterID: String) -> [UInt8] {
         var packer = Packer()
-        packer.put(position)
+        packer.put(content.position)
+        if let stamp = content.stamp { packer.put(stamp) }
         let covered = packer.bytes + clusterID.utf8
         packer.put(checksum(of: covered.bytes))
         return packer.bytes
@@ -48,8 +56,8 @@ final class PositionFile: Sendable {
 
     deinit { waker.close() }
 
-    func write(_ position: LogPosition) {
-        requests.withLock { $0.position = position }
+    func write(_ position: LogPosition, stamp: Stamp) {
+        requests.withLock { $0.content = Content(position: position, stamp: stamp) }
         waker.wake()
     }
 
@@ -66,9 +74,9 @@ final class PositionFile: Sendable {
             waker.wait(timeoutMs: 60_000)
             let wanted = requests.withLock { exchange(&$0, with: Requests()) }
             if wanted.stops { return }
-            guard let position = wanted.position else { continue }
+            guard let content = wanted.content else { continue }
             do throws(SystemError) {
-                try file.write(Self.packed(position, clusterID: clusterID))
+                try file.write(Self.packed(content, clusterID: clusterID))
                 hasWarned = false
             } catch {
                 if !hasWarned { log.warn("position not saved", ("error", "\(error)")) }

@@ -92,9 +92,9 @@ extension Store {
             if change.kind == .expired { counts.expired &+= 1 }
             return
         }
-        if change.kind == .evicted {
+        if change.kind == .evicted, cause != .repair {
             counts.evicted &+= 1
-            if cause != .remoteEviction, cause != .repair { reportMemoryLimit(neededBytes: 0) }
+            if cause != .remoteEviction { reportMemoryLimit(neededBytes: 0) }
         }
         var record = unsafe journalRecord(of: change)
         if change.position == keyspace.spliced.position {

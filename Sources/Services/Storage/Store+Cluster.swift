@@ -54,17 +54,17 @@ extension Store {
 
     /// Merges a change of another node, which could not be reached during `absence`. It also wins
     /// against a record with the stamp `replaced`. nil: it is an eviction, or its owner found no
-    /// memory. An eviction that `isRepair` stays on this node.
+    /// memory.
     @unsafe package mutating func merge(
         _ record: borrowing JournalRecord, into table: TableNumber, absence: ClosedRange<Int64>?,
-        replacing replaced: Stamp?, isRepair: Bool
+        replacing replaced: Stamp?
     ) -> (isApplied: Bool, losesWrite: Bool)? {
         guard var incoming = unsafe incomingRecord(record, in: table) else { return nil }
         let key = unsafe incoming.key
         if let replaced { unsafe keyspace.dropEvicted(key, upTo: replaced) }
         if record.kind == .evicted {
             unsafe keyspace.applyRemoteEviction(key, upTo: record.stamp)
-            dispatchChanges(of: isRepair ? .repair : .remoteEviction)
+            dispatchChanges(of: .remoteEviction)
             return nil
         }
         let losesWrite = unsafe losesOwnWrite(of: key, to: record, absence: absence)

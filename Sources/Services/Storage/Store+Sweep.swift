@@ -42,17 +42,38 @@ extension Store {
     public mutating func scanForLeftoverRecords(in groups: GroupSet, cursor: inout UInt64) -> (
         names: [RecordName], isMore: Bool
     ) {
+        scanLiveRecords(cursor: &cursor) { table, _, slot in
+            (table >= ReservedTable.count || table == ReservedTable.logs) && groups.has(slot: slot)
+        }
+    }
+
+    /// Takes a step of a scan, and returns the live records that are wanted.
+    public mutating func scanLiveRecords(
+        cursor: inout UInt64, where isWanted: (TableNumber, _ key: RawSpan, _ slot: UInt16) -> Bool
+    ) -> (names: [RecordName], isMore: Bool) {
         catalog.refresh()
         var names: [RecordName] = []
         let isMore = unsafe keyspace.scanRecords(&cursor) { record in
-            guard unsafe !record.isTombstone,
-                unsafe record.table >= ReservedTable.count || record.table == ReservedTable.logs,
-                unsafe groups.has(
-                    slot: Slot.forKey(record.key.bytes, offset: tables[record.table].slotOffset))
+            let (table, isLive) = unsafe (record.table, !record.isTombstone)
+            let key = unsafe RawSpan(unsafeBuffer: record.key)
+            guard isLive, isWanted(table, key, Slot.forKey(key, offset: tables[table].slotOffset))
             else { return }
-            unsafe names.append(RecordName(table: record.table, key: Array(record.key)))
+            names.append(RecordName(table: table, key: Array(key)))
         }
         return (names, isMore)
+    }
+
+    /// Removes a record up to a stamp. Its subscribers learn of that, but the other nodes don't.
+    public mutating func dropForRepair(_ name: RecordName, upTo stamp: Stamp) {
+        evict(name, upTo: stamp)
+        dispatchChanges(of: .repair)
+    }
+
+    private mutating func evict(_ name: RecordName, upTo stamp: Stamp) {
+        unsafe name.key.withUnsafeBytes {
+            unsafe keyspace.applyRemoteEviction(
+                Key(name.table, $0, hasher: keyspace.hasher), upTo: stamp)
+        }
     }
 
     /// Removes a record up to a stamp. Only the journal learns of it, so that no restart brings the
@@ -61,11 +82,9 @@ extension Store {
         guard let record = unsafe lastVersion(of: name), unsafe !record.isTombstone else {
             return true
         }
-        guard unsafe record.stamp <= stamp else { return false }
-        unsafe name.key.withUnsafeBytes {
-            unsafe keyspace.applyRemoteEviction(
-                Key(name.table, $0, hasher: keyspace.hasher), upTo: record.stamp)
-        }
+        let written = unsafe record.stamp
+        guard written <= stamp else { return false }
+        evict(name, upTo: written)
         for index in 0..<keyspace.changeCount {
             let change = keyspace.change(at: index)
             catalog.countRecords(change.kind == .updated ? 1 : -1, in: change.table)

@@ -90,6 +90,8 @@ import Storage
     var cut: (snapshot: UInt64, endMs: UInt64)?
     var syncs: [Sync] = []
     var walks: [UInt64: Walk] = [:]
+    /// Set while a copy arrives that may replace agreed records.
+    var copyComparison: CopyComparison?
     var accounts: [[UInt8]] = []
 
     let flows: FlowTable

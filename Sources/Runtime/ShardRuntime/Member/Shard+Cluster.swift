@@ -125,6 +125,11 @@ extension Shard {
                 return sendNextScanSlice(request)
             }
             return continueMovedGroupCleanup(request, of: groups, upTo: stamp)
+        case .copiedKeys(let entries): rememberCopiedKeys(of: entries)
+        case .dropGuards(let copy, let stamp):
+            return dropGuards(missingFrom: copy, at: stamp, until: endNs)
+        case .dropRecords(let copy): return dropRecords(missingFrom: copy, until: endNs)
+        case .copyEnded: peers.copyComparison = nil
         case .drop(let groups, let request):
             // The regrouping waits for a sync, and these would wait for the regrouping.
             peers.missingHeads = MissingHeads()
@@ -181,6 +186,8 @@ extension Shard {
         case .verdict(let isCommitted): completeDraftedRequests(isCommitted: isCommitted)
         case .repair(let entry, let seen, let drops):
             repairRecordUnlessCommitted(entry, seen: seen, drops: drops)
+        case .repropose(let entry):
+            if let name = store.recordName(of: entry) { reproposeRecord(name) }
         case .slowTurn: metrics.counters.slowTurns &+= 1
         case .alone: stopReplicating()
         case .topology: notifyObservers(of: .membersChanged)
@@ -249,7 +256,7 @@ extension Shard {
                 guard let record = unsafe JournalRecord(encoded: bytes) else { return true }
                 guard unsafe !hasLocks || lockKeyForMerge(record) else { return false }
                 unsafe mergeRemoteRecord(record, of: entry)
-                if let lock = peers.mergeLock.take() { releaseLocks(lock) }
+                releaseMergeLock()
                 return true
             }
             guard isDone else {
@@ -277,19 +284,23 @@ extension Shard {
         }
     }
 
+    @unsafe private mutating func lockKeyForMerge(_ record: borrowing JournalRecord) -> Bool {
+        guard let table = unsafe store.findOrAddTable(in: record.space, named: record.table.bytes)
+        else { return true }
+        let hash = unsafe store.keyspace.hasher.hash(table, record.key.bytes)
+        return lockKeyForMerge(hash: hash)
+    }
+
+    mutating func releaseMergeLock() {
+        if let lock = peers.mergeLock.take() { releaseLocks(lock) }
+    }
+
     /// Locks the key of another node's record, because transactions and long commands need their
     /// keys unchanged. False: the record is still waiting for the lock.
-    @unsafe private mutating func lockKeyForMerge(_ record: borrowing JournalRecord) -> Bool {
+    mutating func lockKeyForMerge(hash: UInt64) -> Bool {
         if let lock = peers.mergeLock {
             return transactions.locks.granted.contains { $0.transaction == lock }
         }
-        guard
-            let table = unsafe self.store.findOrAddTable(
-                in: record.space, named: record.table.bytes)
-        else {
-            return true
-        }
-        let hash = unsafe store.keyspace.hasher.hash(table, record.key.bytes)
         guard mustWaitForLock(hash) else { return true }
         let lock = store.transactions.nextID()
         peers.mergeLock = lock
@@ -301,14 +312,14 @@ extension Shard {
 
     /// Merges a change made on another node. See `Store.merge` for `replaced`.
     @unsafe mutating func mergeRemoteRecord(
-        _ record: borrowing JournalRecord, replacing replaced: Stamp? = nil, isRepair: Bool = false
+        _ record: borrowing JournalRecord, replacing replaced: Stamp? = nil
     ) {
         guard let table = unsafe store.findOrAddTable(in: record.space, named: record.table.bytes)
         else { return }
         let absence = peers.absences[record.stamp.origin]
         guard
             let merged = unsafe store.merge(
-                record, into: table, absence: absence, replacing: replaced, isRepair: isRepair)
+                record, into: table, absence: absence, replacing: replaced)
         else { return }
         if merged.losesWrite { peers.exchange.lostWrites.add(1, ordering: .relaxed) }
         // The stamps of two revocations don't say which of them ends more.
@@ -398,9 +409,12 @@ extension Shard {
         let startNs = Clock.monotonicNs()
         var entries: [Entry] = []
         var bytes = 0
+        let listsOlderKeys = if case .copy = request.scope { true } else { false }
         while bytes < Peers.sliceBytes, Clock.monotonicNs() - startNs < Peers.sliceNsMax {
             if let long = walk.long.popLast() {
-                guard let entry = store.replicationEntry(of: long), request.scope.includes(entry)
+                let isNew = store.stamp(of: long).map { $0 > request.after } == true
+                guard let entry = store.replicationEntry(of: long, withValue: isNew),
+                    request.scope.includes(entry)
                 else { continue }
                 bytes += entry.value.count
                 entries.append(entry)
@@ -416,7 +430,9 @@ extension Shard {
             // The table is registered, because the record's writer looked it up.
             store.catalog.refresh()
             let isMore = unsafe store.keyspace.scanRecords(&cursor) { record in
-                guard unsafe record.stamp > request.after && !Store.isLocalTable(record.table),
+                let (isNew, isLive) = unsafe (record.stamp > request.after, !record.isTombstone)
+                guard
+                    unsafe (isNew || isLive && listsOlderKeys) && !Store.isLocalTable(record.table),
                     unsafe !request.isOnlyForGuards || Store.isGuard(record),
                     request.origin.map({ unsafe $0 == record.stamp.origin }) ?? true
                 else { return }
@@ -430,7 +446,8 @@ extension Shard {
                 } else {
                     unsafe found.append(
                         Store.replicationEntry(
-                            of: record, tables: store.tables, owners: owners, contentTypes: types))
+                            of: record, tables: store.tables, owners: owners, contentTypes: types,
+                            withValue: isNew))
                 }
             }
             walk.cursor = cursor
@@ -438,6 +455,10 @@ extension Shard {
             walk.isAtEnd = !isMore
             bytes += found.reduce(0) { $0 + $1.value.count }
             entries += found
+        }
+        for index in entries.indices
+        where request.marksAgreedRecords && entries[index].stamp > request.after {
+            store.markIfAgreed(&entries[index])
         }
         let isEnd = walk.isAtEnd && walk.long.isEmpty
         peers.walks[request.number] = isEnd ? nil : walk

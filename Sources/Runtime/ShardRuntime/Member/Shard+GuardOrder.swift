@@ -38,19 +38,27 @@ extension Shard {
     mutating func mergeGuards(_ entries: [Entry], at stamp: Stamp, until endNs: UInt64) -> Bool {
         // The merge forgets whose a deleted API key was.
         if peers.mergedCount == 0 {
-            recordRevocations(of: entries.compactMap { ownerOfDeletedKey($0) }, at: stamp)
+            for entry in entries where entry.isTombstone {
+                if let name = store.recordName(of: entry) {
+                    recordRevocation(ifAPIKey: name, at: stamp)
+                }
+            }
         }
         guard mergeRemoteEntries(entries, until: endNs) else { return false }
         let ends = entries.compactMap { endedLogins(in: $0) }
         recordRevocations(of: ends.compactMap(\.revokedUser), at: stamp)
-        let signedOut = Set(ends.compactMap(\.userOfAllLogins))
         sendArrivedAccountsToService()
+        putGuardsIntoEffect(signedOut: Set(ends.compactMap(\.userOfAllLogins)))
+        return true
+    }
+
+    /// Call once for each batch of guards, when this shard has changed their records.
+    mutating func putGuardsIntoEffect(signedOut: Set<Identifier>) {
         // No crash may leave a later entry on the disk without these guards. One journal keeps its
         // order by itself. And shard 0 has accounts and hooks to take in, by earlier steps.
         whenCommitted(needsSync: peers.exchange.shardCount > 1) { shard, _ in
             shard.runLater(onShard: 0) { $0.applyGuardsOnAllShards(signedOut: signedOut) }
         }
-        return true
     }
 
     private mutating func applyGuardsOnAllShards(signedOut: Set<Identifier>) {
@@ -91,11 +99,12 @@ extension Shard {
         }
     }
 
-    private mutating func ownerOfDeletedKey(_ entry: Entry) -> Identifier? {
-        guard entry.isTombstone, let name = store.recordName(of: entry),
-            name.table == ReservedTable.apiKeys
-        else { return nil }
-        return Identifier(name.key.bytes).flatMap { accounts.keyRing.key($0)?.user }
+    /// Call before the record is deleted.
+    mutating func recordRevocation(ifAPIKey name: RecordName, at stamp: Stamp) {
+        guard name.table == ReservedTable.apiKeys, let id = Identifier(name.key.bytes),
+            let owner = accounts.keyRing.key(id)?.user
+        else { return }
+        recordRevocations(of: [owner], at: stamp)
     }
 
     /// A ban and a new password end the user's logins by a revocation of their own.

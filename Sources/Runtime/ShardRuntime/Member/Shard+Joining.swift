@@ -52,6 +52,7 @@ extension Shard {
         peers.transfers = []
         peers.syncs = []
         peers.walks = [:]
+        peers.copyComparison = nil
         updateTableConsistency()
         failAllStrongRequests()
         abortFlows(with: nil)

@@ -8,13 +8,14 @@ package import Storage
 extension Shard {
     package mutating func startReplicaAudit() { peers.exchange.sendToThread(.audit) }
 
-    /// Not API keys and hooks: one that most replicas lack was probably deleted.
+    /// These records are acknowledged too, but the strong log never deletes them.
     private static let keptInternalTables = [
         ReservedTable.settings, ReservedTable.accounts, ReservedTable.logins, ReservedTable.logs,
     ]
 
-    /// Applies the verdict of an audit. A record that a committed write has made was acknowledged,
-    /// so it yields only to a newer one. Otherwise the other replicas get it back.
+    /// Applies the verdict of an audit. No number of replicas outvotes a record that a committed
+    /// write has made: it yields only to a newer one, and otherwise the other replicas get it back.
+    /// Had it been deleted, the strong log or a copy would have told this node.
     mutating func repairRecordUnlessCommitted(_ entry: Entry, seen: Stamp, drops: Bool) {
         guard drops || seen.replaces(entry.stamp), let name = store.recordName(of: entry),
             store.stamp(of: name) == seen, wasCommitted(name)
@@ -26,35 +27,35 @@ extension Shard {
     }
 
     private mutating func wasCommitted(_ name: RecordName) -> Bool {
-        if Self.keptInternalTables.contains(name.table) || store.isStrong(name.table) {
-            return true
+        if Self.keptInternalTables.contains(name.table) { return true }
+        switch store.agreement(on: name) {
+        case .eventual: return false
+        case .drafted: return true
+        case .ordered:
+            return unsafe store.lastVersion(of: name).map { unsafe store.isAgreed($0) } == true
         }
-        return unsafe store.lastVersion(of: name).map { unsafe store.isAgreed($0) } == true
     }
 
     /// Replaces or drops a record that an audit found to differ, unless it was written since.
     private mutating func repairRecord(_ entry: Entry, seen: Stamp, drops: Bool) {
+        // The next audit finds what has to wait.
+        guard let name = store.recordName(of: entry), store.stamp(of: name) ?? seen == seen,
+            !hasLocks || !mustWaitForLock(store.hash(of: name)),
+            store.hasJournalCapacity(changes: 2, valueBytes: entry.value.count)
+        else { return }
+        guard !drops else { return dropRecord(name) }
         unsafe entry.value.withUnsafeBytes { bytes in
-            guard var record = unsafe JournalRecord(encoded: bytes),
-                let table = unsafe store.findOrAddTable(in: record.space, named: record.table.bytes)
-            else { return }
-            let key = unsafe Key(table, record.key, hasher: store.keyspace.hasher)
-            // The next audit finds what has to wait.
-            guard unsafe store.keyspace.recordOrTombstone(for: key)?.stamp ?? seen == seen,
-                !hasLocks || !mustWaitForLock(key.hash),
-                store.hasJournalCapacity(changes: 2, valueBytes: bytes.count)
-            else { return }
-            guard drops else {
-                let outranks = seen >= record.stamp || seen.replaces(record.stamp)
-                return unsafe mergeRemoteRecord(record, replacing: outranks ? seen : nil)
-            }
-            // An eviction leaves no tombstone. This one must not reach the other nodes.
-            record.kind = .evicted
-            unsafe mergeRemoteRecord(record, isRepair: true)
-            if let name = store.recordName(of: entry) {
-                applyInternalRecord(name, value: nil, at: seen)
-            }
+            guard let record = unsafe JournalRecord(encoded: bytes) else { return }
+            let outranks = seen >= record.stamp || seen.replaces(record.stamp)
+            unsafe mergeRemoteRecord(record, replacing: outranks ? seen : nil)
         }
+    }
+
+    /// Removes a record from this node alone. It leaves no tombstone, which could reach the others.
+    mutating func dropRecord(_ name: RecordName) {
+        guard let stamp = store.stamp(of: name) else { return }
+        store.dropForRepair(name, upTo: stamp)
+        applyInternalRecord(name, value: nil, at: stamp)
     }
 
     /// For tests of the audit: changes the last byte of a value on this node alone, or drops it.

@@ -7,7 +7,7 @@ final class IncomingCopy: Hosted {
         /// The replica has accepted or refused the head.
         case head
         /// The piece is in the journal. `didDeliverPiece` or `finish` must follow.
-        case piece(isLast: Bool)
+        case piece(CopyPiece)
     }
 
     private struct Transfer {
@@ -21,9 +21,12 @@ final class IncomingCopy: Hosted {
         var endMs: Int64
         /// The next piece is requested only when the shards have capacity for it.
         var isPaused = false
-        var isGain = false
+        var head: CopyHead?
         /// How far the copy covers the strong log.
         var committed = GroupCopy(position: .start, entries: [])
+        var mayReplaceRecords = true
+
+        var isGain: Bool { head?.part?.isGain == true }
     }
 
     private static let repeatMs: Int64 = 1000
@@ -49,6 +52,15 @@ final class IncomingCopy: Hosted {
     /// The copy brings groups that are new to this node.
     var isGain: Bool { transfer?.isGain == true }
 
+    /// What the source said when the copy began; nil if the copy may replace no records.
+    var replacingSource: (origin: Origin, head: CopyHead, committed: GroupCopy)? {
+        guard let transfer, transfer.mayReplaceRecords, let head = transfer.head else { return nil }
+        return (transfer.source, head, transfer.committed)
+    }
+
+    /// From now on the copy only adds records. That is final, because the shards miss its keys.
+    func keepAllRecords() { transfer?.mayReplaceRecords = false }
+
     func request(_ request: CopyRequest? = nil, from origin: Origin) {
         // The replica asks once a second, in the very turn in which an unanswered request ends.
         if let transfer, transfer.next != nil || nowMs < transfer.endMs { return }
@@ -58,7 +70,10 @@ final class IncomingCopy: Hosted {
             repeatMs: nowMs, endMs: nowMs + Self.repeatMs)
     }
 
-    func cancel() { transfer = nil }
+    func cancel() {
+        if transfer?.next != nil { exchange.sendToAllShards(.copyEnded) }
+        transfer = nil
+    }
 
     /// Once a turn.
     func poll() {
@@ -68,7 +83,7 @@ final class IncomingCopy: Hosted {
             if acceptsPieces { requestPiece() }
         } else if nowMs >= present.endMs {
             // The source member went silent. The replica will ask another member.
-            transfer = nil
+            cancel()
         } else if nowMs >= present.repeatMs {
             if present.next == nil { requestHead() } else { requestPiece() }
         }
@@ -85,20 +100,23 @@ final class IncomingCopy: Hosted {
             return .head
         }
         guard kind == .piece, from.read(UInt32.self) == present.next else { return nil }
-        let isLast = from.readFlag()
-        let entries = from.readEntries()
+        let piece = CopyPiece(from: &from)
         guard from.isValid else { return nil }
         if present.isGain { gainedBytes += UInt64(payload.count) }
-        if local.merge(copied: entries) { return .piece(isLast: isLast) }
-        transfer = nil
-        return nil
+        guard local.merge(copied: piece.entries) else {
+            cancel()
+            return nil
+        }
+        transfer?.committed.history = piece.history ?? LogHistory()
+        return .piece(piece)
     }
 
     func didDeliverPiece() { advance(toPiece: (transfer?.next ?? 0) + 1) }
 
     /// Returns how far the copy covers the strong log.
     func finish() -> (committed: GroupCopy, isGain: Bool)? {
-        guard let ended = transfer.take() else { return nil }
+        guard let ended = transfer else { return nil }
+        cancel()
         local.finishCopy()
         return (ended.committed, ended.isGain)
     }
@@ -111,7 +129,7 @@ final class IncomingCopy: Hosted {
             entries: [Entry(key: [], value: [], stamp: from.readStamp())])
         if from.remainingBytes > 0 { head.part = CopyHead.Part(from: &from) }
         guard from.isValid, local.beginCopy(head) else { return cancel() }
-        transfer?.isGain = head.part?.isGain == true
+        transfer?.head = head
         advance(toPiece: 0)
     }
 

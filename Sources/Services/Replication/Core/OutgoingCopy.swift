@@ -22,6 +22,35 @@ enum CopyMessage: UInt8 {
     }
 }
 
+/// Some records of a copy.
+struct CopyPiece: Equatable {
+    var entries: [Entry]
+    var isLast: Bool
+    /// The source's strong log when the copy began. nil: the source may lack agreed records, because
+    /// it is regrouping. Version 2.0.0 sends neither this nor the next field.
+    var history: LogHistory?
+    /// This piece has the last of the guards, which go before all other records.
+    var endsGuards = false
+
+    func pack(into packer: inout Packer) {
+        packer.put(isLast)
+        packer.put(entries)
+        guard let history else { return }
+        history.pack(into: &packer)
+        packer.put(endsGuards)
+    }
+}
+
+extension CopyPiece {
+    init(from: inout Unpacker) {
+        let isLast = from.readFlag()
+        self.init(entries: from.readEntries(), isLast: isLast)
+        guard from.remainingBytes > 0 else { return }
+        history = LogHistory(from: &from)
+        endsGuards = from.readFlag()
+    }
+}
+
 /// A full copy that this node is sending to a member.
 final class OutgoingCopy {
     enum Answer: Equatable { case scan, resend([UInt8]), ignore }
@@ -32,20 +61,24 @@ final class OutgoingCopy {
     let inbox: String
     /// What the copy promises to cover.
     let head: CopyHead
+    private let history: LogHistory?
     private var nextIndex: UInt32 = 0
     private var lastPiece: [UInt8] = []
     /// Guards that came after the copy began. They go before the next slice, which may be newer.
     private var laterGuards: [Entry] = []
+    private var endsGuards = false
     private var requestedMs: Int64
 
-    init(_ head: CopyHead, to inbox: String, at nowMs: Int64) {
+    init(_ head: CopyHead, history: LogHistory?, to inbox: String, at nowMs: Int64) {
         self.head = head
+        self.history = history
         self.inbox = inbox
         requestedMs = nowMs
     }
 
     func isAbandoned(at nowMs: Int64) -> Bool { nowMs - requestedMs > Self.abandonedMs }
     func add(_ guards: [Entry]) { laterGuards += guards }
+    func didScanAllGuards() { endsGuards = true }
 
     func answerRequest(forPiece index: UInt32, at nowMs: Int64) -> Answer {
         requestedMs = nowMs
@@ -55,9 +88,12 @@ final class OutgoingCopy {
     func makePiece(of entries: [Entry], number: UInt64, isLast: Bool) -> [UInt8] {
         var packer = CopyMessage.piece.makePacker(number: number)
         packer.put(nextIndex)
-        packer.put(isLast)
-        packer.put(laterGuards + entries)
+        let piece = CopyPiece(
+            entries: laterGuards + entries, isLast: isLast, history: history,
+            endsGuards: endsGuards)
+        piece.pack(into: &packer)
         laterGuards = []
+        endsGuards = false
         nextIndex += 1
         lastPiece = packer.bytes
         return lastPiece

@@ -70,6 +70,14 @@ final class ShardFeed: Hosted {
         }
     }
 
+    /// Tells the shards that the incoming copy has these records, even if they were not merged.
+    func announceCopiedKeys(of entries: [Entry]) {
+        for case (let shard?, let own) in Dictionary(grouping: entries, by: local.journal.shard) {
+            exchange.mergingBytes.add(own.reduce(0) { $0 + $1.value.count }, ordering: .relaxed)
+            exchange.send(.copiedKeys(own), to: shard)
+        }
+    }
+
     // MARK: Guards
 
     /// The members whose messages wait for guards.
@@ -82,16 +90,31 @@ final class ShardFeed: Hosted {
         guard !guards.isEmpty else { return guardOrder.didSendLog(upTo: committed, fence: nil) }
         // The guards of a copy or a relay come from a part of the log that this node has missed.
         let isPastLog = incomingCopy.isActive || local.file.isRegrouping
-        let stamp = isPastLog ? Stamp(rawValue: committed.rawValue + 1) : local.journal.guardStamp
+        let stamp = isPastLog ? stampAfterLog : local.journal.guardStamp
         var fence: UInt64 = 0
         for case (let shard?, let own) in Dictionary(grouping: guards, by: local.journal.shard) {
             exchange.mergingBytes.add(own.reduce(0) { $0 + $1.value.count }, ordering: .relaxed)
             exchange.send(.guards(own, stamp: stamp), to: shard)
             fence = exchange.sentGuardBatches.add(1, ordering: .relaxed).newValue
         }
-        exchange.sendToAllShards(.fence(fence, stamp: local.journal.guardStamp))
-        guardOrder.didSendLog(upTo: committed, fence: fence)
+        sendFence(fence)
         walks.addToRunningCopies(guards)
+    }
+
+    /// The deletions of these guards are guards too, so a fence follows them.
+    func dropGuards(missingFrom copy: CopyCoverage) {
+        exchange.sendToAllShards(.dropGuards(missingFrom: copy, stamp: stampAfterLog))
+        let batches = UInt64(exchange.shardCount)
+        sendFence(exchange.sentGuardBatches.add(batches, ordering: .relaxed).newValue)
+    }
+
+    private var stampAfterLog: Stamp {
+        Stamp(rawValue: local.journal.next.committedStamp.rawValue + 1)
+    }
+
+    private func sendFence(_ number: UInt64) {
+        exchange.sendToAllShards(.fence(number, stamp: local.journal.guardStamp))
+        guardOrder.didSendLog(upTo: local.journal.next.committedStamp, fence: number)
     }
 
     /// Whether a message of another member has to wait for guards. A node that waits for its first

@@ -1,7 +1,8 @@
 public import Cluster
 public import Keyspace
 
-/// A scan, in slices, of all records newer than a stamp, optionally limited to one origin.
+/// A scan, in slices, of all records newer than a stamp, optionally limited to one origin. The scan
+/// for a copy also returns the older records, without their values.
 public struct ClusterWalk: Sendable {
     public let number: UInt64
     public let after: Stamp
@@ -9,6 +10,8 @@ public struct ClusterWalk: Sendable {
     public let scope: Scope
     /// The first pass of a scan whose records go to a node that may lack the guards.
     public fileprivate(set) var isOnlyForGuards = false
+    /// The records go to other nodes, which must know the agreed ones. See `Entry.isAgreed`.
+    public fileprivate(set) var marksAgreedRecords = false
 
     public enum Scope: Sendable {
         case all
@@ -56,9 +59,13 @@ final class Walks: Hosted {
         _ purpose: Purpose, after stamp: Stamp = Stamp(rawValue: 0), origin: Origin? = nil,
         scope: ClusterWalk.Scope = .all, guardsFirst: Bool = false
     ) -> UInt64 {
-        let request = ClusterWalk(
+        var request = ClusterWalk(
             number: host.makeNumber(), after: stamp, origin: origin, scope: scope,
             isOnlyForGuards: guardsFirst)
+        switch purpose {
+        case .relay, .repeating, .copy: request.marksAgreedRecords = true
+        case .audit, .sweep: break
+        }
         walks[request.number] = Walk(purpose: purpose, request: request)
         return request.number
     }
@@ -89,6 +96,7 @@ final class Walks: Hosted {
         if walk.shard == exchange.shardCount, walk.request.isOnlyForGuards {
             walk.request.isOnlyForGuards = false
             walk.shard = 0
+            walk.copy?.didScanAllGuards()
         }
         let isDone = walk.shard == exchange.shardCount
         walks[number] = isDone && walk.copy == nil ? nil : walk

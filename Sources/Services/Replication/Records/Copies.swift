@@ -1,5 +1,6 @@
 import Cluster
 import Keyspace
+import Machine
 
 /// Answers requests for full copies, and tells the other parts what an incoming one has brought.
 struct Copies: ClusterPart {
@@ -7,6 +8,11 @@ struct Copies: ClusterPart {
     let leases: Leases
     let moves: Moves
     let strong: StrongLog
+    let logWatch: LogWatch
+    let regrouping: Regrouping
+
+    /// While the members unite their records, each may have some that all others lack.
+    private var isUniting: Bool { regrouping.isPlanned || local.file.isRegrouping }
 
     func receiveRequest(_ payload: [UInt8], replyTo inbox: String) {
         var from = Unpacker(payload)
@@ -35,8 +41,9 @@ struct Copies: ClusterPart {
             // A node shows the groups that it gains only after a later map in the strong log.
             guardsFirst = !part.isGain
         }
+        let history = isUniting ? nil : local.file.history
         let walk = walks.start(
-            .copy(OutgoingCopy(head, to: inbox, at: nowMs)),
+            .copy(OutgoingCopy(head, history: history, to: inbox, at: nowMs)),
             after: head.part?.after ?? Stamp(rawValue: 0), scope: scope, guardsFirst: guardsFirst)
         var packer = CopyMessage.begin.makePacker(number: number)
         packer.put(walk)
@@ -55,9 +62,10 @@ struct Copies: ClusterPart {
 
     func receiveReply(_ payload: [UInt8]) {
         guard let progress = incomingCopy.receive(payload) else { return }
-        guard case .piece(let isLast) = progress else { return moves.publishMapView() }
+        guard case .piece(let piece) = progress else { return moves.publishMapView() }
         shards.flush()
-        guard isLast, let copy = incomingCopy.finish() else {
+        replaceAgreedRecords(with: piece)
+        guard piece.isLast, let copy = incomingCopy.finish() else {
             return incomingCopy.didDeliverPiece()
         }
         if !copy.isGain { leases.didReceiveCopy() }
@@ -66,5 +74,35 @@ struct Copies: ClusterPart {
         }
         // Clients wait until a sync confirms that the whole copy is here.
         clock.hurry(.sync)
+    }
+
+    /// Has the shards drop the agreed records that the copy lacks: first the guards, before any data
+    /// arrives, and at the end all others.
+    private func replaceAgreedRecords(with piece: CopyPiece) {
+        guard let coverage = coverage(ofCopyWith: piece) else {
+            return incomingCopy.keepAllRecords()
+        }
+        shards.announceCopiedKeys(of: piece.entries)
+        if piece.endsGuards { shards.dropGuards(missingFrom: coverage) }
+        guard piece.isLast else { return }
+        exchange.sendToAllShards(.dropRecords(missingFrom: coverage))
+        local.journal.didReplaceRecords(coveredBy: coverage)
+    }
+
+    /// nil: the copy must not replace any record, or need not.
+    private func coverage(ofCopyWith piece: CopyPiece) -> CopyCoverage? {
+        guard let (origin, head, committed) = incomingCopy.replacingSource, !isUniting,
+            let history = piece.history, let stamp = committed.entries.last?.stamp
+        else { return nil }
+        // A node that has come as far in the strong log has found the deletions there.
+        guard incomingCopy.isGain || committed.sequence > local.journal.sequence else { return nil }
+        let coverage = CopyCoverage(
+            head, stamp: stamp, history: history, receiverStamp: logWatch.furthestStamp)
+        if coverage == nil {
+            log.warn(
+                "a copy has another history", ("addr", local.address(of: origin)),
+                ("hint", "NATS may have lost writes, so this node keeps all of its records"))
+        }
+        return coverage
     }
 }

@@ -1,5 +1,6 @@
 import Cluster
 import Engine
+import Keyspace
 import Machine
 
 /// Watches the data of NATS for damage, by the members' positions in the strong log. `LogMonitor`
@@ -12,6 +13,8 @@ final class LogWatch: ClusterPart {
     private var file: PositionFile?
     /// The furthest message that this node has applied, perhaps before its last crash.
     private var furthest = LogPosition.start
+    /// The stamp of that message; nil: this node has applied none.
+    private(set) var furthestStamp: Stamp?
     /// When this node last applied a message, or began to follow the log.
     private var progressMs: Int64 = 0
     /// See `LogMonitor.Conditions.hasFollowedLog`.
@@ -31,6 +34,7 @@ final class LogWatch: ClusterPart {
         close()
         monitor = LogMonitor(me, silenceMaxMs: settings.silenceMaxMs)
         furthest = local.file.committed
+        furthestStamp = furthest == .start ? nil : local.file.committedStamp
         progressMs = nowMs
         hasFollowed = false
         let saved = PositionFile.read(in: settings.directory, clusterID: local.file.clusterID)
@@ -40,9 +44,10 @@ final class LogWatch: ClusterPart {
         } catch {
             log.warn("position not saved", ("error", "\(error)"))
         }
-        guard let saved, saved.sequence > furthest.sequence else { return nil }
-        furthest = saved
-        return saved
+        guard let saved, saved.position.sequence > furthest.sequence else { return nil }
+        furthest = saved.position
+        furthestStamp = saved.stamp ?? furthestStamp
+        return furthest
     }
 
     func close() { file.take()?.close() }
@@ -55,7 +60,8 @@ final class LogWatch: ClusterPart {
         monitor.recordProgress(of: .strongLog)
         guard local.journal.sequence > furthest.sequence else { return }
         furthest = local.journal.position
-        file?.write(furthest)
+        furthestStamp = local.file.committedStamp
+        file?.write(furthest, stamp: local.file.committedStamp)
     }
 
     /// Records the reply to an append that has expected this sequence.

@@ -38,6 +38,9 @@ public enum HookRecord {
         Array("\(user.text).".utf8) + name
     }
 
+    /// The hook of PUSHER_WEBHOOK_URL. No request can make a hook of this user.
+    public static let pusherID = id(user: OwnerNumbers.nobody, name: Array("pusher".utf8))
+
     public static var deliveries: [UInt8] { tag + "d".utf8 }
     public static var assignments: [UInt8] { tag + "c".utf8 }
 
@@ -55,6 +58,11 @@ public enum HookRecord {
     /// Hooks and the key of Web Push are guards. The other records belong to the sending node.
     static func isGuard(key: [UInt8]) -> Bool {
         key.starts(with: hook(id: []).key) || key == pushKey.key
+    }
+
+    /// Whether it is a hook that the cluster has agreed on. Each node writes Pusher's by itself.
+    static func isAgreed(key: [UInt8]) -> Bool {
+        key.starts(with: hook(id: []).key) && key != hook(id: pusherID).key
     }
 
     public var key: [UInt8] {

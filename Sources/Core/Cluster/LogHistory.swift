@@ -1,0 +1,53 @@
+public import Keyspace
+
+/// Tells whether a proposal is part of this node's strong log, even after the log was trimmed.
+///
+/// If NATS loses the end of the log, two nodes may go on without a proposal that a third one has
+/// acknowledged. `LogPosition` shows that only while the log still has the message. A node that
+/// returns later asks this type instead, before it lets a copy delete any of its records.
+///
+/// It is enough to know the first and the last proposal of each run of each member. A node proposes
+/// only on top of what it has applied, and never changes its history within a run. So a log that has
+/// a later proposal of the same run also has all that was acknowledged before the earlier one.
+public struct LogHistory: Equatable, Sendable {
+    /// The stamps name the member.
+    private struct Run: Equatable {
+        let epoch: UInt32
+        let first: Stamp
+        var last: Stamp
+    }
+
+    private var runs: [Run] = []
+
+    public init() {}
+
+    /// Records the log's next proposal, which was made in this epoch of the stamp's origin.
+    public mutating func recordProposal(stamp: Stamp, epoch: UInt32) {
+        let index = runs.lastIndex { $0.first.origin == stamp.origin && $0.epoch == epoch }
+        guard let index else { return runs.append(Run(epoch: epoch, first: stamp, last: stamp)) }
+        runs[index].last = stamp
+    }
+
+    /// Whether the log has all that was acknowledged up to the proposal with this stamp.
+    public func includes(proposalAt stamp: Stamp) -> Bool {
+        runs.contains { $0.first.origin == stamp.origin && $0.first <= stamp && stamp <= $0.last }
+    }
+
+    /// Every member has passed the horizon, so none will ask about an earlier proposal.
+    public mutating func forgetRuns(before horizon: Stamp) { runs.removeAll { $0.last < horizon } }
+
+    public func pack(into packer: inout Packer) {
+        packer.put(UInt32(runs.count))
+        for run in runs {
+            packer.put(run.epoch)
+            packer.put(run.first)
+            packer.put(run.last)
+        }
+    }
+
+    public init(from: inout Unpacker) {
+        runs = (0..<from.readCount(bytesMin: 20)).map { _ in
+            Run(epoch: from.read(UInt32.self), first: from.readStamp(), last: from.readStamp())
+        }
+    }
+}
