@@ -29,6 +29,9 @@ public struct Audit: Sendable {
         public var seenStamp: Stamp
         /// The member that sends the right record. It is the outlier if the record must go.
         public var source: Origin
+
+        /// The outlier has neither the record nor a tombstone.
+        public var isOfMissingRecord: Bool { seenStamp.rawValue == 0 }
     }
 
     public enum Query: Equatable, Sendable {

@@ -126,6 +126,12 @@ final class Audits: ClusterPart {
         guard scan.scope.map == auditedMap?.number ?? 0 else { return }
         for entry in entries {
             for repair in scan.add(entry) where engine.fitsInMessage(entry) {
+                // The other replica may be ahead, and may have deleted the record. The strong log
+                // takes it from this node only once this node has come as far.
+                if repair.isOfMissingRecord, let shard = local.journal.shard(of: entry) {
+                    exchange.send(.repropose(entry), to: shard)
+                    continue
+                }
                 send(
                     .record(
                         entry, seen: repair.seenStamp, complete: scan.complete, map: scan.scope.map),
