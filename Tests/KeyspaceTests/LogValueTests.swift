@@ -551,6 +551,25 @@ extension Logs {
         #expect(try Logs().replace("a", with: [1], keep: keep).status == .notAnInbox)
     }
 
+    @Test(arguments: [true, false])
+    func `deletions rewrite a short log only if its table allows inboxes`(allows: Bool) throws {
+        let logs = try Logs()
+        func write(_ values: [[UInt8]] = [], deleting id: LogID? = nil) {
+            logs.write(values) {
+                $0.deleted = id
+                $0.tableRetention = LogRetention(count: 100)
+                $0.tableAllowsInboxes = allows
+            }
+        }
+        for _ in 0..<100 { write([[UInt8](repeating: 1, count: 200)]) }
+        let firstPage = logs.log().firstPage
+        for entry in logs.read().entries[10...] { write(deleting: entry.id) }
+        write([[2]])
+        #expect(logs.read().entries.count == 11)
+        #expect((logs.log().firstPage > firstPage) == allows)
+        #expect(logs.log().hasGaps == allows)
+    }
+
     @Test func `a notice is the same after it has travelled`() {
         let offset = LogOffset(stamp: Stamp(rawValue: 1 << 60), ordinal: 7)
         let notices: [EntryNotice] = [

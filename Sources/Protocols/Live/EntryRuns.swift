@@ -130,7 +130,8 @@ struct EntryRuns {
                 guard entryBytes <= ReplyMemory.inlineBytesMax else { break }
                 let text = unsafe LogEventText(
                     LogEventHead(.appended, at: entry.offset), table: store.tableName(name.table),
-                    key: request.topic.key.bytes.unsafeBuffer, entry: entry, isJSON: name.isJSON)
+                    key: request.topic.key.bytes.unsafeBuffer,
+                    entry: store.visibleEntry(entry, in: name.table), isJSON: name.isJSON)
                 let count = unsafe text.byteCount
                 guard writer.hasCapacity(count + EntryRun.Framing.bytesMax) else { break }
                 marks.append(

@@ -65,8 +65,9 @@ struct LogPages {
         if hasRead || request.head.missing == .stale {
             request.addDeletedEvent(to: &page, in: &store)
         }
-        if reader.announces || reader.wantsStates {
-            let summary = reader.wantsStates ? InboxSummary() : nil
+        let hasStates = reader.wantsStates && store.allowsInboxes(in: topic.table)
+        if reader.announces || hasStates {
+            let summary = hasStates ? InboxSummary() : nil
             add(.following, at: .zero, summary: summary, to: &page, in: &store)
         }
         return .entries(through: .zero)
@@ -182,6 +183,7 @@ struct LogPages {
         _ entry: LogEntry, fields: InboxFields, of log: Log, to page: inout EventPage,
         in store: inout Store
     ) -> Bool {
+        let entry = store.visibleEntry(entry, in: topic.table)
         var text = unsafe LogEventText(
             LogEventHead(.appended, at: entry.offset), table: store.tableName(topic.table),
             key: topic.key.bytes.unsafeBuffer, entry: entry, isJSON: log.holdsJSON)

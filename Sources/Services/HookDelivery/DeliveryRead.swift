@@ -107,7 +107,7 @@ public struct DeliveryRead: Sendable {
     private func readLogEntry(of record: Record, entries: HookEvent.Entries, in store: inout Store)
         -> Result
     {
-        let log = unsafe Log(record)
+        let (log, table) = unsafe (Log(record), record.table)
         let after = max(entries.after, floor)
         var cursor = unsafe store.keyspace.seek(log, to: hook.isPush ? .end : .after(after))
         var found: LogEntry?
@@ -139,7 +139,7 @@ public struct DeliveryRead: Sendable {
         if quiet.contains(where: { $0.offset > entries.end }) {
             return retryLater(nowMs: store.wallMs)
         }
-        guard let entry = next else {
+        guard let entry = next.map({ store.visibleEntry($0, in: table) }) else {
             guard entries.closes, unsafe log.isClosed, !isUnwanted else {
                 return .outcome(.dropped(.all))
             }
@@ -157,7 +157,7 @@ public struct DeliveryRead: Sendable {
         if hook.waitMs > 0, dueMs > store.wallMs { return .outcome(.postponed(untilMs: dueMs)) }
         let isRead =
             unsafe hook.isOnlyForUnread && entry.state != .unread
-            && store.isInbox(log, in: record.table)
+            && store.isInbox(log, in: table)
         if isUnwanted || isRead { return .outcome(.dropped(part)) }
         var body: [UInt8]?
         if !hook.isPush {

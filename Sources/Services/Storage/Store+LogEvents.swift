@@ -37,8 +37,7 @@ extension Store {
                 else { break }
                 let text = unsafe LogEventText(
                     LogEventHead(.appended, before: offset, after: entry.offset), table: table,
-                    key: key,
-                    entry: entry, isJSON: log.holdsJSON)
+                    key: key, entry: visibleEntry(entry, in: change.table), isJSON: log.holdsJSON)
                 let trailer = InboxFields(
                     state: summary == nil ? nil : entry.state, summary: summary)
                 unsafe recordLogEvent(

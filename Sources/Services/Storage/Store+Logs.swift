@@ -46,6 +46,14 @@ extension Store {
     /// Whether the entries of a log in this table have names and states.
     public mutating func isInbox(_ log: Log, in table: TableNumber) -> Bool {
         unsafe log.retention.tightened(by: retention(of: table)).isOfInbox && log.holdsJSON
+            && allowsInboxes(in: table)
+    }
+
+    /// The entry as subscribers and hooks get it. It may have got a name before its table refused
+    /// inboxes, or in the table from which its log was copied.
+    @inline(always)
+    public mutating func visibleEntry(_ entry: LogEntry, in table: TableNumber) -> LogEntry {
+        entry.hasName && !allowsInboxes(in: table) ? entry.withoutName : entry
     }
 
     // MARK: Writing
@@ -183,6 +191,10 @@ extension Store {
         }
         var write = write
         write.tableRetention = retention(of: key.table)
+        write.tableAllowsInboxes = allowsInboxes(in: key.table)
+        guard write.tableAllowsInboxes || change.isNone else {
+            return unsafe LogReply(.inboxInDatabase)
+        }
         let offset = tables[key.table].slotOffset &- tables[LogParts.table].slotOffset
         var reply = unsafe ownKeyspace.planLogWrite(
             write, entries: entries, change: change, into: &logs.plan, at: wallMs

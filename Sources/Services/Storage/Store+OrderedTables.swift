@@ -23,6 +23,14 @@ extension Store {
         isInCluster && !logsNeedMajority(in: table)
     }
 
+    /// Whether the table's logs may have ids and states. An inbox rewrites its pages, which an eventual
+    /// log can't do safely: see docs/internals/decisions/0066. A single node follows the same rule,
+    /// because it may join a cluster.
+    public mutating func allowsInboxes(in table: TableNumber) -> Bool {
+        ensureTableIsKnown(table)
+        return !tables[table].isDatabase || consistency(of: table) == .strong
+    }
+
     /// Why the table can't get a log now; nil if it can.
     public mutating func refusalOfNewLog(in table: TableNumber) -> Reply.Status? {
         guard !isOrdered(table), !tables[table].isDatabase else { return nil }

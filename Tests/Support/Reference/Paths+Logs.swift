@@ -48,7 +48,8 @@ extension Parameter {
 extension Reply {
     fileprivate static let notAnInbox = Reply.error(
         409,
-        "It needs [an inbox](logs.md#ids-and-states): a JSON log with a `keep` of at most 1,000.")
+        "It needs [an inbox](logs.md#ids-and-states): a JSON log with a `keep` of at most 1,000, in a table of your own."
+    )
 }
 
 extension Paths {

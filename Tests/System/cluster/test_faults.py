@@ -699,64 +699,27 @@ def test_a_log_that_wins_over_its_deletion_goes_on_without_the_deleted_entries(n
     set_option(others[0], "minority-writes", "no", nodes)
 
 
-class EventualInbox:
-    """An inbox in a Redis database, with entries that all nodes have."""
-
-    def __init__(self, nodes, key):
-        self.nodes, self.key = nodes, key
-        self.admin = log_in(nodes[0], "admin", ADMIN)
-        self.confirmed = {f"old-{number}" for number in range(40)}
-        for name in self.confirmed:
-            assert self.append(nodes[0], name)
+def test_a_leader_that_deletes_entries_of_a_short_stream_while_it_is_cut_off_loses_no_other(nodes):
+    """An inbox would move its entries to new pages, and free those that the winning head names."""
+    need(has_network(), "network namespaces")
+    alone, *others = nodes
+    admin = log_in(alone, "admin", ADMIN)
+    alone.expect(201, "POST", "/default/append/holey?keep=1000", {"value": "oldest"}, admin)
+    with closing(Redis(alone)) as redis:
+        ids = redis.pipeline(*[("XADD", "holey", "*", "n", "x" * 200)] * 300)
+        kept, deleted = ids[:100], ids[100:]
         await_replication(nodes)
-
-    def append(self, node, name):
-        path = f"/default/append/{self.key}?keep=100&id={name}"
-        return node.request("POST", path, {"value": "x" * 200}, self.admin).status < 300
-
-    def check_after_the_sweep(self, newest):
-        await_replication(self.nodes)
-        # Each node's sweep gets its turn.
-        time.sleep(3)
-        for node in self.nodes:
-            page = node.request("GET", f"/default/entries/{self.key}?limit=100", None, self.admin)
-            assert page.status == 200
-            assert {entry["id"] for entry in page.json["entries"]} >= {*self.confirmed, newest}
-
-
-def test_a_leader_that_rewrites_an_inbox_while_it_is_cut_off_loses_no_older_entry(nodes):
-    need(has_network(), "network namespaces")
-    alone, *others = nodes
-    inbox = EventualInbox(nodes, "rewritten")
-    assert inbox.append(alone, "holds-the-lease")
-    alone.cut(others)
-    # Each replacement leaves a hole in a page. They go on until the lease ends.
-    replaced_count = 0
-    while inbox.append(alone, f"busy-{replaced_count % 20}"):
-        replaced_count += 1
-    assert replaced_count > 60
-    eventually(lambda: inbox.append(others[0], "of-the-majority"), "the majority takes no entry")
+        redis("INCR", "holds-the-lease")
+        alone.cut(others)
+        assert redis("XDEL", "holey", *deleted) == len(deleted)
+    eventually(lambda: accepts(others[0], "XADD", "holey", "*", "n", "newest"), "the majority takes no entry")
     alone.cut(others, "del")
-    inbox.check_after_the_sweep("of-the-majority")
-
-
-@pytest.mark.parametrize("majoritys_option", ["yes", "no"])
-def test_with_minority_writes_a_majority_that_rewrites_an_inbox_loses_no_older_entry(nodes, majoritys_option):
-    need(has_network(), "network namespaces")
-    alone, *others = nodes
-    set_option(others[0], "minority-writes", "yes", nodes)
-    inbox = EventualInbox(nodes, f"rewritten-under-{majoritys_option}")
-    alone.cut(others)
-    change = "CONFIG", "SET", "minority-writes", majoritys_option
-    eventually(lambda: accepts(others[0], *change), "the majority changes no option")
-    for number in range(200):
-        eventually(lambda name=f"busy-{number % 20}": inbox.append(others[0], name), "the majority takes no entry")
-    # The majority's sweep gets its turn.
+    await_replication(nodes)
+    # Each node's sweep gets its turn.
     time.sleep(3)
-    eventually(lambda: inbox.append(alone, "of-the-minority"), "the minority takes no entry")
-    alone.cut(others, "del")
-    inbox.check_after_the_sweep("of-the-minority")
-    set_option(others[0], "minority-writes", "no", nodes)
+    for node in nodes:
+        found = [name for name, _ in node.redis("XRANGE", "holey", "-", "+")]
+        assert found[1 : len(kept) + 1] == kept
 
 
 def test_an_append_to_a_log_of_200_mb_sends_little_while_a_node_is_down(nodes):

@@ -10,13 +10,14 @@ from harness.members import eventually
 from harness.node import binary
 from harness.spread import Spread
 
-from .sites import BACKEND, OPTIONS, QUOTA_BYTES, ROOT, SECRETS, Site, start_node, user
+from .sites import BACKEND, OPTIONS, SECRETS, Site, start_node
 from .test_batches import Batches
 from .test_entries import AFTER_ALL, Entries
 from .test_ids import Ids
 from .test_inbox_hooks import InboxHooks
 from .test_inbox_model import Model
 from .test_mark_rights import MarkRights
+from .test_redis_databases import check_holds_inboxes, check_refuses_inboxes
 from .test_retention import Retention
 from .test_state_events import StateEvents
 from .test_states import States
@@ -50,23 +51,20 @@ def four_nodes(tmp_path_factory):
         yield cluster
 
 
-class Topics(Batches, Entries, Retention, Ids, States, StateEvents, MarkRights, InboxHooks, Model):
+class InboxTopics(Ids, States, StateEvents, MarkRights, InboxHooks, Model):
     pass
 
 
-def check_sweep_frees_rewritten_pages(site, nodes):
-    """An eventual inbox keeps its old pages until a majority has the new ones. They count against the quota."""
+class Topics(Batches, Entries, Retention, InboxTopics):
+    pass
 
-    def memory():
-        return [node.request("GET", "/metrics", None, ROOT).json["data_bytes"] for node in nodes]
 
-    key, owner, before = site.key(), user("rewriter", ["*"], ["*"]), memory()
-    site.notify(key, "pinned", token=owner)
-    replace = "POST", site.path("append", key) + "?id=a", {"value": "x" * 100_000}, owner
-    for _ in range(60):
-        eventually(lambda: site.node.request(*replace).status == 201, "old pages use up the quota")
-    eventually(lambda: all(now < old + 1_000_000 for now, old in zip(memory(), before)), "a node keeps old pages")
-    eventually(lambda: site.values(key) == ["pinned", "x" * 100_000], "the sweep has taken an entry")
+def pytest_generate_tests(metafunc):
+    """A cluster's class names its `site_kinds`. An eventual log is never an inbox."""
+    if hasattr(metafunc.cls, "site_kinds") and "site" in metafunc.fixturenames:
+        needs_inbox = hasattr(InboxTopics, metafunc.function.__name__)
+        kinds = [kind for kind in metafunc.cls.site_kinds if not (needs_inbox and kind == "eventual")]
+        metafunc.parametrize("site", kinds, indirect=True)
 
 
 class TestOneNode(Topics):
@@ -77,14 +75,18 @@ class TestOneNode(Topics):
 
 
 class TestThreeNodes(Topics):
-    @pytest.fixture(params=["ordered", "eventual", "strong"])
+    site_kinds = ("ordered", "eventual", "strong")
+
+    @pytest.fixture
     def site(self, request, three_nodes):
         with Site(three_nodes.nodes[1], **SITES[request.param]) as site:
             yield site
 
-    def test_the_sweep_frees_the_rewritten_pages_of_an_eventual_inbox(self, three_nodes):
+    def test_a_redis_database_holds_inboxes_only_if_it_is_strong(self, three_nodes):
         with Site(three_nodes.nodes[1], **SITES["eventual"]) as site:
-            check_sweep_frees_rewritten_pages(site, three_nodes.nodes)
+            check_refuses_inboxes(site)
+        with Site(three_nodes.nodes[1], table="db2", consistency="strong") as site:
+            check_holds_inboxes(site)
 
     @pytest.mark.all
     def test_one_mark_may_touch_at_most_14_MiB_of_entries(self, three_nodes):
@@ -98,27 +100,13 @@ class TestThreeNodes(Topics):
 
 
 class TestSpreadTable(Topics):
-    @pytest.fixture(params=["ordered", "eventual"])
+    site_kinds = ("ordered", "eventual")
+
+    @pytest.fixture
     def site(self, request, four_nodes):
         with Site(four_nodes.nodes[1], four_nodes, **SITES[request.param]) as site:
             yield site
 
-    def test_the_sweep_frees_the_rewritten_pages_of_an_eventual_inbox(self, four_nodes):
+    def test_a_spread_redis_database_holds_no_inboxes(self, four_nodes):
         with Site(four_nodes.nodes[1], four_nodes, **SITES["eventual"]) as site:
-            check_sweep_frees_rewritten_pages(site, four_nodes.nodes)
-
-
-def test_the_quota_bounds_the_old_pages_that_wait_for_a_majority(tmp_path):
-    with Spread(binary(), str(tmp_path), 2, *OPTIONS, replicas=None, env=SECRETS) as cluster:
-        node, other = cluster.nodes
-        with Site(node, **SITES["eventual"]) as site:
-            key, owner = site.key(), user("rewriter", ["*"], ["*"])
-            replace = "POST", site.path("append", key) + "?id=a", {"value": "x" * 100_000}, owner
-            site.notify(key, "pinned", token=owner)
-            other.kill()
-            eventually(lambda: node.request(*replace).status == 201, "one of two members takes no eventual entry")
-            statuses = [node.request(*replace).status for _ in range(40)]
-            assert [statuses.count(201) <= QUOTA_BYTES // 100_000, statuses[-1]] == [True, 507]
-            other.start().wait_ready()
-            eventually(lambda: node.request(*replace).status == 201, "the old pages stay")
-            assert site.values(key) == ["pinned", "x" * 100_000]
+            check_refuses_inboxes(site)

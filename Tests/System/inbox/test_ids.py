@@ -10,12 +10,12 @@ def rows(site, key):
     return [(entry.get("id"), entry["state"], entry["value"]) for entry in site.entries(key)]
 
 
-def check_is_no_inbox(site, key):
+def check_is_no_inbox(site, key, remedy="keep"):
     """Each refusal names the remedy, and changes nothing."""
     before = site.page(key)
     offset = before["entries"][0]["offset"]
     for query in "?id=a", "?quiet=true", "?id=a&quiet=true":
-        assert "keep" in site.request(409, "POST", site.path("append", key) + query, {"value": 1}).json["error"]
+        assert remedy in site.request(409, "POST", site.path("append", key) + query, {"value": 1}).json["error"]
     for refusal in [
         site.batch([key], 1, "?id=a")["errors"][key],
         site.withdraw(key, "a", 409),
@@ -23,7 +23,7 @@ def check_is_no_inbox(site, key):
         site.mark_up_to(key, offset, 409),
         site.page(key, "?state=unread", 409),
     ]:
-        assert [refusal.get("status", 409), "keep" in refusal["error"]] == [409, True]
+        assert [refusal.get("status", 409), remedy in refusal["error"]] == [409, True]
     assert site.page(key) == before
     assert [set(before), set(before["entries"][0]) - {"encoding"}] == [{"entries", "more"}, {"offset", "value"}]
 

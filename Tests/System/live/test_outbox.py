@@ -884,6 +884,17 @@ def test_an_id_needs_an_inbox_and_a_failed_call_can_be_repeated(scene):
     assert scene.inbox("t/none") == [("a", "unread", 2)]
 
 
+def test_a_call_with_an_id_fails_in_a_redis_database(scene):
+    scene.start()
+    scene.drain(
+        "SELECT needletail.append('default/k', '1', 9, 'a'), needletail.append('default/k', '2', 9),"
+        " needletail.append('default/k', '3', quiet => true), needletail.withdraw('default/k', 'a')"
+    )
+    assert scene.entries("default/k") == [2]
+    failed = scene.sql("SELECT verb FROM needletail.failed WHERE reason LIKE '%a table of your own%' ORDER BY id")
+    assert failed == [["append"], ["append"], ["withdraw"]]
+
+
 def test_a_crash_does_not_hide_a_failed_call_behind_a_later_one(scene):
     scene.start()
     scene.sql(

@@ -32,7 +32,7 @@ import Safety
     public let id: LogID
     public let bytes: UnsafeRawBufferPointer
     private let label: UnsafeRawBufferPointer
-    let flags: UInt8
+    private(set) var flags: UInt8
     /// The length of the encoded entry.
     let size: Int
 
@@ -61,9 +61,16 @@ import Safety
 
     public var hasName: Bool { flags & Flag.label != 0 }
 
+    /// The entry as if it had been appended without a name, and so had replaced no other.
+    public var withoutName: LogEntry {
+        var plain = self
+        plain.flags &= ~Flag.label
+        return plain
+    }
+
     /// Empty if the entry has no name.
     public var name: UnsafeRawBufferPointer {
-        unsafe label.isEmpty ? label : UnsafeRawBufferPointer(rebasing: label[1...Int(label[0])])
+        unsafe UnsafeRawBufferPointer(rebasing: label[hasName ? 1..<1 + Int(label[0]) : 0..<0])
     }
 
     /// The entry of the same name that this one has replaced.
@@ -74,7 +81,7 @@ import Safety
 
     private func offsetInLabel(_ index: Int) -> LogOffset? {
         let bytes = unsafe RawSpan(unsafeBuffer: label)
-        guard let nameBytes = bytes.first else { return nil }
+        guard hasName, let nameBytes = bytes.first else { return nil }
         let start = 1 + Int(nameBytes) + index * LogOffset.packedBytes
         return start < bytes.count ? LogOffset(packedIn: bytes, at: start) : nil
     }

@@ -61,7 +61,8 @@ extension Keyspace {
         plan: inout LogPlan, at now: Int64
     ) -> LogReply.Status? {
         let kept = (write.retention ?? planned.state.retention).tightened(by: write.tableRetention)
-        guard kept.isOfInbox || change.isNone else { return .notAnInbox }
+        let isInbox = write.tableAllowsInboxes && kept.isOfInbox
+        guard isInbox || change.isNone else { return .notAnInbox }
         plan.ignoresMemoryLimit = true
         var label: EntryLabel?
         do throws(MissingPage) {
@@ -80,7 +81,9 @@ extension Keyspace {
                     return .refused(.tooLarge)
                 }
             }
-            if let found { unsafe planRemoval(of: found, in: &planned, kept: kept, plan: &plan) }
+            if let found {
+                unsafe planRemoval(of: found, in: &planned, isInbox: isInbox, plan: &plan)
+            }
         } catch {
             return .missingPage
         }
@@ -146,7 +149,7 @@ extension Keyspace {
     // MARK: Removing
 
     @unsafe private mutating func planRemoval(
-        of found: Found, in planned: inout PlannedLog, kept: LogRetention, plan: inout LogPlan
+        of found: Found, in planned: inout PlannedLog, isInbox: Bool, plan: inout LogPlan
     ) {
         let (entry, page, position) = found
         unsafe planned.adjustCounts(for: entry, sign: -1)
@@ -155,7 +158,7 @@ extension Keyspace {
         planned.reply.hasDeleted = true
         if planned.isByNonOwner { planned.state.recordUncountedBytesOfNonOwner() }
         let flags = entry.flags | LogEntry.Flag.hole
-        if kept.isOfInbox {
+        if isInbox {
             unsafe planned.allowGap(at: entry.offset)
             if !planned.hasAppends { plan.notice = EntryNotice.removed(entry.offset).packed }
             if page.number == planned.state.tailPage {
@@ -274,7 +277,7 @@ extension Keyspace {
                 unsafe (copy + position - range.lowerBound).storeBytes(of: flags, as: UInt8.self)
             }
         }
-        // Counting anew mends the number of an eventual log whose pages and head have diverged.
+        // Counting anew mends the number if pages and head have diverged, as after FORGET … FORCE.
         let isComplete = marker.seenCount == planned.state.count
         let before = isComplete ? marker.markedCount : Int(planned.state.markedCount)
         planned.state.markedCount = UInt32(clamping: before + marker.markedCountChange)

@@ -277,8 +277,8 @@ extension Keyspace {
         if isOnlyTrimmed { planned.state.changeCount &+= 1 }
         let kept = planned.retention
         if adds || isOnlyTrimmed { planned.state.hasSmallPages = kept.count > 0 || kept.bytes > 0 }
-        if kept.isOfInbox, planned.state.hasPages, planned.isWasteful || needsHolesForQuota(planned)
-        {
+        let isInbox = write.tableAllowsInboxes && kept.isOfInbox
+        if isInbox, planned.state.hasPages, planned.isWasteful || needsHolesForQuota(planned) {
             if planned.state.liveBytes <= LogPlan.rewrittenBytesMax {
                 unsafe planRewrite(&planned, plan: &plan, at: now)
             } else if adds, planned.state.holeBytes > planned.state.liveBytes {
@@ -286,7 +286,7 @@ extension Keyspace {
             }
         }
         // A lower limit brings smaller pages, and the old tail may fill several.
-        let shrinks = isOnlyTrimmed && kept.isOfInbox && !planned.isByNonOwner
+        let shrinks = isOnlyTrimmed && isInbox && !planned.isByNonOwner
         let isSealed = unsafe (adds || shrinks) && completesPage(planned, of: write.key)
         if shrinks { plan.ignoresMemoryLimit = true }
         if planned.state.parts.id.rawValue == 0,

@@ -41,6 +41,8 @@ public struct LogGrowth: Sendable {
     public var retention: LogRetention?
     /// The limits of the log's table. They hold besides the log's own, and are not stored in it.
     public var tableRetention = LogRetention()
+    /// Otherwise the log is no inbox, whatever it keeps. So its pages are never rewritten.
+    public var tableAllowsInboxes = true
     public var trim: LogTrim?
     public var closes = false
     public var status: UInt64?
@@ -94,6 +96,8 @@ public struct LogGrowth: Sendable {
         case missingPage
         /// The write has an `EntryChange`, and the log is no inbox.
         case notAnInbox
+        /// The write has an `EntryChange`, and its table is a Redis database that is not strong.
+        case inboxInDatabase
         /// Removed entries take more than the others, and the log is too large to free them.
         case tooLargeToRewrite
         case refused(Reply.Status)

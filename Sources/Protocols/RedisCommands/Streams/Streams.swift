@@ -137,7 +137,7 @@ extension Call {
         let text: StaticString
         switch status {
         case .refused(let reason): return refuseWrite(reason)
-        case .done, .wrongKind, .notAnInbox: text = RedisError.wrongType
+        case .done, .wrongKind, .notAnInbox, .inboxInDatabase: text = RedisError.wrongType
         case .tooLargeToRewrite:
             text =
                 "ERR the stream has keep and over 12 MiB, so it can't free deleted entries: trim it"

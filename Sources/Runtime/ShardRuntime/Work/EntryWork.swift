@@ -17,7 +17,10 @@ enum EntryWork {
         guard unsafe log.durableStatus != .unfinished else { return Shard.incompleteLog }
         let query = unsafe work.entryQuery
         let isInbox = unsafe shard.store.isInbox(log, in: work.table)
-        guard isInbox || query.states == nil else { return .error(.conflict, Shard.notAnInbox) }
+        guard isInbox || query.states == nil else {
+            let isAllowed = shard.store.allowsInboxes(in: work.table)
+            return .error(.conflict, isAllowed ? Shard.notAnInbox : Shard.inboxInDatabase)
+        }
         let page = shard.mail.entryPage
         do {
             try unsafe page.unsafeValue.load(

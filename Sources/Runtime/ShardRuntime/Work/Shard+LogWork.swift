@@ -60,6 +60,7 @@ extension Shard {
         case .notOwnRetention: Self.notOwnRetention
         case .missingPage: Self.incompleteLog
         case .notAnInbox: .error(.conflict, Self.notAnInbox)
+        case .inboxInDatabase: .error(.conflict, Self.inboxInDatabase)
         case .tooLargeToRewrite: .error(.contentTooLarge, Self.tooLargeToRewrite)
         case .refused(let status): refusalOutcome(for: status)
         }
@@ -119,6 +120,11 @@ extension Shard {
     /// The error for an id, a state or a mark on a log that can't have them.
     static var notAnInbox: StaticString {
         "Ids and states need a JSON log that keeps at most 1000 entries: set keep on the log or on its table"
+    }
+
+    /// The same error where no `keep` would help.
+    static var inboxInDatabase: StaticString {
+        "A stream in one of Redis' databases has no ids or states: keep inboxes in a table of your own, such as /inbox"
     }
 
     /// The error for an append to a log that has too much dead space.
