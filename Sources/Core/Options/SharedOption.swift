@@ -60,7 +60,7 @@ public enum SharedOption: String, Sendable, CaseIterable {
         value.map { "--\(rawValue) \($0)" } ?? "no --\(rawValue)"
     }
 
-    public func isSet(by rule: String) -> Bool {
+    fileprivate func isSet(by rule: String) -> Bool {
         rule.hasPrefix(self.rule(forValue: "")) || rule == self.rule(forValue: nil)
     }
 }

@@ -193,8 +193,7 @@ public struct Node {
         {
             throw LoadFailure(conflict)
         }
-        state.value.options.initialize(
-            with: configuration, changedRules: loaded.found.rules, registry: shardStart.registry)
+        state.value.options.initialize(with: configuration, registry: shardStart.registry)
         try database?.load(into: &loaded.shards[0].value.accounts)
         let keyEvents =
             configuration.keyEvents.flatMap { KeyEventClasses($0) } ?? loaded.found.keyEvents

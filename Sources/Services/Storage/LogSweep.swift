@@ -26,15 +26,10 @@ public struct LogCleanupTask {
     let parts: LogParts?
     /// This shard saw the head go.
     let hasEnded: Bool
-    /// The log's first page when the task was found, if `freesPagesAfterMajority`. Only the pages
-    /// before it may be deleted, and only after a majority has this node's changes up to then.
-    var firstPageToConfirm: UInt64?
     /// The log is eventual and has ended here. Another node may still continue it, and win.
     public fileprivate(set) var mayReturn = false
     /// Set if such a log still has more than its anchor, which must then be written anew.
     var anchorOwner: Principal?
-
-    public var freesRewrittenPages: Bool { firstPageToConfirm != nil }
 }
 
 /// The progress of a scan over all anchors of a shard. The scan finds heads that were overwritten,
@@ -78,8 +73,8 @@ extension Store {
     package mutating func rescheduleLogSweep(atMs dueMs: Int64) { keyspace.sweepDueMs = dueMs }
 
     /// Makes sure that a sweep comes. Called when a log gets parts.
-    public mutating func scheduleLogSweep(withinMs: Int64 = LogSweep.roundPauseMs) {
-        keyspace.sweepDueMs = min(keyspace.sweepDueMs, wallMs + withinMs)
+    public mutating func scheduleLogSweep() {
+        keyspace.sweepDueMs = min(keyspace.sweepDueMs, wallMs + LogSweep.roundPauseMs)
     }
 
     /// Makes the sweep keep up with a writer that overwrites a log and fills it again.
@@ -172,7 +167,6 @@ extension Store {
         let (lastStamp, mayHaveExpired) = unsafe (last?.stamp, last == nil || last?.expiry != nil)
         var isGone = true
         var trims = false
-        var firstPageToConfirm: UInt64?
         if let last = unsafe last, let log = unsafe matchingLog(last, with: parts) {
             isGone = false
             let dueMs = unsafe retentionDueMs(of: log, in: table)
@@ -183,8 +177,6 @@ extension Store {
             else {
                 return nil
             }
-            firstPageToConfirm =
-                unsafe freesPagesAfterMajority(log, in: table) ? log.firstPage : nil
         }
         logs.sweep.dueMs = 0
         let mayReturn = isGone && mayLoseEntries(in: table)
@@ -197,10 +189,9 @@ extension Store {
             || lastWrite.map { isFirstToClean(name.key.bytes, in: table, writtenAt: $0) }
                 ?? hasEnded
         guard isMine || logs.sweep.round % LogSweep.takeoverRounds == 0 else { return nil }
-        let needsMajority = trims || mayHaveExpired || firstPageToConfirm != nil
         let task = LogCleanupTask(
-            head: name, trims: trims, needsMajority: needsMajority, parts: parts,
-            hasEnded: hasEnded, firstPageToConfirm: firstPageToConfirm, mayReturn: mayReturn,
+            head: name, trims: trims, needsMajority: trims || mayHaveExpired, parts: parts,
+            hasEnded: hasEnded, mayReturn: mayReturn,
             anchorOwner: mayReturn && !dropsAnchor ? anchorOwner : nil)
         return !isGone || hasLogEnded(task, lastStamp: lastStamp) ? task : nil
     }
@@ -266,11 +257,7 @@ extension Store {
             // If it has ended since the task was found, no replica has confirmed that.
             return !task.mayReturn || dropEventualLog(parts, for: task, budget: &budget)
         }
-        var firstPage = unsafe log?.firstPage
-        if let log = unsafe log, unsafe freesPagesAfterMajority(log, in: table) {
-            firstPage = unsafe min(log.firstPage, task.firstPageToConfirm ?? 0)
-        }
-        return dropLogParts(parts, before: firstPage, budget: &budget)
+        return unsafe dropLogParts(parts, before: log?.firstPage, budget: &budget)
     }
 
     /// If a head without its pages wins after all, the sweep must find it, and make it begin after

@@ -214,13 +214,6 @@ extension Store {
         {
             return unsafe LogReply(.missingPage, live)
         }
-        if logs.plan.freesPages, entries.count > 0, let live = unsafe reply.record,
-            unsafe hasFreedPagesForSweep(Log(live), in: key.table)
-        {
-            // The plan counts on the pages that it frees, but not even the last ones are gone.
-            write.otherGrowth.add(
-                logs.plan.writtenBytes, byOwner: logs.plan.pageOwner == logs.plan.owner)
-        }
         if let status = unsafe refusalOfLogPlan(for: write, isCreation: reply.isCreated)
             ?? refusalOfGrowth(by: entries)
         {
@@ -277,28 +270,10 @@ extension Store {
         if isDrafting { recordDraftedEdit(formerExpiry: formerExpiry) }
         if logs.plan.pageCount > 0, !isDrafting { speedUpLogSweep(afterPages: logs.plan.pageCount) }
         if logs.plan.freesPages, !isDrafting, let parts = unsafe Log(record).parts {
-            guard unsafe !freesPagesAfterMajority(Log(record), in: key.table) else {
-                return scheduleLogSweep(withinMs: LogSweep.slicePauseMs)
-            }
             var budget = max(Self.freedPagesMax, logs.plan.refundedPageCount)
             _ = unsafe dropLogParts(parts, before: Log(record).firstPage, budget: &budget)
             unsafe reply.record = keyspace.get(key, at: wallMs)
         }
-    }
-
-    /// A rewrite frees pages whose entries are still wanted. If a failover lost its head and kept
-    /// the deletions, all those entries would be lost. So the sweep deletes them, after a majority
-    /// has the head.
-    mutating func freesPagesAfterMajority(_ log: Log, in table: TableNumber) -> Bool {
-        unsafe mayLoseEntries(in: table) && log.hasGaps
-    }
-
-    @inline(never)
-    private mutating func hasFreedPagesForSweep(_ log: Log, in table: TableNumber) -> Bool {
-        guard limits.quota != nil, unsafe freesPagesAfterMajority(log, in: table),
-            let parts = unsafe log.parts
-        else { return false }
-        return unsafe keyspace.oldestObsoletePart(of: parts, before: log.firstPage) != nil
     }
 
     private mutating func refusalOfLogPlan(for write: borrowing LogWrite, isCreation: Bool)

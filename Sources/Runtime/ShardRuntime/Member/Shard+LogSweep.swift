@@ -17,22 +17,6 @@ struct LogCleanupTasks {
     var hasAskedReplicas = false
 }
 
-/// Which replicas must have the head of an eventual log, or its deletion, before its pages go.
-/// Otherwise another node's head may win, and name those pages.
-private struct CleanupRule {
-    enum Quorum { case majority, all }
-
-    /// Only then is it promised that what a majority has survives the writes of a minority.
-    let writesNeedMajority: Bool
-    /// `--minority-writes` is on, or a node may not know yet that it is off.
-    let mayMinorityWrite: Bool
-
-    func quorum(for task: LogCleanupTask) -> Quorum? {
-        if task.freesRewrittenPages { return mayMinorityWrite ? .all : .majority }
-        return task.mayReturn && writesNeedMajority ? .majority : nil
-    }
-}
-
 /// Trims logs by their retention, and deletes the parts of logs that have ended. Both are decided
 /// from what the head says, so in a cluster they run like any write that reads first.
 extension Shard {
@@ -57,14 +41,10 @@ extension Shard {
         guard store.isInCluster else { return runLogCleanupTasks { _ in true } }
         // One of two members may write alone. Its trim must not replace the other's appends, and it
         // must keep the pages of an expired log, which the other may have renewed.
-        let livingCount = nodes.count(where: \.isAlive)
-        let hasMajority = 2 * livingCount > nodes.count
-        let rule = cleanupRule
-        peers.logCleanup.remaining.removeAll { task in
-            switch rule.quorum(for: task) {
-            case nil: task.needsMajority && !hasMajority
-            case .majority: !hasMajority
-            case .all: livingCount < nodes.count
+        let confirmsDeletions = nodes.count > 2 && !nodeState.options.current.minorityWrites
+        if 2 * nodes.count(where: \.isAlive) <= nodes.count {
+            peers.logCleanup.remaining.removeAll {
+                $0.needsMajority || (confirmsDeletions && $0.mayReturn)
             }
         }
         if let mapView = store.mapView {
@@ -74,10 +54,10 @@ extension Shard {
             }
         }
         guard let first = peers.logCleanup.remaining.first else { return }
-        if !peers.logCleanup.hasAskedReplicas,
-            peers.logCleanup.remaining.contains(where: { rule.quorum(for: $0) != nil })
+        if confirmsDeletions, !peers.logCleanup.hasAskedReplicas,
+            peers.logCleanup.remaining.contains(where: \.mayReturn)
         {
-            return confirmFreedPages(by: rule)
+            return confirmDeletions()
         }
         let authority = sweepAuthority(for: first)
         let step = { (shard: inout Shard, mayRun: Bool) in
@@ -100,39 +80,24 @@ extension Shard {
         }
     }
 
-    private var cleanupRule: CleanupRule {
-        mutating get {
-            let isOn = nodeState.options.current.minorityWrites
-            return CleanupRule(
-                writesNeedMajority: clusterNodes.count > 2 && !isOn,
-                mayMinorityWrite: isOn
-                    || !store.keyspace.hasAllWrites(upTo: nodeState.options.minorityWritesChange))
-        }
-    }
-
-    /// Drops the tasks whose heads may still lose. A later round finds them again.
-    private mutating func confirmFreedPages(by rule: CleanupRule) {
-        struct Question: Hashable {
-            let quorum: CleanupRule.Quorum
-            let group: Int?
-        }
-        let questionOf = { (task: LogCleanupTask, shard: inout Shard) in
-            rule.quorum(for: task).map {
-                Question(quorum: $0, group: shard.leaseGroup(of: task.head))
-            }
-        }
-        let tasks = peers.logCleanup.remaining
-        let questions = Set(tasks.compactMap { questionOf($0, &self) })
+    /// The pages of a deleted eventual log stay until a majority has the deletion. Otherwise another
+    /// node's head may win, and name those pages. This drops the tasks that no majority confirms, and
+    /// a later round finds them again.
+    ///
+    /// Where a minority may write, its head can win in any case, so the sweep does not ask.
+    private mutating func confirmDeletions() {
+        let tasks = peers.logCleanup.remaining.filter(\.mayReturn)
+        let groups = Set(tasks.map { leaseGroup(of: $0.head) })
         let formerOvertakenCount = overtakenCount
-        var openCount = questions.count
+        var openCount = groups.count
         peers.logCleanup.hasAskedReplicas = true
         peers.logCleanup.isWaiting = true
-        for question in questions {
-            confirmHeads(of: question.group, by: question.quorum) { shard, isConfirmed in
-                if !isConfirmed || shard.overtakenCount != formerOvertakenCount {
+        for group in groups {
+            afterMajorityAcks(of: group) { shard, isMajority in
+                if !isMajority || shard.overtakenCount != formerOvertakenCount {
                     let left = shard.peers.logCleanup.remaining
                     shard.peers.logCleanup.remaining = left.filter {
-                        questionOf($0, &shard) != question
+                        !$0.mayReturn || shard.leaseGroup(of: $0.head) != group
                     }
                 }
                 openCount -= 1
@@ -141,18 +106,6 @@ extension Shard {
                 shard.peers.logCleanup.foundMs = shard.turn.nowMs
                 shard.store.rescheduleLogSweep(atMs: shard.turn.wallMs)
             }
-        }
-    }
-
-    /// Tells `step` whether these replicas have this node's changes. With all, it has theirs too.
-    private mutating func confirmHeads(
-        of group: Int?, by quorum: CleanupRule.Quorum,
-        _ step: @escaping (inout Shard, Bool) -> Void
-    ) {
-        guard quorum == .all else { return afterMajorityAcks(of: group, step) }
-        afterReplicaAcks(count: .max, of: GroupSet { $0 == group }) { shard, receipts in
-            guard receipts.count == receipts.others else { return step(&shard, false) }
-            shard.afterCatchingUp(step)
         }
     }
 

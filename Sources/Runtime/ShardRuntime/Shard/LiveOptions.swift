@@ -12,7 +12,6 @@ package final class LiveOptions: Sendable {
     private struct Values {
         var configuration = Configuration()
         var stamps: [SharedOption: Stamp] = [:]
-        var minorityWritesChange = Stamp(rawValue: 0)
     }
 
     private let values = Guarded(Values())
@@ -26,9 +25,6 @@ package final class LiveOptions: Sendable {
     /// `--resp-cluster redirect`.
     package var redirects: Bool { isRedirecting.load(ordering: .relaxed) }
 
-    /// `--minority-writes` has not changed after this stamp.
-    var minorityWritesChange: Stamp { values.withLock { $0.minorityWritesChange } }
-
     package func signupPolicy(isLocalMode: Bool) -> Signup {
         switch values.withLock({ $0.configuration.signup }) {
         case .open: .open
@@ -37,17 +33,9 @@ package final class LiveOptions: Sendable {
         }
     }
 
-    /// Called before the node serves records. `changedRules` are the stored changes.
-    package func initialize(
-        with configuration: Configuration, changedRules: [String] = [], registry: TableRegistry
-    ) {
-        values.withLock {
-            $0.configuration = configuration
-            if changedRules.contains(where: SharedOption.minorityWrites.isSet) {
-                $0.minorityWritesChange = Stamp(
-                    milliseconds: Int64(Clock.wallMs()), counter: 0, origin: 0)
-            }
-        }
+    /// Called before the node serves records.
+    package func initialize(with configuration: Configuration, registry: TableRegistry) {
+        values.withLock { $0.configuration = configuration }
         apply(configuration, to: registry)
     }
 
@@ -59,7 +47,6 @@ package final class LiveOptions: Sendable {
                 values.configuration.set(option, to: value)
             else { return }
             values.stamps[option] = stamp
-            if option == .minorityWrites { values.minorityWritesChange = stamp }
             apply(values.configuration, to: registry)
         }
     }
