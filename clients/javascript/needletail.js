@@ -1078,7 +1078,7 @@ class Inbox extends Subscriber {
   /** Joins pages, because one of large entries ends early. Returns null if one is behind. */
   async readPages(latest, revisionMin) {
     const all = await this.readFirstPage(latest)
-    if (!all || all.revision < revisionMin) return null
+    if (all.revision < revisionMin) return null
     while (all.more && all.entries.length <= this.shownMax) {
       const page = await this.readPage({ before: all.entries[all.entries.length - 1].offset })
       if (page.revision < all.revision) return null
@@ -1097,14 +1097,7 @@ class Inbox extends Subscriber {
     const mayEndUnread = kind !== 'removed' && unread > 0 && this.shows('unread')
     const endsEarlier = page.revision === revision && (page.entries[0]?.offset ?? '') < offset
     if (!mayEndUnread || !endsEarlier) return page
-    try {
-      const headers = { ...this.options.headers, 'X-Consistency': 'strong' }
-      return await this.readPage({ headers })
-    } catch (error) {
-      if (error?.status !== 400) throw error
-      // A log that is eventual has no strong reads. Only its count can tell.
-      return page.unread < unread ? null : page
-    }
+    return this.readPage({ headers: { ...this.options.headers, 'X-Consistency': 'strong' } })
   }
 
   async readPage(options) {

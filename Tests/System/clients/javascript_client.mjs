@@ -799,14 +799,6 @@ const tests = {
     same([scene.shown, await scene.settle()], [undefined, '0 [3,2,1]'])
   },
 
-  async 'judges a page by its count if the log has no strong reads'(world) {
-    const scene = await new InboxScene(world, 2).open()
-    await scene.answer(scene.versions[1])
-    scene.reads.shift().refuse(400)
-    await world.pass(1000)
-    same([scene.shown, await scene.settle()], [undefined, '2 [2*,1*]'])
-  },
-
   async 'takes a lower revision from `following`, and forgets an inbox that is gone'(world) {
     const scene = await new InboxScene(world, 2).open()
     await scene.settle()
