@@ -23,7 +23,7 @@ extension Keyspace {
             Clearing(
                 table: table, upTo: stamp, listing: unsafe tables[Int(table)].listing,
                 count: count))
-        unsafe tables[Int(table)] = TableState()
+        unsafe tables[Int(table)].forgetRecords()
         self.count -= count
         isClearing = true
     }

@@ -101,6 +101,14 @@ public struct ReservationRefused: Error, CustomStringConvertible {
         func mayEvict(log isLog: Bool) -> Bool {
             !isEvictionExempt && !isAgreed && (!isLog || hasEvictableLogs)
         }
+
+        /// The table is empty afterwards. What its rules say of eviction and expiry still holds.
+        mutating func forgetRecords() {
+            listing = Listing()
+            count = 0
+            expiring = 0
+            expirySecondsSum = 0
+        }
     }
 
     var settings: Settings

@@ -181,6 +181,20 @@ def test_a_key_that_a_start_has_evicted_does_not_return_after_its_deletion(home)
         assert restart("32MiB")("DBSIZE") == 0
 
 
+def test_eviction_spares_a_strong_table_also_after_flushdb(home):
+    with start(home, "--eviction", "lru") as node:
+        Connection(node).expect(200, "PUT", "/db9", {"consistency": "strong"}, sign(node, "--admin"))
+        strong, cache = Redis(node), Redis(node)
+        strong.pipeline(("AUTH", ADMIN), ("SELECT", 9))
+        # A table with only a few keys is cleared in another way.
+        strong("MSET", *range(4000))
+        strong("FLUSHDB")
+        strong("MSET", *range(200))
+        for number in range(1000):
+            cache("SET", number, LARGE)
+        assert [cache("DBSIZE") < 400, strong("DBSIZE")] == [True, 100]
+
+
 def test_eviction_takes_values_but_no_inbox_and_then_the_node_says_that_it_refuses(home):
     with start(home, "--eviction", "lru") as node:
         redis, admin = Redis(node), sign(node, "--admin")
