@@ -38,7 +38,10 @@ extension Store {
             let isStrong = consistency(of: table) == .strong
             if limits.evicts {
                 keyspace.setEvictionExempt(table, to: isStrong || tables[table].own.isFiles)
-                if tables[table].isDatabase { keyspace.allowEvictionOfLogs(in: table) }
+                // The number of an awaited database may go to a table of inboxes later.
+                if tables[table].isDatabase, !tables[table].isAwaited {
+                    keyspace.allowEvictionOfLogs(in: table)
+                }
             }
             updateAgreedRecords(of: table)
         }
