@@ -27,7 +27,9 @@ def command(r):
     )
     bound = lambda usual: r.choice([usual, usual, id(), b"(" + id()])
     count = lambda: r.choice([b"1", b"2", b"3", b"10", b"1000"]) if r.random() < 0.9 else r.choice([b"0", b"-1", b"x"])
-    # Redis 7.0 does not cap this count at the number of added entries.
+    # Redis 7.0 believes a count that is higher than the entries which the group can have read. So
+    # ENTRIESREAD never gives one, and ENTRIESADDED never lowers the number of added entries.
+    entries_added = lambda: [b"ENTRIESADDED", r.choice([b"%d" % (5000 * next(clock)), b"-1"])]
     entries_read = lambda: [b"ENTRIESREAD", r.choice([b"0", b"0", b"-1", b"-2", b"x"])]
     some = lambda *choices: [argument for choice in choices if r.random() < 0.3 for argument in choice]
     odd = lambda: [r.choice([b"X", b"COUNT", b"LIMIT"])] * (r.random() < 0.04)
@@ -90,9 +92,7 @@ def command(r):
             lambda: [b"XREADGROUP", b"GROUP", group(), consumer()] + streams(lambda: r.choice([b">", b"0", recent()])),
             lambda: (
                 [b"XSETID", key(), r.choice([later, later, lambda: b"x"])()]
-                + some(
-                    [b"ENTRIESADDED", r.choice([b"5000", b"0", b"-1"])], [b"MAXDELETEDID", r.choice([b"0", b"9999999"])]
-                )
+                + some(entries_added(), [b"MAXDELETEDID", r.choice([b"0", b"9999999"])])
                 + odd()
             ),
             lambda: (

@@ -30,15 +30,22 @@ public struct StreamCounts: Sendable {
 
     /// A group's count of read entries after it has read the entry `id`.
     public func entriesRead(_ before: Int64?, afterReading id: LogID) -> Int64? {
-        guard let before, before < .max, !hasHoles(from: id) else { return entriesAdded(upTo: id) }
-        return before + 1
+        guard let before, before < .max else { return entriesAdded(upTo: id) }
+        return entriesRead(upTo: id, counted: before + 1)
     }
 
     /// How many entries a group has still to read; nil: unknown.
-    public func lag(entriesRead: Int64?, after id: LogID) -> Int64? {
+    public func lag(entriesRead counted: Int64?, after id: LogID) -> Int64? {
         if added == 0 { return 0 }
-        let counted = hasHoles(from: id) ? nil : entriesRead
-        return (counted ?? entriesAdded(upTo: id)).map { added - $0 }
+        return entriesRead(upTo: id, counted: counted).map { added - $0 }
+    }
+
+    /// ENTRIESREAD can give a group any count. One that is too high is not believed, because the lag
+    /// would hide entries, or be negative.
+    private func entriesRead(upTo id: LogID, counted: Int64?) -> Int64? {
+        let known = entriesAdded(upTo: id)
+        guard let counted, counted <= known ?? added, !hasHoles(from: id) else { return known }
+        return counted
     }
 
     private func hasHoles(from id: LogID) -> Bool {

@@ -112,10 +112,7 @@ extension Call {
                 "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option to create an empty stream automatically."
             )
         }
-        // A greater count would make the group's lag negative.
-        var added: Int64 = 0
-        if case .log(let log) = found { added = unsafe Int64(clamping: log.addedCount) }
-        let entriesRead = options.entriesRead.map { min($0, added) }
+        let entriesRead = options.entriesRead
         if isCreation { return createGroup(in: found, entriesRead: entriesRead) }
         if isOption(at: 1, "destroy") { return destroyGroup(in: found) }
         guard let (log, group) = unsafe requireGroup(at: 3, of: found, keyAt: 2) else { return }
