@@ -151,6 +151,21 @@ enum ClusterCommands {
         return .handled
     }
 
+    /// How many other nodes can confirm a write to any key of the table. Clients take this number from
+    /// INFO and pass it to WAIT, so it includes no dead node: each WAIT would last until its timeout.
+    static func livingReplicaCount(of table: TableNumber, on shard: inout Shard) -> Int {
+        let living = Set(shard.clusterNodes.filter(\.isAlive).map(\.origin))
+        var copyCount = living.count
+        if shard.store.isSpread(table), let map = shard.store.mapView?.map {
+            let counts = map.groups.indices.map {
+                map.replicas(of: $0).count(where: living.contains)
+            }
+            copyCount = counts.min() ?? 0
+        }
+        // One of the copies takes the write.
+        return max(0, copyCount - 1)
+    }
+
     /// The most pending WAIT commands. They outlive their connections, so the connection limit does
     /// not bound them.
     private static var waitsMax: Int { 4096 }

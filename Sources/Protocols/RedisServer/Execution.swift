@@ -132,7 +132,8 @@ enum Execution {
             )
         case .info, .config, .time, .bgsave, .lastsave, .bgrewriteaof, .role, .replicaof, .slaveof,
             .cluster, .wait:
-            ServerCommands.handleServerCommand(metadata, arguments, into: &out, on: &shard)
+            ServerCommands.handleServerCommand(
+                metadata, arguments, selected: context.table, into: &out, on: &shard)
         case .readonly, .readwrite: out.writeError("ERR Command not allowed inside a transaction")
         case .script:
             shard[.redis].scripts.handleScriptCommand(arguments, context.caller, into: &out)

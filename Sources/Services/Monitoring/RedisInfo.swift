@@ -48,11 +48,13 @@ public struct RedisInfo {
     private let pubsub: (channels: Int, patterns: Int)
     private let isLoading: Bool
     private let redirects: Bool
+    /// How many other nodes WAIT can count now.
+    private let replicaCount: Int
 
     public init(
         _ nodeInfo: NodeInfo, _ metrics: [ShardMetrics], since before: Counts,
         clients: (open: Int, max: Int, blocked: Int), pubsub: (channels: Int, patterns: Int),
-        isLoading: Bool, redirects: Bool
+        isLoading: Bool, redirects: Bool, replicaCount: Int
     ) {
         self.nodeInfo = nodeInfo
         counts = Counts(metrics)
@@ -61,6 +63,7 @@ public struct RedisInfo {
         self.isLoading = isLoading
         self.redirects = redirects
         self.pubsub = pubsub
+        self.replicaCount = replicaCount
     }
 
     private static var sections: [String] {
@@ -118,8 +121,10 @@ public struct RedisInfo {
         case "persistence": persistenceMetrics(&store)
         case "stats": statsMetrics(atMs: store.wallMs)
         case "replication":
+            // There are no lines `slave0` and so on. Clients would send their reads to those
+            // addresses, which may be private to the cluster.
             [
-                ("role", "master"), ("connected_slaves", "0"),
+                ("role", "master"), ("connected_slaves", "\(replicaCount)"),
                 ("master_replid", nodeInfo.nodeID),
                 ("master_repl_offset", "\(store.keyspace.position)"),
             ]

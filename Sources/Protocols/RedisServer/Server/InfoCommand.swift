@@ -1,3 +1,4 @@
+import Keyspace
 import Monitoring
 import RedisCommands
 import ShardRuntime
@@ -6,8 +7,8 @@ import Wire
 /// INFO, and the counting behind it.
 enum InfoCommand {
     static func writeInfo(
-        _ arguments: RESPArguments, databases: [DatabaseMetrics], into out: inout RESPWriter,
-        on shard: inout Shard
+        _ arguments: RESPArguments, databases: [DatabaseMetrics], selected table: TableNumber,
+        into out: inout RESPWriter, on shard: inout Shard
     ) {
         let clients = (
             open: shard.nodeState.socketCount, max: shard.settings.connectionsMax,
@@ -17,7 +18,8 @@ enum InfoCommand {
             shard.nodeState.info, shard.nodeState.metrics,
             since: shard[.redis].shared.countedBefore, clients: clients,
             pubsub: shard[.redis].shared.subscribedNames.counts,
-            isLoading: shard.isLoading, redirects: Redirects.isEnabled(on: shard))
+            isLoading: shard.isLoading, redirects: Redirects.isEnabled(on: shard),
+            replicaCount: ClusterCommands.livingReplicaCount(of: table, on: &shard))
         out.writeVerbatim("txt", info.text(for: arguments, databases: databases, in: &shard.store))
     }
 }

@@ -11,13 +11,14 @@ import Wire
 /// Commands about the server: its state, its configuration, its cluster.
 enum ServerCommands {
     static func handleServerCommand(
-        _ metadata: CommandMetadata, _ arguments: RESPArguments, into out: inout RESPWriter,
-        on shard: inout Shard
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, selected table: TableNumber,
+        into out: inout RESPWriter, on shard: inout Shard
     ) {
         switch metadata.command {
         case .info:
             InfoCommand.writeInfo(
-                arguments, databases: DatabaseMetrics.all(in: &shard.store), into: &out, on: &shard)
+                arguments, databases: DatabaseMetrics.all(in: &shard.store), selected: table,
+                into: &out, on: &shard)
         case .config: ConfigCommand.handleConfigCommand(arguments, into: &out, on: &shard)
         case .cluster: ClusterCommand.handleClusterCommand(arguments, into: &out, on: &shard)
         case .time:

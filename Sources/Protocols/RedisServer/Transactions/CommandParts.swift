@@ -85,7 +85,8 @@ struct CommandParts {
             let databases = DatabaseMetrics.sum(replies.map { RESPText.parseBulk($0) ?? [] })
             let reply = RESPText.written(version: command.context.version) {
                 InfoCommand.writeInfo(
-                    command.arguments, databases: databases, into: &$0, on: &shard)
+                    command.arguments, databases: databases, selected: command.context.table,
+                    into: &$0, on: &shard)
             }
             return .reply(reply)
         case .client: return nextStep(ofClientCommand: command)
