@@ -6,12 +6,13 @@ KEYS = [b"x1", b"x2", b"x3", b"x4"]
 #: Each run goes upwards, so that most entries are accepted.
 clock = itertools.count(20)
 now = 20
+added_counts = itertools.count(5000, 5000)
 
 
 def reset_clock():
     """The commands of a run must depend only on its seed, and not on the runs before it."""
-    global clock, now
-    clock, now = itertools.count(20), 20
+    global clock, now, added_counts
+    clock, now, added_counts = itertools.count(20), 20, itertools.count(5000, 5000)
 
 
 def command(r):
@@ -29,7 +30,7 @@ def command(r):
     count = lambda: r.choice([b"1", b"2", b"3", b"10", b"1000"]) if r.random() < 0.9 else r.choice([b"0", b"-1", b"x"])
     # Redis 7.0 believes a count that is higher than the entries which the group can have read. So
     # ENTRIESREAD never gives one, and ENTRIESADDED never lowers the number of added entries.
-    entries_added = lambda: [b"ENTRIESADDED", r.choice([b"%d" % (5000 * next(clock)), b"-1"])]
+    entries_added = lambda: [b"ENTRIESADDED", r.choice([b"%d" % next(added_counts), b"x", b"-1"])]
     entries_read = lambda: [b"ENTRIESREAD", r.choice([b"0", b"0", b"-1", b"-2", b"x"])]
     some = lambda *choices: [argument for choice in choices if r.random() < 0.3 for argument in choice]
     odd = lambda: [r.choice([b"X", b"COUNT", b"LIMIT"])] * (r.random() < 0.04)
