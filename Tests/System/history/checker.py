@@ -8,6 +8,8 @@ from bisect import bisect
 from collections import Counter
 from dataclasses import dataclass
 
+from history.backups import disagreements, history_of_backup
+from history.deliveries import due_deliveries, made_deliveries
 from history.inboxes import Inbox
 from history.keys import keys_of
 from history.linearizable import NEVER, unexplained
@@ -34,6 +36,9 @@ PROMISES = {
     "phantom": "a key may hold only what was sent to it and not refused",
     "linearizability": "each key of a strong table must be linearizable",
     "divergence": "the replicas must end equal",
+    "delivery": "a hook must get each entry that nothing has removed",
+    "restore": "a backup must restore both into a folder and by URL, and with the same result",
+    "backup": "a restored backup must hold what was acknowledged before it began, and nothing false",
 }
 #: Whom each rule admits, besides the admin. Users who read own nothing.
 READERS = {"public": {ANONYMOUS, "account", "granted"}, "authenticated": {"account", "granted"}, "granted": {"granted"}}
@@ -65,6 +70,12 @@ def protected_entries(history):
     copy = history.copies[-1]
     keys = [key for key in Checker(history).keys.values() if key.topic in copy.records]
     return [(key.topic, entry) for key in keys for entry in protected_in(copy, key)]
+
+
+def protected_deliveries(history):
+    """Each Delivery that a hook must make."""
+    checker = Checker(history)
+    return due_deliveries(history, checker.keys, checker.settings)
 
 
 def protected_in(copy, key):
@@ -118,17 +129,26 @@ class Checker:
             yield from self.check_settings(copy)
         yield from self.check_replicas()
         yield from self.check_restart()
+        yield from self.check_deliveries()
+        for backup in self.history.completed_backups:
+            yield from self.check_backup(backup)
 
     def check_key(self, key):
-        copies = [copy for copy in self.history.copies if key.topic in copy.records]
-        stored = [View(key.topic, one.node, one.stage, one.log(key.topic)) for one in copies]
-        for view in [*stored, *key.views]:
+        yield from self.check_stored(key)
+        yield from self.check_shown(key)
+
+    def copies_of(self, key):
+        return [copy for copy in self.history.copies if key.topic in copy.records]
+
+    def check_stored(self, key):
+        copies = self.copies_of(key)
+        stored = [view_of(copy, key.topic) for copy in copies]
+        for view in stored:
             yield from self.check_origins(key, view)
         if not key.is_promised:
             return
         yield from self.check_offsets(key)
         yield from self.check_losses(key, copies)
-        yield from self.check_reads(key)
         if is_inbox(key.topic):
             for promise, text, calls in Inbox(key, self.history).contradictions():
                 yield Violation(promise, key.topic, text, calls)
@@ -136,6 +156,14 @@ class Checker:
             yield from self.check_order(key, view)
             yield from self.check_removals(key, copy)
             yield from self.check_value(key, copy)
+
+    def check_shown(self, key):
+        for view in key.views:
+            yield from self.check_origins(key, view)
+        if not key.is_promised:
+            return
+        yield from self.check_reads(key)
+        copies = self.copies_of(key)
         for view in key.views:
             if not key.is_eventual:
                 yield from self.check_reader(key, view)
@@ -172,6 +200,50 @@ class Checker:
         """Of a setting, with those of other settings that overlap the last one."""
         calls = self.settings.last_calls(subject, name, NEVER) if name else []
         return calls and [*calls, *self.settings.calls_beside(subject, calls[-1])[:3]]
+
+    # Hooks and backups
+
+    def check_deliveries(self):
+        if self.history.hooks_awaited_at is None:
+            return
+        # A hook that only a restart of all nodes gets going again has failed too.
+        made, missed = made_deliveries(self.history.views, self.history.hooks_awaited_at), {}
+        for delivery in due_deliveries(self.history, self.keys, self.settings):
+            if delivery not in made:
+                missed.setdefault((delivery.hook, delivery.topic), []).append(delivery.number)
+        for (hook, topic), (first, *later) in missed.items():
+            entry = self.keys[topic].entries[first]
+            calls = [*self.settings.last_calls(hook, "url", entry.began), *entry.calls]
+            yield Violation("delivery", topic, f"{hook} never got #{first}. Later ones too: {len(later)}", calls)
+
+    def check_backup(self, backup):
+        if backup.failure:
+            yield Violation("restore", backup.name, backup.failure, [backup.call])
+        if not backup.copies:
+            return
+        then = Checker(history_of_backup(self.history, backup))
+        for subject, text in disagreements(backup, then.keys):
+            yield Violation("restore", subject, f"of {backup.name}, {text}", [backup.call])
+        for one in [*then.check_restored_copies(), *self.check_holes(backup)]:
+            yield Violation("backup", one.subject, f"({one.promise}) {one.text}", [*one.calls, backup.call])
+
+    def check_restored_copies(self):
+        """For the history of a backup, whose readers have been judged already."""
+        # A backup has the plain writes only of those nodes that it can reach.
+        if self.history.size > 1 and self.history.strikes:
+            self.keeps_plain_writes = False
+        for key in self.keys.values():
+            # A restore by URL writes each record anew, so nothing is promised about its revision.
+            yield from (one for one in self.check_stored(key) if one.promise != "revision")
+        for copy in self.history.copies:
+            yield from self.check_settings(copy)
+
+    def check_holes(self, backup):
+        """A backup may end anywhere among the entries that came while it ran, but may skip none of them."""
+        for copy in backup.copies:
+            for key in self.keys.values():
+                if key.is_promised:
+                    yield from self.check_gaps(key, view_of(copy, key.topic))
 
     # Entries
 
@@ -388,6 +460,10 @@ class Checker:
         if name == "minority-writes" and self.history.strikes:
             return True
         return value in possible or name in CHOSEN_RULES and None in possible
+
+
+def view_of(copy, topic):
+    return View(topic, copy.node, copy.stage, copy.log(topic))
 
 
 def name_of(view):

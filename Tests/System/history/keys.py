@@ -101,6 +101,16 @@ class Key:
     def may_expire(self, by):
         return any(expiry.call.began + expiry.ttl_s - CLOCK_SLACK_S < by for expiry in self.expiries)
 
+    def may_age(self, since, until):
+        """Whether a `ttl` or a `keep_for` may remove anything between these times."""
+        # No entry is older than the run, so a longer `keep_for` removes none.
+        limits = [period for period in self._limits("keep_for") if period.value - CLOCK_SLACK_S < until]
+        return self.may_expire(until) or any(period.until > since for period in limits)
+
+    def keep_in_force(self, since):
+        """The smallest `keep` that may hold at this time or later, if there is one."""
+        return min((period.value for period in self._limits("keep") if period.until > since), default=None)
+
     def may_change(self, since, until):
         """Whether it may change between these times, although no request is sent."""
         limits = [*self._limits("keep"), *self._limits("keep_for")]

@@ -2,29 +2,80 @@
 
 from dataclasses import replace
 
-from history.checker import protected_entries
+from history.backups import history_of_backup
+from history.checker import protected_deliveries, protected_entries
 from history.linearizable import NEVER
-from history.records import ANONYMOUS, Change, Seen, View, is_redis_database, table_of
+from history.plan import ARCHIVE
+from history.records import ANONYMOUS, ARCHIVED, READ, Change, Seen, View, is_redis_database, table_of
 
 #: The promise that each mutation breaks.
-MUTATIONS = {"dropped": "loss", "repeated": "repetition", "moved": "order", "shown": "leak"}
+OF_LOGS = {"dropped": "loss", "repeated": "repetition", "moved": "order", "shown": "leak"}
+OF_HOOKS = {"unsent": "delivery"}
+OF_BACKUPS = {"unsaved": "backup", "unrestored": "restore", "remarked": "restore"}
+MUTATIONS = OF_LOGS | OF_HOOKS | OF_BACKUPS
 
 
 class Mutator:
     def __init__(self, history, dice):
-        self.history, self.dice = history, dice
+        # Each backup takes the checker about as long as the rest, so a history gets one only for its own mutations.
+        self.history, self.dice = replace(history, backups=[]), dice
+        self.saved = [(one, protected_entries(history_of_backup(history, one))) for one in history.completed_backups]
+        self.deliveries = protected_deliveries(history)
         self.entries = [(topic, entry) for topic, entry in protected_entries(history) if entry.is_acknowledged]
         self.by_number = {(topic, entry.number): entry for topic, entry in self.entries}
         self.changes = [one for one in history.effects if isinstance(one, Change) and not one.call.is_refused]
 
     def mutate(self, how):
         """Returns the history, and the topic of the entry. None if no entry allows that mutation."""
+        if how in OF_HOOKS:
+            return self.unsent(self.dice.choice(self.deliveries)) if self.deliveries else None
+        if how in OF_BACKUPS:
+            return getattr(self, how)(*self.dice.choice(self.saved)) if self.saved else None
         for topic, entry in self.dice.sample(self.entries, len(self.entries)):
             log = self.history.copies[-1].log(topic)
             index = [seen.number for seen in log].index(entry.number)
             if history := getattr(self, how)(topic, log, index, entry):
                 return history, topic
         return None
+
+    # Hooks and backups
+
+    def unsent(self, delivery):
+        def kept(view):
+            if (view.reader, view.topic) != (delivery.hook, delivery.topic):
+                return view
+            return replace(view, seen=[seen for seen in view.seen if seen.number != delivery.number])
+
+        return replace(self.history, views=list(map(kept, self.history.views))), delivery.topic
+
+    def with_restores(self, backup, copies):
+        return replace(self.history, backups=[replace(backup, copies=copies)])
+
+    def unsaved(self, backup, entries):
+        """Both restores lack the entry, so that no comparison finds it."""
+        topic, entry = self.dice.choice([(topic, entry) for topic, entry in entries if entry.is_acknowledged])
+        return self.with_restores(backup, [without_entry(copy, topic, entry.number) for copy in backup.copies]), topic
+
+    def unrestored(self, backup, _):
+        """The restore by URL loses the start of a long log."""
+        first, second = backup.copies
+        topic = self.dice.choice(
+            [topic for topic in second.records if table_of(topic) == ARCHIVE and second.log(topic)]
+        )
+        return self.with_restores(backup, [first, without_entry(second, topic, second.log(topic)[0].number)]), topic
+
+    def remarked(self, backup, _):
+        """The restore by URL gives an entry of an inbox another state."""
+        first, second = backup.copies
+        if not (pages := [page for page in second.inboxes.values() if page.seen]):
+            return None
+        page = self.dice.choice(pages)
+        oldest, *others = page.seen
+        changed = replace(page, seen=[replace(oldest, state=ARCHIVED if oldest.state == READ else READ), *others])
+        second = replace(second, inboxes=second.inboxes | {page.topic: changed})
+        return self.with_restores(backup, [first, second]), page.topic
+
+    # Logs
 
     def with_log(self, topic, log):
         """All nodes get the same defect, so that no comparison finds it."""
@@ -74,3 +125,7 @@ class Mutator:
         if any(last_public < rule.call.began and rule.call.done_at < since for rule in rules):
             yield ANONYMOUS, None
             yield from ((change.subject, None) for change in done if change.name == "signed_in")
+
+
+def without_entry(copy, topic, number):
+    return replace(copy, records=copy.records | {topic: [seen for seen in copy.log(topic) if seen.number != number]})

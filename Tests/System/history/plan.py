@@ -61,12 +61,18 @@ OPERATIONS = {
 ROUNDS = ["round1", "round2", "round3"]
 #: Without it, a cluster of two nodes gets a third.
 TWO_NODES = "two-nodes"
-NAMES = [*OPERATIONS, *FAULTS, TWO_NODES, *ROUNDS]
+#: Every seed has these. They have dice of their own, so the rest of a plan is the same with and without them.
+BACKUP, LASTING_HOOK = ADDITIONS = "backup", "lasting-hook"
+NAMES = [*OPERATIONS, *ADDITIONS, *FAULTS, TWO_NODES, *ROUNDS]
 
 #: With four nodes, a lagging and a damaged one are no majority.
 SPREAD_SIZE = 5
 #: No rule of this table ever changes, and nothing in it is removed.
 STEADY, PLAIN, STRONG = "steady", "default", "db9"
+#: Its logs are written before the first round, so that each backup has logs of several pages.
+ARCHIVE, ARCHIVE_LOGS = "archive", 4
+#: The entries of each such log. The first is so large that an upload seldom has two of them in one request.
+ARCHIVE_PADDINGS = [140_000, 0, 20_000, 0]
 #: The values of each setting. A table ends with the last one in most rounds, because that one protects the most.
 RULES = {
     "read-rule": ("read", ["public", "public", "authenticated", "owner", "admin", "granted"]),
@@ -166,6 +172,15 @@ class Reader:
 
 
 @dataclass
+class PlannedBackup:
+    """It is taken from the first node of `order` that gives one."""
+
+    at_s: float
+    order: list
+    kinds: tuple = (BACKUP,)
+
+
+@dataclass
 class Round:
     name: str
     topics: list
@@ -178,10 +193,21 @@ class Round:
     clients: list = field(default_factory=list)
     volleys: list = field(default_factory=list)
     readers: list = field(default_factory=list)
+    backups: list = field(default_factory=list)
 
     @property
     def seconds(self):
         return max((fault.delay_s + fault.seconds for fault in self.faults), default=CALM_ROUND_S)
+
+    def moment(self, dice, size):
+        """A time and the nodes to try. Most often it is during a fault, and the victim misses the request."""
+        since, until, order = 0.5, self.seconds, dice.sample(range(size), size)
+        if self.faults and dice.random() < 0.75:
+            fault = dice.choice(self.faults)
+            since, until = fault.delay_s + fault.seconds / 4, fault.delay_s + fault.seconds * 0.8
+            if dice.random() < 0.6:
+                order.sort(key=lambda index: index == fault.order[0])
+        return round(dice.uniform(since, until), 2), order
 
     def sends(self):
         return [send for some in [self.setup, *self.clients, *(one.sends for one in self.volleys)] for send in some]
@@ -201,6 +227,7 @@ class Round:
             clients=list(filter(None, map(kept, self.clients))),
             volleys=[Volley(one.at_s, kept(one.sends)) for one in self.volleys if kept(one.sends)],
             readers=kept(self.readers),
+            backups=kept(self.backups),
         )
 
 
@@ -209,6 +236,8 @@ class Plan:
     size: int
     is_scarce: bool
     rounds: list
+    #: Like the setup of a round, for what all rounds share.
+    setup: list = field(default_factory=list)
 
     def without(self, names):
         """Drops kinds of operations, kinds of faults, and rounds."""
@@ -218,14 +247,15 @@ class Plan:
         size = 3 if self.size == 2 and TWO_NODES in names else self.size
         for one in rounds:
             one.faults = [replace(fault, order=[*fault.order, *range(self.size, size)]) for fault in one.faults]
-        return Plan(size, self.is_scarce and SCARCITY not in names, rounds)
+        setup = [send for send in self.setup if names.isdisjoint(send.kinds)]
+        return Plan(size, self.is_scarce and SCARCITY not in names, rounds, setup)
 
     def names(self):
         """All that `without` can drop."""
         used = {name for name, is_used in [(SCARCITY, self.is_scarce), (TWO_NODES, self.size == 2)] if is_used}
         for one in self.rounds:
             used |= {one.name, *(fault.kind for fault in one.faults)}
-            used |= {kind for part in [*one.sends(), *one.readers] for kind in part.kinds}
+            used |= {kind for part in [*one.sends(), *one.readers, *one.backups] for kind in part.kinds}
         return [name for name in NAMES if name in used]
 
 
@@ -243,7 +273,29 @@ def plan_of(seed, faults=None):
 def plan_with(seed, size, kinds, bursts, is_scarce=False):
     """A round for each burst of faults. The seed chooses only the requests and the readers."""
     dice = random.Random(f"requests {seed}")
-    return Plan(size, is_scarce, [Author(dice, size, kinds, *one).write() for one in zip(ROUNDS, bursts)])
+    plan = Plan(size, is_scarce, [Author(dice, size, kinds, *one).write() for one in zip(ROUNDS, bursts)])
+    add_backups(plan, random.Random(f"backups {seed}"))
+    add_lasting_hooks(plan)
+    return plan
+
+
+def add_backups(plan, dice):
+    for number in range(ARCHIVE_LOGS):
+        steps = [Step("append", [f"{ARCHIVE}/k{number}"], padding=padding) for padding in ARCHIVE_PADDINGS]
+        plan.setup += [Send([BACKUP], [0], [step]) for step in steps]
+    for one in plan.rounds:
+        one.backups.append(PlannedBackup(*one.moment(dice, plan.size)))
+
+
+def add_lasting_hooks(plan):
+    """A deletion of a hook excuses all that it has not sent, so nothing changes these."""
+
+    def hook_on(table):
+        return Send([LASTING_HOOK], [0], [Step("put-hook", [f"lasting-{table}"], {"table": table})])
+
+    plan.setup.append(hook_on(STEADY))
+    for one in plan.rounds:
+        one.setup += [hook_on(f"{one.name}-a"), hook_on(f"{one.name}-inbox")]
 
 
 class Author:
@@ -298,14 +350,7 @@ class Author:
         return round(self.dice.uniform(since, until), 2)
 
     def moment(self):
-        """A time and the nodes to try. Most often it is during a fault, and the victim misses the request."""
-        since, until, order = 0.5, self.round.seconds, self.order()
-        if self.round.faults and self.dice.random() < 0.75:
-            fault = self.dice.choice(self.round.faults)
-            since, until = fault.delay_s + fault.seconds / 4, fault.delay_s + fault.seconds * 0.8
-            if self.dice.random() < 0.6:
-                order.sort(key=lambda index: index == fault.order[0])
-        return round(self.dice.uniform(since, until), 2), order
+        return self.round.moment(self.dice, self.size)
 
     def topics_in(self, table):
         return [topic for topic in self.round.topics if table_of(topic) == table]

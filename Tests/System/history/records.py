@@ -236,6 +236,20 @@ class Copy:
 
 
 @dataclass
+class Backup:
+    """One run of the command. Its call is acknowledged if the exit code was 0."""
+
+    name: str
+    call: Call
+    #: What a node holds after the restore into a folder, and another after the restore by URL.
+    copies: list = field(default_factory=list)
+    #: How often the upload of the restore by URL was held back.
+    pause_count: int = 0
+    #: Why there are no such copies.
+    failure: str = None
+
+
+@dataclass
 class Strike:
     kind: str
     text: str
@@ -267,6 +281,11 @@ class History:
     #: By topic, the operations on a key of a strong table.
     registers: dict = field(default_factory=dict)
     copies: list = field(default_factory=list)
+    backups: list = field(default_factory=list)
+    #: By hook, the table that it sends.
+    hooks: dict = field(default_factory=dict)
+    #: The run has waited for the hooks until then. None if it has ended before that.
+    hooks_awaited_at: float = None
     strikes: list = field(default_factory=list)
     isolations: list = field(default_factory=list)
     #: Until then the cluster grew, and its first node may have been a single one.
@@ -275,6 +294,10 @@ class History:
     useless: dict = field(default_factory=dict)
     #: What ended the run early: a crash, a cluster that does not heal, or a status that lies.
     breakdown: str = None
+
+    @property
+    def completed_backups(self):
+        return [backup for backup in self.backups if backup.call.is_acknowledged]
 
 
 def table_of(topic):

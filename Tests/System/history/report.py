@@ -2,8 +2,9 @@
 
 from collections import Counter
 
-from history.checker import PROMISES, protected_entries
-from history.records import ADMIN_USER, Append
+from history.backups import history_of_backup
+from history.checker import PROMISES, protected_deliveries, protected_entries
+from history.records import ADMIN_USER, Append, table_of
 
 #: A fault this long before or after the last of the requests may have been the cause.
 AFTERMATH_S = 10
@@ -44,18 +45,39 @@ def line_of(call):
 
 def summary(history):
     """It tells how much the checker could judge: a removal that may have hit an entry excuses its loss."""
-    acknowledged = {
-        (one.topic, one.number) for one in history.effects if isinstance(one, Append) and one.call.is_acknowledged
-    }
-    text = f"{history.size} nodes; {len(acknowledged)} acknowledged entries"
-    if history.copies:
-        count = sum(entry.is_acknowledged for _, entry in protected_entries(history))
-        text += f", of which {count} ({count / max(1, len(acknowledged)):.0%}) are protected"
+    acknowledged = acknowledged_entries(history)
+    count = sum(entry.is_acknowledged for _, entry in protected_entries(history)) if history.copies else 0
+    text = f"{history.size} nodes; {share_of(count, len(acknowledged))}"
     faults = ", ".join(f"{count} {kind}" for kind, count in Counter(one.kind for one in history.strikes).items())
     text += f"; readers got {sum(len(view.seen) for view in history.views)}; faults: {faults or 'none'}"
+    if history.hooks and history.hooks_awaited_at is not None:
+        text += "\n" + summary_of_hooks(history, acknowledged)
+    text += "".join("\n" + summary_of_backup(history, backup) for backup in history.backups if backup.copies)
     return text + "".join(f"\nalways refused: {' over '.join(what)}: {why}" for what, why in history.useless.items())
 
 
+def summary_of_hooks(history, acknowledged):
+    hooked = {(topic, number) for topic, number in acknowledged if table_of(topic) in history.hooks.values()}
+    count = len(hooked & {(one.topic, one.number) for one in protected_deliveries(history)})
+    return f"tables with hooks: {share_of(count, len(hooked))}"
+
+
+def summary_of_backup(history, backup):
+    then = history_of_backup(history, backup)
+    count = sum(entry.is_acknowledged for _, entry in protected_entries(then))
+    share = share_of(count, len(acknowledged_entries(then)))
+    return f"before {backup.name}: {share}; its upload had {backup.pause_count} pauses"
+
+
+def acknowledged_entries(history):
+    return {(one.topic, one.number) for one in history.effects if isinstance(one, Append) and one.call.is_acknowledged}
+
+
+def share_of(count, total):
+    return f"{total} acknowledged entries, of which {count} ({count / max(1, total):.0%}) are protected"
+
+
 def transcript(history):
-    """All requests that can change something, and all faults."""
-    return "".join(line + "\n" for line in lines_of([effect.call for effect in history.effects], history.strikes))
+    """All requests that can change something, all backups and all faults."""
+    calls = [one.call for one in [*history.effects, *history.backups]]
+    return "".join(line + "\n" for line in lines_of(calls, history.strikes))

@@ -20,7 +20,8 @@ from harness.node import binary, launched
 from harness.postgres import Postgres
 from harness.receiver import Receiver
 from harness.subscribers import SIGNING_KEY
-from history.checker import check, contents, differences
+from history.checker import check, contents, differences, protected_deliveries
+from history.deliveries import DRAIN_S, made_deliveries
 from history.devices import observer_for
 from history.faults import Cluster, DoesNotHeal, is_ready
 from history.machines import FAKETIME, StatusWatcher, status_of
@@ -28,6 +29,7 @@ from history.plan import PLAIN, SPREAD_SIZE, STRONG, Send, Step
 from history.readers import Inspector, hook_views
 from history.records import Change, Outcome, Strike
 from history.report import transcript
+from history.restores import Backups
 from history.schedule import POWER_CUTS, SCARCITY
 from history.threads import Run
 from history.workload import VOLLEY_TIMEOUT_S, Client, Workload
@@ -54,14 +56,17 @@ def record(plan, home):
         receiver = stack.enter_context(Receiver(host=HUB_HOST))
         run = Run(plan.size)
         workload = Workload(nodes, run, receiver.url, outbox_url)
+        backups = Backups(workload, home)
         try:
-            Player(plan, nodes, workload).play()
+            Player(plan, nodes, workload, receiver, backups).play()
         except AssertionError as error:
             run.history.breakdown = str(error) or "".join(traceback.format_exception(error))
             keep_statuses(nodes)
             if isinstance(error, DoesNotHeal) and not run.history.copies:
                 read_ready_nodes(workload)
         run.history.views += hook_views(receiver.posts[:], run)
+        if not run.history.breakdown:
+            backups.restore_all()
         if check(run.history):
             keep_files(nodes, home)
             began = time.strftime("%FT%TZ", time.gmtime(time.time() - run.now()))
@@ -121,8 +126,9 @@ def keep_files(nodes, home):
 
 
 class Player:
-    def __init__(self, plan, nodes, workload):
+    def __init__(self, plan, nodes, workload, receiver, backups):
         self.plan, self.nodes, self.workload = plan, nodes, workload
+        self.receiver, self.backups = receiver, backups
         self.run, self.history = workload.run, workload.history
         self.cluster = Cluster(nodes, workload, self.run)
 
@@ -138,10 +144,12 @@ class Player:
                     for one in self.plan.rounds:
                         self.play_round(one)
                     self.cluster.await_whole()
+                    self.backups.finish()
                 if self.workload.outbox_url:
                     self.workload.await_outbox()
                 self.note_late_heartbeats()
                 self.read_copies("at the end")
+            self.await_hooks()
             self.cluster.restart_all()
             self.read_copies("after a restart")
 
@@ -156,7 +164,7 @@ class Player:
         with closing(Client(self.workload, VOLLEY_TIMEOUT_S)) as client:
             for send in sends:
                 self.run.wait(lambda: client.perform(send) is Outcome.ACKNOWLEDGED, f"{send.steps} is refused")
-            for send in [send for one in self.plan.rounds for send in one.setup]:
+            for send in [send for one in [*self.plan.rounds, self.plan] for send in one.setup]:
                 # A rule that this version lacks is refused.
                 self.run.wait(lambda: client.perform(send) not in [None, Outcome.UNKNOWN], f"{send.steps} fails")
         if self.cluster.members[1:]:
@@ -176,6 +184,8 @@ class Player:
         with self.observing(readers), self.sending(one.clients, pause_s), self.cluster.prepared_for(one.faults):
             threads = [self.run.spawn(self.cluster.strike, fault) for fault in one.faults]
             began = self.run.now()
+            for backup in one.backups:
+                self.backups.begin(backup)
             try:
                 for volley in one.volleys:
                     self.run.pause(began + volley.at_s - self.run.now())
@@ -253,6 +263,18 @@ class Player:
             self.run.pause(1)
         self.history.copies = earlier + copies
         self.run.say(f"the copies {stage} are read")
+
+    def await_hooks(self):
+        """If they don't send all that is due, the checker names what is missing."""
+        due = set(protected_deliveries(self.history))
+
+        def have_sent_all():
+            return due <= made_deliveries(hook_views(self.receiver.posts[:], self.run))
+
+        with suppress(AssertionError):
+            self.run.wait(have_sent_all, "", DRAIN_S, pause_s=0.5)
+        self.run.pause(0)
+        self.history.hooks_awaited_at = self.run.now()
 
     def read_all(self, stage):
         errors = []

@@ -12,6 +12,7 @@ from history.records import (
     ANONYMOUS,
     OPTIONS,
     Append,
+    Backup,
     Call,
     Change,
     Copy,
@@ -390,6 +391,109 @@ def test_replicas_must_agree_on_an_append_without_a_reply():
 def test_a_strong_key_must_not_go_back():
     operations = [Operation(1, 2, "SET", "7", "OK"), Operation(3, 4, "GET", None, None)]
     assert broken([], None, registers={"db9/k": operations}) == ["linearizability"]
+
+
+MOVED_HOOK, DELETED_HOOK = Change(at(15), "hook", "url", "new"), Change(at(50), "hook", "url", None)
+#: What happens beside the appends of the entries 1 and 2, what the log ends with, and what the hook gets.
+DELIVERIES = {
+    "it gets all": ([HOOK], log(1, 2), log(1, 2), []),
+    "and may get one again": ([HOOK], log(1, 2), log(1, 2, 1), []),
+    "it misses one": ([HOOK], log(1, 2), log(2), ["delivery"]),
+    "that came before the hook": ([Change(at(15), "hook", "url", "old")], log(1, 2), log(2), []),
+    "or together with it": ([Change(at(10), "hook", "url", "old")], log(1, 2), log(2), []),
+    "that was deleted": ([HOOK, EntryDeletion(at(40), TOPIC, 1)], log(2), log(2), []),
+    "that was trimmed": ([HOOK, rule(at(1), keep=1)], log(2), log(2), []),
+    "that is about to expire": ([HOOK, rule(at(1), keep_for=95)], log(1, 2), log(2), []),
+    "that expires tomorrow": ([HOOK, rule(at(1), keep_for=86400)], log(1, 2), log(2), ["delivery"]),
+    "whose append had no reply": ([HOOK, Append(at(25, UNKNOWN), TOPIC, 9)], log(1, 2, 9), log(1, 2), ["delivery"]),
+    "that is quiet": ([HOOK, Append(at(25), TOPIC, 9, is_quiet=True)], log(1, 2, 9), log(1, 2), []),
+    "a deleted hook drops what is pending": ([HOOK, DELETED_HOOK], log(1, 2), [], []),
+    "so may one whose deletion had no reply": ([HOOK, replace(DELETED_HOOK, call=at(5, UNKNOWN))], log(1, 2), [], []),
+    "a hook that is moved keeps it": ([HOOK, MOVED_HOOK], log(1, 2), [], ["delivery"]),
+    "it gets one only after the run has waited": ([HOOK], log(1, 2), [*log(1), Seen(2, "0002", END + 9)], ["delivery"]),
+}
+
+
+@pytest.mark.parametrize(("effects", "record", "sent", "promises"), DELIVERIES.values(), ids=DELIVERIES)
+def test_what_a_hook_must_get(effects, record, sent, promises):
+    view = View(TOPIC, "hook", "a webhook", sent, url="old", is_exact=False)
+    assert broken([*effects, *appends(1, 2)], record, [view], hooks={"hook": "t"}, hooks_awaited_at=END + 1) == promises
+
+
+def restores(in_folder, by_url, settings=({}, {})):
+    """The backup runs from 25 to 45 s. So entry 2 is the last one before it, and entry 5 the first one after it."""
+    parts = zip(["a folder", "a node"], [in_folder, by_url], settings)
+    copies = [Copy(way, "in backup1", END + 1, END + 2, {TOPIC: record}, rules) for way, record, rules in parts]
+    return [Backup("backup1", at(25, lasts=20), copies)]
+
+
+FIVE = appends(1, 2, 3, 4, 5)
+#: The requests, what the cluster ends with, and what both restores hold.
+BACKUPS = {
+    "it has what came before it": (FIVE, log(1, 2, 3, 4, 5), log(1, 2), []),
+    "and may have what came while it ran": (FIVE, log(1, 2, 3, 4, 5), log(1, 2, 3, 4), []),
+    "but skips none of that": (FIVE, log(1, 2, 3, 4, 5), log(1, 2, 4), ["backup"]),
+    "and has nothing later": (FIVE, log(1, 2, 3, 4, 5), log(1, 2, 3, 4, 5), ["backup"]),
+    "it lacks the newest entry": (appends(1, 2), log(1, 2), log(1), ["backup"]),
+    "or the oldest": (appends(1, 2), log(1, 2), log(2), ["backup"]),
+    "it has another order": (appends(1, 2), log(1, 2), log(2, 1, offsets=SWAPPED), ["backup"]),
+    "or another offset": ([Append(at(10), TOPIC, 1, "0001")], log(1), log(1, offsets=SWAPPED), ["backup"]),
+    "it has a refused entry": ([Append(at(5, REFUSED), TOPIC, 9)], None, log(9), ["backup"]),
+    "PostgreSQL's append may still be on its way": ([Append(at(5), TOPIC, 9, is_deferred=True)], log(9), None, []),
+    "an earlier deletion holds": ([*appends(1), Write(at(15), TOPIC)], None, log(1), ["backup"]),
+    "one while it runs may hold": ([*appends(1), Write(at(30), TOPIC)], None, None, []),
+    "or not": ([*appends(1), Write(at(30), TOPIC)], None, log(1), []),
+    "a later one excuses nothing": ([*appends(1), Write(at(50), TOPIC)], None, None, ["backup"]),
+    "nor does a later keep": ([*appends(1, 2), rule(at(50), keep=1)], log(2), log(2), ["backup"]),
+    "an old keep_for goes on": ([rule(at(1), keep_for=60), rule(at(50), keep_for=0), *appends(1)], log(1), None, []),
+    "it has an old value": ([Write(agreed(5), TOPIC, 1), Write(agreed(15), TOPIC, 2)], 2, 1, ["backup"]),
+}
+
+
+@pytest.mark.parametrize(("effects", "record", "restored", "promises"), BACKUPS.values(), ids=BACKUPS)
+def test_what_a_backup_must_hold(effects, record, restored, promises):
+    assert broken(effects, record, backups=restores(restored, restored)) == promises
+
+
+#: The requests, what the cluster ends with, and what each of the restores holds.
+RESTORES = {
+    "one loses an entry": (appends(1, 2), log(1, 2), log(1, 2), log(2), ["backup", "restore"]),
+    "one has another value": ([Write(at(30), TOPIC, number) for number in (1, 2)], 2, 1, 2, ["restore"]),
+    "one has not applied a new keep yet": ([*appends(1, 2), rule(at(24), keep=1)], log(2), log(2), log(1, 2), []),
+    "one is read after an entry has expired": ([rule(at(1), keep_for=91), *appends(1)], log(1), log(1), None, []),
+}
+
+
+@pytest.mark.parametrize(("effects", "record", "in_folder", "by_url", "promises"), RESTORES.values(), ids=RESTORES)
+def test_where_two_restores_must_agree(effects, record, in_folder, by_url, promises):
+    assert broken(effects, record, backups=restores(in_folder, by_url)) == promises
+
+
+@pytest.mark.parametrize(
+    ("shown", "promises"),
+    [(["granted", "granted"], []), (["public", "public"], ["backup"]), (["granted", "public"], ["backup", "restore"])],
+)
+def test_a_restore_keeps_a_table_private(shown, promises):
+    backups = restores(None, None, [{("t", "read"): value} for value in shown])
+    assert broken([PRIVATE, rule(at(50), read="public")], None, backups=backups) == promises
+
+
+def test_a_backup_must_have_an_entry_that_a_reader_got_before_it():
+    effects, backups = [Append(at(5, UNKNOWN), TOPIC, 9)], restores(None, None)
+    early, late = [[View(TOPIC, ANONYMOUS, "stream", [Seen(9, "0009", second)])] for second in (20, 30)]
+    assert broken(effects, log(9), early, backups=backups) == ["backup"]
+    assert broken(effects, log(9), late, backups=backups) == []
+
+
+def test_a_backup_may_lack_a_plain_write_only_in_a_fault():
+    effects, backups = [Write(plain(15), TOPIC, 7)], restores(None, None)
+    assert broken(effects, 7, backups=backups) == ["backup"]
+    assert broken(effects, 7, backups=backups, strikes=[Strike("partition", "node2", 2, 50)]) == []
+
+
+def test_a_backup_may_fail_but_one_that_is_complete_must_restore():
+    assert broken([], None, backups=[Backup("backup1", at(25, REFUSED))]) == []
+    assert broken([], None, backups=[Backup("backup1", at(25), failure="it ends with 1")]) == ["restore"]
 
 
 def test_a_failure_names_the_promise_and_the_few_requests_that_matter():

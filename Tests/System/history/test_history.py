@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from harness import SEED
-from history.checker import PROMISES, check
+from history.checker import PROMISES, check, protected_deliveries
 from history.mutations import MUTATIONS, Mutator
 from history.plan import OPERATIONS, plan_of, plan_with
 from history.report import explain, summary
@@ -68,6 +68,11 @@ def assert_all_actions_work(history):
     assert history.devices and set(history.copies[-1].inboxes) == set(history.devices)
 
 
+def assert_backups_and_hooks_are_judged(history):
+    assert history.completed_backups and all(len(backup.copies) == 2 for backup in history.completed_backups)
+    assert history.hooks_awaited_at and protected_deliveries(history)
+
+
 def judge_seed(seed, faults, without, home):
     __tracebackhide__ = True
     plan = plan_of(seed, faults).without(without)
@@ -86,13 +91,16 @@ def test_three_nodes_with_overlapping_faults(home):
     ]
     history = judge(plan_with(SEED, 3, list(OPERATIONS), bursts), home)
     assert_all_actions_work(history)
-    assert reject_mutations(history, 12) == set(MUTATIONS)
+    assert_backups_and_hooks_are_judged(history)
+    assert reject_mutations(history, 16) == set(MUTATIONS)
 
 
 @pytest.mark.seeded
 def test_one_node_with_restarts(home):
     bursts = [[Fault("kill", [0], delay_s=3, seconds=0.2)], [Fault("restart", [0], delay_s=3, seconds=0.2)]]
-    assert_all_actions_work(judge(plan_with(SEED, 1, list(OPERATIONS), bursts), home))
+    history = judge(plan_with(SEED, 1, list(OPERATIONS), bursts), home)
+    assert_all_actions_work(history)
+    assert_backups_and_hooks_are_judged(history)
 
 
 @pytest.mark.soak

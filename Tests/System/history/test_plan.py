@@ -2,13 +2,14 @@
 
 import json
 import os
+import random
 import subprocess
 import sys
 from functools import cache
 from zlib import crc32
 
 from harness import TOP
-from history.plan import NAMES, plan_of
+from history.plan import ADDITIONS, NAMES, OPERATIONS, ROUNDS, Author, plan_of, plan_with
 from history.protocols import ROUTES, Answer, Job, RedisClient
 from history.records import Call, Outcome
 from history.shortening import needless
@@ -37,7 +38,7 @@ LEFT_OUT = {
     "files are no records: see cluster/copies.py": ["PUT /file/{path}", "DELETE /file/{path}"],
     "the faults use it": ["POST /admin/snapshot", "POST /cluster/join"],
     "only nodes send it": ["POST /cluster/file"],
-    "it brings back what was deleted, on purpose": ["POST /admin/restore"],
+    "only `needletail restore` sends it: see restores.py": ["POST /admin/restore"],
 }
 
 
@@ -93,6 +94,13 @@ def test_dropping_a_kind_leaves_the_other_requests_as_they_were():
     shorter = plan.without(["batch", "round2"])
     assert set(plan.names()) - set(shorter.names()) >= {"batch", "round2"}
     assert shorter.rounds[1].sends() == [send for send in plan.rounds[2].sends() if "batch" not in send.kinds]
+
+
+def test_backups_and_lasting_hooks_change_nothing_else_in_a_plan():
+    plan, dice = plan_with(7, 3, list(OPERATIONS), [[], []]), random.Random("requests 7")
+    bare = plan.without(ADDITIONS)
+    assert set(plan.names()) - set(bare.names()) == set(ADDITIONS) and not bare.setup
+    assert bare.rounds == [Author(dice, 3, list(OPERATIONS), name, []).write() for name in ROUNDS[:2]]
 
 
 def test_shortening_keeps_only_what_the_failure_needs():

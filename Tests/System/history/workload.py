@@ -100,6 +100,7 @@ class Workload:
             return self._job_for_earlier(job)
         if step.action == "put-hook":
             job.url = f"{self.hooks_url}/{job.subject}/{job.number}"
+            self.history.hooks[job.subject] = step.settings["table"]
         elif step.action == "delete-entry":
             with self._lock:
                 recent = self._recent[job.subject, send.protocol]
