@@ -17,8 +17,9 @@ from harness.threads import stopped_thread
 
 FAKETIME = "/usr/lib/*/faketime/libfaketimeMT.so.1"
 STATUS_TIMEOUT_S = 3
-#: The status shows these long after a partition, a freeze or a refused call. They say nothing about the copies.
-PAST_PROBLEM = re.compile(r"\((no_majority|slow_turn|outbox_failed), for ")
+#: The status shows these long after a partition, a freeze, a refused call or a backup on a full disk.
+#: They say nothing about the copies.
+PAST_PROBLEM = re.compile(r"\((no_majority|slow_turn|outbox_failed|snapshot_failed), for ")
 #: No node may say "All is well." for this long while it acknowledges nothing.
 FALSE_HEALTH_S = 10
 #: The operator believes a complaint about the clock once it has lasted this long.

@@ -70,6 +70,7 @@ def assert_all_actions_work(history):
 
 def assert_backups_and_hooks_are_judged(history):
     assert history.completed_backups and all(len(backup.copies) == 2 for backup in history.completed_backups)
+    assert all(backup.pause_count for backup in history.completed_backups), "the proxy finds no entry in the upload"
     assert history.hooks_awaited_at and protected_deliveries(history)
 
 
