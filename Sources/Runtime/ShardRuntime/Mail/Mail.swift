@@ -32,7 +32,7 @@ import Storage
     /// What the shard had sent and written when it last looked for events.
     var seenProgress: UInt64 = 0
     /// The steps of `observeWakeUps`.
-    var wakeWatchers: [(inout Shard) -> Bool] = []
+    var wakeUpObservers = WakeUpObservers<Shard>()
     /// The requests of this shard's clients that count or delete by prefix, and have no reply yet.
     /// The work may go on after its client has left, so the connection limit does not bound it.
     package var prefixRequests: Pool

@@ -50,14 +50,14 @@ extension Shard {
 
     /// Calls `step` whenever another thread has woken the shard, for as long as it returns true.
     public mutating func observeWakeUps(_ step: @escaping (inout Shard) -> Bool) {
-        mail.wakeWatchers.append(step)
+        mail.wakeUpObservers.add(step)
     }
 
     @inline(never)
     mutating func runWakeUpObservers() {
-        let steps = mail.wakeWatchers
-        mail.wakeWatchers = []
-        for step in steps where step(&self) { mail.wakeWatchers.append(step) }
+        let observers = mail.wakeUpObservers.takeAll()
+        let staying = observers.notify(&self)
+        mail.wakeUpObservers.putBack(staying)
     }
 
     /// Calls `then` when this shard's writes so far may be revealed, or with false if they never may.

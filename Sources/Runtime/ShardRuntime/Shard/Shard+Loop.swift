@@ -205,7 +205,7 @@ extension Shard {
             sendReadyLoginReplies()
             receiveDatabaseResults()
             store.collectDiskJobs()
-            if !mail.wakeWatchers.isEmpty { runWakeUpObservers() }
+            if !mail.wakeUpObservers.isEmpty { runWakeUpObservers() }
             if !inbox.isEmpty { inbox.runPendingSteps(on: &self) }
             commandServer?.didWake(on: &self)
         }
