@@ -17,6 +17,9 @@ public struct Checkpoint: Equatable, Sendable {
 
     public init() {}
 
+    /// The newest record of an ordered table that it covers.
+    public var agreedStamp: Stamp { Stamp(rawValue: stamps[Int(Stamp.agreedOrigin)]) }
+
     public func covers(_ stamp: Stamp, expiry: Stamp? = nil) -> Bool {
         stamp.rawValue <= stamps[Int(stamp.origin)]
             && expiry?.rawValue ?? 0 <= stamps[Self.expiries]

@@ -13,6 +13,9 @@ extension HookService {
     public struct Period {
         let term: Int
         let seen: Checkpoint
+
+        /// The checkpoint may go this far in the strong log.
+        public var agreedStamp: Stamp { seen.agreedStamp }
     }
 
     /// A node that has stood still for this long may have been replaced. It first waits for news

@@ -1,6 +1,7 @@
 """Rules, revocations and hooks come before the data that they guard, also on a node that was away."""
 
 import glob
+import itertools
 import os
 import subprocess
 import tempfile
@@ -19,7 +20,7 @@ from harness.machine import need
 from harness.members import LONG_TIMEOUT_S, await_replication, eventually, log_in, parallel_map
 from harness.network import HUB_HOST, has_network
 from harness.receiver import PUSH_KEYS, Receiver
-from harness.resp import Redis, Refusal
+from harness.resp import Redis, Refusal, hold_key
 from harness.spread import group_of
 from harness.strong import Strong
 from harness.subscribers import Stream, make_token
@@ -30,6 +31,8 @@ pytestmark = pytest.mark.usefixtures("network")
 KEYS = "abcdef"
 FAKETIME = "/usr/lib/*/faketime/libfaketimeMT.so.1"
 HOOKS_PER_USER_MAX = 32
+#: The sender of hooks stores a checkpoint four times a second.
+CHECKPOINTS_S = 2
 #: The strong log is trimmed after 32 MiB.
 TRIMMING_APPENDS = 360
 
@@ -573,6 +576,51 @@ class TestHooks:
         eventually(lambda: "last" in values_at("witness"), "the other hook stops too")
         cluster.change(other, "DELETE", "/hooks/witness")
         assert set(values_at("deleted")) == {"first"}
+
+    def test_a_failover_loses_nothing_that_one_shard_of_the_sender_had_not_merged(self, cluster, receiver):
+        def received():
+            """An entry's event has the value, and a record's event has the record."""
+            values = [post.json["value"] for post in receiver.at("/all")]
+            return [value["value"] if isinstance(value, dict) else value for value in values]
+
+        def write_for_many_checkpoints(topics):
+            """Returns once the hook has been sending for that long."""
+            posts_before, paths = len(receiver.posts), itertools.cycle(topics)
+
+            def has_sent_for_long():
+                topic, value = next(paths), f"value {len(written)}"
+                if topic.startswith(table):
+                    cluster.append(other, topic, value)
+                else:
+                    cluster.change(other, "PUT", f"/default/key/{topic}.{len(written)}", {"value": value})
+                written.append(value)
+                posts = receiver.posts[posts_before:]
+                return posts and posts[-1].at - posts[0].at > CHECKPOINTS_S
+
+            eventually(has_sent_for_long, "the hook sends nothing more")
+
+        table, name, written = cluster.new_table(read="granted"), "lagging", []
+        hook = {"topics": [f"{table}/*", f"default/{name}*"], "url": f"{receiver.url}/all"}
+        cluster.change(cluster.nodes[0], "PUT", f"/hooks/{name}", hook)
+        cluster.append(cluster.nodes[0], f"{table}/a", "first")
+        eventually(received, "the hook sends nothing")
+        sender = eventually(lambda: next((node for node in cluster.nodes if node.metric("hooks")), None), "none sends")
+        other = cluster.others(sender)[0]
+        write_for_many_checkpoints([f"{table}/a"])
+        held = next(key for number in range(100) if group_of(key := f"{name}-{number}") % 2 == 1)
+        with closing(sender.connect()) as script:
+            # The sender can't merge a change of this key while a script holds it.
+            hold_key(script, held, seconds=4.5)
+            cluster.change(other, "PUT", f"/default/key/{held}", {"value": "held"})
+            write_for_many_checkpoints([topic for key in KEYS for topic in (f"{table}/{key}", name)])
+            sender.kill()
+        try:
+            eventually(lambda: {"held", *written} <= set(received()), "the next sender skips changes")
+        finally:
+            sender.start().wait_ready()
+            cluster.change(other, "DELETE", f"/hooks/{name}")
+        # The checkpoint passed the first entry, although one shard had nothing to merge then.
+        assert received().count("first") == 1
 
     def test_a_browser_keeps_only_the_hooks_of_its_last_user(self, cluster):
         hook = {"topics": ["news/*"], "push": {"endpoint": "https://push.example/shared", "keys": PUSH_KEYS}}

@@ -60,3 +60,11 @@ class Redis(Link):
 
     def aggregate(self, kind, items):
         return dict(zip(items[::2], items[1::2])) if kind == b"%" else items
+
+
+def hold_key(redis, key, seconds):
+    """Begins a script that keeps the key locked. Its reply is left unread."""
+    script = """local began = redis.call('TIME')
+        repeat local now = redis.call('TIME') until now[1] - began[1] + (now[2] - began[2]) / 1e6 > ARGV[1] + 0"""
+    redis.send_only(("PING",), ("EVAL_RO", script, 1, key, seconds))
+    assert redis.reply() == "PONG"

@@ -3,6 +3,7 @@ public import HookDelivery
 import Hooks
 import Keyspace
 import Machine
+import Replication
 import Safety
 import Storage
 import Synchronization
@@ -223,10 +224,26 @@ extension Shard {
 
     private mutating func beginHookCheckpointPeriod() {
         guard let period = hooks.service.beginSavePeriod(in: &store) else { return }
-        runOnAllShards(SingleStep { $0.store.hookLowWatermark() }) { shard, floors in
+        guard store.isInCluster else { return collectHookWatermarks(for: period) }
+        // The period covers what the fastest shard has merged. Another shard may still have earlier
+        // changes before it, and its watermark knows nothing of those.
+        queryPeers(.merged(agreedUpTo: period.agreedStamp)) { shard, result in
+            guard result == nil else { return shard.collectHookWatermarks(for: period) }
+            // What is pending is stored nevertheless, and the next period asks again.
+            shard.hooks.service.advanceCheckpoint(in: period, upTo: Stamp(rawValue: 0))
+        }
+    }
+
+    private mutating func collectHookWatermarks(for period: HookService.Period) {
+        runOnAllShards(SingleStep { $0.hookLowWatermark() }) { shard, floors in
             shard.hooks.service.advanceCheckpoint(
                 in: period, upTo: floors.min() ?? Stamp(rawValue: 0))
         }
+    }
+
+    /// A head that this shard is fetching will bring entries of unknown age.
+    private mutating func hookLowWatermark() -> Stamp {
+        peers.missingHeads.isEmpty ? store.hookLowWatermark() : Stamp(rawValue: 0)
     }
 
     /// True: more attempts may be due.

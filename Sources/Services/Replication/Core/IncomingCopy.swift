@@ -51,6 +51,8 @@ final class IncomingCopy: Hosted {
     var isActive: Bool { transfer != nil }
     /// The copy brings groups that are new to this node.
     var isGain: Bool { transfer?.isGain == true }
+    /// A copy of groups that this node serves has begun, and some of its pieces are still to come.
+    var isPartial: Bool { transfer?.next != nil && !isGain }
 
     /// What the source said when the copy began; nil if the copy may replace no records.
     var replacingSource: (origin: Origin, head: CopyHead, committed: GroupCopy)? {

@@ -13,6 +13,9 @@ public struct PeerQuery: Sendable {
         case writesBeforeLog
         /// Succeeds once every member has applied the strong log as far as this node has now.
         case strongLogOnAll
+        /// Waits until all shards have merged what this node has received so far. That includes the
+        /// whole of a copy that has begun, and the strong log up to this stamp.
+        case merged(agreedUpTo: Stamp)
         /// Adds up the subscribers of a key in the shared space.
         case subscribers(table: [UInt8], key: [UInt8])
         /// Succeeds if every member has these versions on its disk.
@@ -144,6 +147,9 @@ final class PeerQueries: ClusterPart {
             repeatMs = TurnClock.soonMs
             silent = others.filter { pending.sequences[$0] ?? 0 < pending.ownSequence }
             isMet = silent.isEmpty
+        case .merged(let stamp):
+            // A copy brings its records in no order. `end` waits for the shards.
+            isMet = local.file.committedStamp >= stamp && !incomingCopy.isPartial
         case .spread(let table, let rule):
             isMet = local.map?.isSpread(.shared, table: table) ?? rule == rule
         case .subscribers(let table, let key):
