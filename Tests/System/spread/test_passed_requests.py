@@ -10,13 +10,15 @@ import statistics
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
 
 from harness import SEED, until
 from harness.http1 import Connection, encode_request
+from harness.members import Redis
 from harness.node import binary
+from harness.resp import hold_key
 from harness.spread import LONG_TIMEOUT_S, Spread
 from harness.subscribers import SIGNING_KEY, Socket, make_token
 
@@ -98,6 +100,22 @@ def test_a_token_shows_its_write_on_every_node(cluster):
                 reader.request("GET", f"/seen/key/{key}", headers=["X-Needletail-Token: " + token]).json["value"]
                 == number
             )
+
+
+def test_thousands_of_reads_with_a_token_may_wait_for_one_key(cluster):
+    node, path = stranger(cluster, "default", "crowded"), "/default/key/crowded"
+    node.expect(200, "PUT", "/default", {"spread": True}, cluster.token)
+    for one in cluster.nodes:
+        until(lambda: one.request("GET", "/default", token=cluster.token).json.get("spread"), "no rule", one)
+    token = node.request("PUT", path, {"value": 1}, cluster.token).headers["x-needletail-token"]
+    reads = encode_request("GET", path, None, cluster.token, ["X-Needletail-Token: " + token]) * 16
+    with ExitStack() as stack:
+        readers = [stack.enter_context(link(node)) for _ in range(500)]
+        # The reads queue on the key's first holder until the script ends.
+        hold_key(stack.enter_context(closing(Redis(cluster.holders("crowded")[0]))), "crowded", seconds=1)
+        for reader in readers:
+            reader.send(reads)
+        assert {reader.read().status for reader in readers for _ in range(16)} == {200}
 
 
 def test_a_pipeline_keeps_its_order(cluster):

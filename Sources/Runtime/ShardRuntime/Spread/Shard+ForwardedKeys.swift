@@ -18,6 +18,8 @@ private final class ForwardedKey {
     var orderedTable: TableNumber?
     /// No more requests start. The flow is refused when the running ones are answered.
     var isRefusing = false
+    /// `runForwardedQueue` is running.
+    var isInLoop = false
 
     init(_ name: KeyName, flow: Flow, proxiedSession: Connection) {
         self.name = name
@@ -83,6 +85,11 @@ extension Shard {
     }
 
     private mutating func runForwardedQueue(_ key: ForwardedKey) {
+        // A wait may end at once. The loop then goes on, so that the stack does not grow with the
+        // queue.
+        guard !key.isInLoop else { return }
+        key.isInLoop = true
+        defer { key.isInLoop = false }
         while key.flow.isOpen {
             if key.runningCount == 0 { key.isHeld = false }
             if key.isRefusing, key.runningCount == 0 {
@@ -100,7 +107,8 @@ extension Shard {
             }
             if let token = work.token {
                 key.queue[key.queue.startIndex].token = nil
-                return afterReceivingWrite(token: token, suspendForwardedQueue(key))
+                afterReceivingWrite(token: token, suspendForwardedQueue(key))
+                continue
             }
             guard servesKey(key.name), !acceptsNoMoreRequests, key.proxiedSession.state == .open,
                 replySlots.hasFreeSlots(.request), !isNotReady(for: key.flow.peer)
