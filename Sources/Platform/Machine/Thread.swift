@@ -105,11 +105,11 @@ public struct Thread: ~Copyable {
 /// The data that the creator passes to the new thread.
 private final class Launch {
     let name: String
-    var body: (@Sendable () -> Void)?
+    var body: Callback<@Sendable () -> Void>?
 
     init(name: String, body: @escaping @Sendable () -> Void) {
         self.name = name
-        self.body = body
+        self.body = Callback(body)
     }
 }
 
@@ -119,7 +119,7 @@ private func threadMain(_ argument: UnsafeMutableRawPointer?) -> UnsafeMutableRa
     unsafe machine_thread_set_name(name)
     crash_thread_enter()
     let body = launch.body.take()!
-    body()
+    body.invoke()
     crash_thread_leave()
     return nil
 }

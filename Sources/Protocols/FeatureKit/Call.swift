@@ -39,7 +39,7 @@ public final class Call: Client {
     private var isProducing = false
     private var hasSentHead = false
     /// It runs when the client has read most of the output, and all earlier replies have left.
-    private var onOutputRead: ((inout Shard) -> Void)?
+    private var onOutputRead: Callback<(inout Shard) -> Void>?
 
     init(
         _ connection: Connection, request: borrowing Request, format: ReplyFormat,
@@ -276,7 +276,9 @@ public final class Call: Client {
     private func afterOutputIsRead(_ action: @escaping Action) {
         enqueue { [self] connection, shard in
             let resume = suspend()
-            onOutputRead = { shard in resume(&shard) { try action(connection, &$0) } }
+            onOutputRead = Callback { (shard: inout Shard) in
+                resume(&shard) { try action(connection, &$0) }
+            }
             shard.makeRunnable(connection)
         }
     }
@@ -357,7 +359,7 @@ public final class Call: Client {
 
         func produceOutput(for connection: Connection, on shard: inout Shard) {
             guard !connection.hasPendingReplies, connection.wantsOutput else { return }
-            call.onOutputRead.take()?(&shard)
+            call.onOutputRead.take()?.invoke(&shard)
         }
 
         func cancel(for connection: Connection, on shard: inout Shard) { call.detach(on: &shard) }

@@ -32,9 +32,9 @@ public class Client {
 
     private let inbox: ShardInbox
     /// What the running closure has asked for. It comes before what was asked for earlier.
-    private var requested: [Action] = []
+    private var requested: [Callback<Action>] = []
     /// The next one is last.
-    private var actions: [Action] = []
+    private var actions: [Callback<Action>] = []
     private var isRunning = false
     private(set) var isWaiting = false
     /// Whether an operation has run since the client was last idle.
@@ -76,7 +76,7 @@ public class Client {
 
     func enqueue(_ action: @escaping Action) {
         guard connection != nil else { return }
-        requested.append(action)
+        requested.append(Callback(action))
         guard !isRunning, !isWaiting, requested.count == 1 else { return }
         inbox.makeCallback { (shard, _: Void) in self.resume(on: &shard) { _ in } }(())
     }
@@ -94,7 +94,7 @@ public class Client {
             actions += requested.reversed()
             requested = []
             guard let action = actions.popLast() else { break }
-            do { try action(connection, &shard) } catch { fail(with: error, on: &shard) }
+            do { try action.invoke(connection, &shard) } catch { fail(with: error, on: &shard) }
         }
         isRunning = false
         guard let connection = self.connection else { return }

@@ -3,6 +3,7 @@ import Live
 public import Machine
 package import Monitoring
 public import Options
+import Safety
 public import ShardRuntime
 
 /// A part of the server that lives in a module of its own.
@@ -18,13 +19,13 @@ public struct Declarations: Sendable {
     /// The metrics that were declared with the marked import. They may begin with `needletail_`.
     var runtimeMetricNames: Set<String> = []
     /// Makes the servers that plug into the runtime directly.
-    package var servers: [@Sendable (Logger) -> any ShardModule] = []
+    private var servers: [Callback<@Sendable (Logger) -> any ShardModule>] = []
     var ports: [DeclaredPort] = []
-    private var setUps: [@Sendable (Configuration, Logger) throws -> Void] = []
+    private var setUps: [Callback<@Sendable (Configuration, Logger) throws -> Void>] = []
     package internal(set) var routes: [DeclaredRoute] = []
-    private var attachments: [@Sendable (inout Shard) -> Void] = []
-    package private(set) var starts: [@Sendable (RunningNode) throws -> Void] = []
-    package private(set) var stops: [@Sendable () -> Void] = []
+    private var attachments: [Callback<@Sendable (inout Shard) -> Void>] = []
+    private var starts: [Callback<@Sendable (RunningNode) throws -> Void>] = []
+    private var stops: [Callback<@Sendable () -> Void>] = []
 
     package init(of features: [any Feature.Type]) throws(DeclarationError) {
         for feature in features { feature.declare(in: &self) }
@@ -37,7 +38,7 @@ public struct Declarations: Sendable {
     /// Each shard calls `attach` once, on its own thread.
     @_spi(Runtime)
     public mutating func onEachShard(_ attach: @escaping @Sendable (inout Shard) -> Void) {
-        attachments.append(attach)
+        attachments.append(Callback(attach))
     }
 
     /// Makes a value that all shards share, after the options are read and before any shard runs.
@@ -47,7 +48,10 @@ public struct Declarations: Sendable {
         _ make: @escaping @Sendable (Configuration, Logger) throws -> Value
     ) -> Setting<Value> {
         let setting = Setting<Value>()
-        setUps.append { setting.store(try make($0, $1)) }
+        let store: @Sendable (Configuration, Logger) throws -> Void = {
+            setting.store(try make($0, $1))
+        }
+        setUps.append(Callback(store))
         return setting
     }
 
@@ -57,26 +61,38 @@ public struct Declarations: Sendable {
         start: @escaping @Sendable (RunningNode) throws -> Void,
         stop: @escaping @Sendable () -> Void
     ) {
-        starts.append(start)
-        stops.append(stop)
+        starts.append(Callback(start))
+        stops.append(Callback(stop))
+    }
+
+    package mutating func addServer(_ make: @escaping @Sendable (Logger) -> any ShardModule) {
+        servers.append(Callback(make))
+    }
+
+    package func startThreads(on node: RunningNode) throws {
+        for start in starts { try start.invoke(node) }
+    }
+
+    package func stopThreads() {
+        for stop in stops { stop.invoke() }
     }
 
     /// Makes what plugs into the shards, before any of them runs.
     package func makeModules(_ configuration: Configuration, shardCount: Int, log: Logger) throws
         -> [any ShardModule]
     {
-        for setUp in setUps { try setUp(configuration, log) }
+        for setUp in setUps { try setUp.invoke(configuration, log) }
         // These two come first, because the others register with them.
         let first: [any ShardModule] = [LiveFeature(shardCount: shardCount), HTTPFeature()]
-        return first + servers.map { $0(log) } + [DeclaredModule(declarations: self)]
+        return first + servers.map { $0.invoke(log) } + [DeclaredModule(declarations: self)]
     }
 
     func attach(to shard: inout Shard) {
         for port in ports where port.address.value != nil {
-            shard.extensions.listeners.append(port.accept)
+            shard.extensions.addListener(port.accept)
         }
         for route in routes { shard[.routes].add(route) }
-        for attach in attachments { attach(&shard) }
+        for attach in attachments { attach.invoke(&shard) }
     }
 }
 

@@ -17,6 +17,13 @@ import Wire
 /// One connection to a feature's port. Its next line is read when all that the last one asked for is
 /// done, so replies keep their order. It closes when its token is revoked, or when it is idle for long.
 public final class Session: Client {
+    /// The bytes that `readBytes` waits for.
+    private struct Block {
+        var bytes: [UInt8] = []
+        let count: Int
+        let then: ([UInt8], inout Shard) -> Void
+    }
+
     /// The node reads no further while twice as much waits.
     static let lineBytesMax = 16 << 10
 
@@ -25,7 +32,7 @@ public final class Session: Client {
     private var valuesBytes = 0
     /// What `values` and a block take.
     private var memory: HeldBytes?
-    private var block: (bytes: [UInt8], count: Int, then: ([UInt8], inout Shard) -> Void)?
+    private var block: Block?
     private var hasInput = false
     /// An operation is in flight, so the input waits.
     private var isBusy: Bool { isWaiting && block == nil }
@@ -84,7 +91,7 @@ public final class Session: Client {
             }
             guard count > 0 else { return try then([]) }
             let resume = suspend()
-            block = ([], count, { bytes, shard in resume(&shard) { _ in try then(bytes) } })
+            block = Block(count: count) { bytes, shard in resume(&shard) { _ in try then(bytes) } }
             releaseInput(of: connection, on: &shard)
         }
     }

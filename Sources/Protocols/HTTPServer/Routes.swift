@@ -19,7 +19,7 @@ public struct Routes: ~Copyable {
 
     private(set) var declared = DeclaredRoutes()
     private(set) var pathHandlers: [any PathHandler] = []
-    private var pages: [(exists: ([UInt8]) -> Bool, route: DeclaredRoute)] = []
+    private var pages: [(exists: Callback<([UInt8]) -> Bool>, route: DeclaredRoute)] = []
     private var states: [ObjectIdentifier: AnyObject] = [:]
     private(set) var upgrade: UpgradeHandler?
     private var uploadPrefix: StaticString?
@@ -29,7 +29,7 @@ public struct Routes: ~Copyable {
     package mutating func addPages(
         _ route: DeclaredRoute, where exists: @escaping ([UInt8]) -> Bool
     ) {
-        pages.append((exists, route))
+        pages.append((Callback(exists), route))
     }
 
     /// The one object of this class that a feature's handlers share on this shard.
@@ -59,7 +59,7 @@ public struct Routes: ~Copyable {
     // MARK: Requests
 
     func pageRoutes(at path: [UInt8]) -> [DeclaredRoute] {
-        pages.filter { $0.exists(path) }.map(\.route)
+        pages.filter { $0.exists.invoke(path) }.map(\.route)
     }
 
     /// Whether the request is an upload which the node will examine.

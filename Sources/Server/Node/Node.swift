@@ -233,7 +233,7 @@ public struct Node {
             isReady: { check.notReadyError == nil },
             isInCluster: { wasMember || exchange.view.withLock { $0 != nil } },
             inbox: state.value.inboxes[0])
-        for start in features.starts { try start(node) }
+        try features.startThreads(on: node)
     }
 
     /// Each shard takes its records over in its next turn. Until then /ready answers 503.
@@ -292,7 +292,7 @@ public struct Node {
         if exchange.isRemoved.load(ordering: .sequentiallyConsistent) {
             drainMs = min(drainMs, Self.finishingMsMax)
         }
-        for stop in features.stops { stop() }
+        features.stopThreads()
         drainShards(signals, timeoutMs: drainMs)
         exchange.stopThread(withinMs: ClusterBootstrap.stopMs)
         state.value.hooks.stopSender()

@@ -19,6 +19,6 @@ public let shippedFeatures: [any Feature.Type] = [
 /// RedisServer stands beside FeatureKit, so that an edit of one does not compile the other again.
 private enum RedisProtocol: Feature {
     static func declare(in server: inout Declarations) {
-        server.servers.append { RedisFeature(log: $0) }
+        server.addServer { RedisFeature(log: $0) }
     }
 }

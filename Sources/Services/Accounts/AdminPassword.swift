@@ -24,7 +24,7 @@ public final class AdminPassword: Sendable {
         /// Under the signing key, and then under `JWT_SECRET_OLD`. nil: not hashed yet.
         var tags: [AdminPasswordTag]?
         /// Set once the stored revocations are loaded, until the tags are compared with the last start's.
-        var storeRevocation: (@Sendable () -> Void)?
+        var storeRevocation: Callback<@Sendable () -> Void>?
     }
 
     private let path: String
@@ -53,7 +53,7 @@ public final class AdminPassword: Sendable {
     public func didLoadRevocations(storeRevocation: @escaping @Sendable () -> Void) {
         state.withLock { state in
             guard let tags = state.tags else {
-                state.storeRevocation = storeRevocation
+                state.storeRevocation = Callback(storeRevocation)
                 return
             }
             // The admin has come during the loading, and may have sessions.
@@ -71,7 +71,7 @@ public final class AdminPassword: Sendable {
             guard let store = state.storeRevocation.take(), let end = revocationIfChanged(to: tags)
             else { return }
             revocations.applyBeforeFirstLookup(end, nowS: Clock.wallMs() / 1000)
-            store()
+            store.invoke()
         }
     }
 

@@ -17,7 +17,7 @@ public protocol FileSource: Sendable {
 
 /// A version on its way from another node.
 struct Fetch {
-    var waiters: [FileStore.Reply<Void>] = []
+    var waiters: [Callback<FileStore.Reply<Void>>] = []
     /// When it is tried again; nil while it runs or is in the queue.
     var retryMs: UInt64?
     var failures = 0
@@ -77,7 +77,7 @@ extension FileStore {
             }
             var fetch = state.fetches[id] ?? Fetch()
             if fetch.retryMs.take() != nil { fetch.progress = Fetch.Progress() }
-            fetch.waiters.append(reply)
+            fetch.waiters.append(Callback(reply))
             state.fetches[id] = fetch
             fetchers.enqueue(isUrgent: isUrgent) { [self] in continueFetch(id) }
             return nil
@@ -173,6 +173,6 @@ extension FileStore {
         }
         // To a reader, a full disk is a reason to ask another node.
         let reported = result.mapError { $0 == .diskFull ? .unavailable($0.message) : $0 }
-        for waiter in fetch.waiters { waiter(reported) }
+        for waiter in fetch.waiters { waiter.invoke(reported) }
     }
 }

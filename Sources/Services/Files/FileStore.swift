@@ -30,13 +30,13 @@ public final class FileStore: Sendable {
     struct State {
         var index = VersionIndex()
         /// Tasks that wait until all records are known; nil from then on.
-        var waiting: [TaskQueue.Task]? = []
+        var waiting: [Callback<TaskQueue.Task>]? = []
         /// The targets of running uploads, with their number, and how many have been stored meanwhile.
         var uploading: [Tag: (running: Int, stored: Int)] = [:]
         /// The targets of uploads that are breaking off, with the tasks that need their length.
-        var ending: [Tag: [TaskQueue.Task]] = [:]
+        var ending: [Tag: [Callback<TaskQueue.Task>]] = [:]
         /// Uploads that wait for the sweep. They look again every second.
-        var delayed: [TaskQueue.Task] = []
+        var delayed: [Callback<TaskQueue.Task>] = []
         var fetches: [VersionID: Fetch] = [:]
         var source: (any FileSource)?
         /// Under a map: for each group, the nodes that must have its versions.
@@ -132,7 +132,7 @@ public final class FileStore: Sendable {
 
     public func markRecordsLoaded() {
         indexer.enqueue { [self] in
-            for task in withState({ $0.waiting.take() }) ?? [] { task() }
+            for task in withState({ $0.waiting.take() }) ?? [] { task.invoke() }
             countMissingFiles(isDue: true)
         }
     }
@@ -223,7 +223,7 @@ public final class FileStore: Sendable {
 
     func runWhenRecordsLoaded(_ task: @escaping TaskQueue.Task) {
         indexer.enqueue { [self] in
-            if withState({ $0.waiting?.append(task) }) == nil { task() }
+            if withState({ $0.waiting?.append(Callback(task)) }) == nil { task() }
         }
     }
 
@@ -266,7 +266,7 @@ public final class FileStore: Sendable {
     private func runUpkeep(_ sync: JournalSync) {
         let nowMs = Clock.monotonicMs()
         deletePartialFiles(withState { $0.index.takeExpiredPartialUploads(at: nowMs) })
-        for retry in withState({ exchange(&$0.delayed, with: []) }) { retry() }
+        for retry in withState({ exchange(&$0.delayed, with: []) }) { retry.invoke() }
         dropForeignVersions(nowMs: nowMs)
         countMissingFiles(isDue: true)
         let sweeps = withState { state in

@@ -186,7 +186,7 @@ public final class UploadFile: @unchecked Sendable {
                 return (dropped, state.ending.removeValue(forKey: partial.target) ?? [])
             }
             if let dropped { store.deletePartialFiles([dropped]) }
-            for task in waiting { task() }
+            for task in waiting { task.invoke() }
         }
     }
 
@@ -272,13 +272,13 @@ extension FileStore {
             let mustWait = withState { quota.needsSweep($0.index) }
             guard mustWait, Clock.monotonicMs() < endMs else { return task() }
             let retry: TaskQueue.Task = { [self] in runAfterSweep(quota, orAtMs: endMs, task) }
-            withState { $0.delayed.append(retry) }
+            withState { $0.delayed.append(Callback(retry)) }
         }
     }
 
     private func runAfterUploadEnds(to target: UploadTarget, _ task: @escaping TaskQueue.Task) {
         runWhenRecordsLoaded { [self] in
-            if withState({ $0.ending[target.tag]?.append(task) }) == nil { task() }
+            if withState({ $0.ending[target.tag]?.append(Callback(task)) }) == nil { task() }
         }
     }
 

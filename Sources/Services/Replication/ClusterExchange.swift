@@ -163,7 +163,7 @@ public final class ClusterExchange: @unchecked Sendable {
 
     private struct Launch: ~Copyable {
         /// Starts the thread; nil if CLUSTER_SECRET is unset or the thread already runs.
-        let body = Guarded<(@Sendable () -> Void)?>(nil)
+        let body = Guarded<Callback<@Sendable () -> Void>?>(nil)
         let isRunning = Atomic(false)
     }
 
@@ -269,7 +269,7 @@ public final class ClusterExchange: @unchecked Sendable {
 
     /// Allows the thread to start. `body` is its main function.
     func setThreadBody(_ body: @escaping @Sendable () -> Void) {
-        launch.body.withLock { $0 = body }
+        launch.body.withLock { $0 = Callback(body) }
     }
 
     /// Starts the thread unless it runs. False: this node takes no part in a cluster.
@@ -279,7 +279,7 @@ public final class ClusterExchange: @unchecked Sendable {
             launch.isRunning.store(true, ordering: .releasing)
             do throws(SystemError) {
                 _ = try Thread.start(name: "cluster") { [self] in
-                    body()
+                    body.invoke()
                     launch.isRunning.store(false, ordering: .releasing)
                 }
                 pending = nil

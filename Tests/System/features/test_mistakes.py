@@ -162,6 +162,18 @@ def test_a_session_has_limits_for_lines_and_blocks(node):
         assert "16 KiB" in session.ask("x" * 20_000)
 
 
+def test_a_block_may_arrive_in_any_number_of_pieces(node):
+    block = os.urandom(40_000)
+    with closing(Lines(node, "wrong")) as session, closing(Connection(node, LONG_TIMEOUT_S)) as http:
+        session.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        session.send(b"echo %d\n" % len(block))
+        for index in range(len(block)):
+            session.send(block[index : index + 1])
+            # The node has one shard, so it has read the byte before it gets the next one.
+            http.expect(200, "GET", "/health")
+        assert session.read_exactly(len(block)) == block
+
+
 def test_a_stranger_reads_no_private_log_and_nobody_appends_invalid_json(node):
     expect(node, 200, "PUT", "/things", {"read": "owner"}, ROOT)
     expect(node, 201, "POST", "/wrong/log/a/b", b'{"on":\n"two lines"}', ALICE)

@@ -24,6 +24,8 @@ from harness.members import ADMIN, Member, Redis, eventually, parallel_map
 from harness.node import Node, binary
 
 FURTHER_MEMORY_MAX = 32_000_000
+#: Enough to overflow a shard's stack if each wake-up added a frame to a step that waits.
+WAKING_REQUESTS = 100_000
 
 
 def refused(ended, message, code=1):
@@ -438,6 +440,23 @@ def test_a_slow_reader_gets_its_backup_whole_and_a_vanished_one_frees_the_node(s
     admin = log_in(node)
     begin()[0].close()
     until(lambda: node.request("GET", "/admin/backup", None, admin).status == 200, "the backup stays in progress", node)
+
+
+def test_a_backup_outlasts_any_number_of_wake_ups_of_its_shard(sandbox):
+    node = sandbox.node("old")
+    fill(node, 16)
+    with closing(Connection(node, 120)) as download:
+        download.send(encode_request("GET", "/admin/backup", None, log_in(node)))
+        head = download.head()
+        assert head.status == 200
+        # Half of these requests go to the other shard, which wakes both shards once.
+        with closing(Redis(node)) as redis:
+            for number in range(WAKING_REQUESTS):
+                assert redis("EXISTS", number) == 0
+        sandbox.do("restore", "-", "new", input=download.read_exactly(int(head.headers["content-length"])))
+    assert node.request("GET", "/health").status == 200
+    with closing(Redis(sandbox.node("new"))) as redis:
+        assert redis("DBSIZE") == 16 * 256
 
 
 def test_a_terminal_shows_the_progress_and_gets_no_backup(sandbox):

@@ -26,7 +26,7 @@ final class Upload {
     private var transferredBytes = 0
     private var tasks = 0
     private var isBlocked = false
-    private var onFlushed: ((inout Shard) -> Void)?
+    private var onFlushed: Callback<(inout Shard) -> Void>?
 
     private init(
         _ file: UploadFile, path: FilePath, options: UploadOptions, client: TransferClient,
@@ -62,7 +62,7 @@ final class Upload {
     /// Runs `step` when all that was taken is written, or has failed.
     private func flush(then step: @escaping (inout Shard) -> Void) {
         onReady = nil
-        onFlushed = step
+        onFlushed = Callback(step)
         sendPieceToWorkers()
         guard tasks == 0 else { return }
         tasks = 1
@@ -107,7 +107,7 @@ final class Upload {
         tasks = tasks - 1
         guard tasks == 0 else { return }
         if onFlushed != nil || filled == currentPiece?.count { sendPieceToWorkers() }
-        if tasks == 0, let step = onFlushed.take() { return step(&shard) }
+        if tasks == 0, let step = onFlushed.take() { return step.invoke(&shard) }
         guard isBlocked || failure != nil else { return }
         isBlocked = false
         onReady?(&shard)

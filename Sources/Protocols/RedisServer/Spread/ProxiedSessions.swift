@@ -141,7 +141,7 @@ enum ProxiedSessions {
     private static func catchUpWithPeers(on shard: inout Shard) {
         guard let waiting = shard[.redis].spread.beginQuery() else { return }
         shard.queryPeers(.allWrites) { shard, result in
-            for catchUp in waiting { catchUp(&shard, result != nil) }
+            for catchUp in waiting { catchUp.invoke(&shard, result != nil) }
             shard[.redis].spread.endQuery()
             catchUpWithPeers(on: &shard)
         }

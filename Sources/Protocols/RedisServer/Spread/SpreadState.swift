@@ -1,4 +1,5 @@
 package import Cluster
+import Safety
 import ShardRuntime
 
 /// What one shard keeps for the commands on spread tables, apart from its sessions' own state.
@@ -13,7 +14,7 @@ package struct SpreadState {
     private static var gracePeriodMs: UInt64 { 1000 }
 
     /// Proxied sessions that wait for the next query. After a move many ask at once, so they share it.
-    private var catchUps: [CatchUp] = []
+    private var catchUps: [Callback<CatchUp>] = []
     private var isQuerying = false
     /// How many DBSIZE and FLUSHDB are going through spread tables.
     private var tableWalks = 0
@@ -21,10 +22,10 @@ package struct SpreadState {
 
     package init() {}
 
-    mutating func add(_ catchUp: @escaping CatchUp) { catchUps.append(catchUp) }
+    mutating func add(_ catchUp: @escaping CatchUp) { catchUps.append(Callback(catchUp)) }
 
     /// Those whom a query serves that begins now. nil: there are none, or another query is open.
-    mutating func beginQuery() -> [CatchUp]? {
+    mutating func beginQuery() -> [Callback<CatchUp>]? {
         guard !isQuerying, !catchUps.isEmpty else { return nil }
         isQuerying = true
         return exchange(&catchUps, with: [])

@@ -19,15 +19,20 @@ public struct ExtensionPoints {
     }
 
     /// What takes the new connections of each feature's listener, in the order of the sockets.
-    package var listeners: [(Connection, inout Shard) -> Void] = []
-    private(set) var flows: [FlowKind: FlowHandler] = [:]
+    private(set) var listeners: [Callback<(Connection, inout Shard) -> Void>] = []
+    private(set) var flows: [FlowKind: Callback<FlowHandler>] = [:]
     private(set) var pools: [PoolName: Guarded<Pool>] = [:]
-    fileprivate var observers: [(event: Event, notify: (inout Shard) -> Void)] = []
+    fileprivate var observers: [(event: Event, notify: Callback<(inout Shard) -> Void>)] = []
+
+    /// Call in the order of the sockets.
+    package mutating func addListener(_ accept: @escaping (Connection, inout Shard) -> Void) {
+        listeners.append(Callback(accept))
+    }
 
     /// Serves the flows of this kind that other nodes open. Without a handler they are refused.
     public mutating func acceptFlows(of kind: FlowKind, with handler: @escaping FlowHandler) {
         invariant(flows[kind] == nil, "two features accept the flows \(kind)")
-        flows[kind] = handler
+        flows[kind] = Callback(handler)
     }
 
     /// Lets the shard take a share of this pool back for another tenant, by closing connections.
@@ -37,7 +42,7 @@ public struct ExtensionPoints {
 
     /// Calls `notify` each time that this happens.
     public mutating func observe(_ event: Event, with notify: @escaping (inout Shard) -> Void) {
-        observers.append((event, notify))
+        observers.append((event, Callback(notify)))
     }
 }
 
@@ -45,7 +50,7 @@ extension Shard {
     @inline(never)
     mutating func notifyObservers(of event: ExtensionPoints.Event) {
         for observer in extensions.observers where observer.event == event {
-            observer.notify(&self)
+            observer.notify.invoke(&self)
         }
     }
 }

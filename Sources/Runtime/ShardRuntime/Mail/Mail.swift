@@ -26,9 +26,9 @@ import Storage
     /// This turn's replies to other shards that reveal a write: they leave after the commit point.
     @usableFromInline var revealingReplies: [UnsafeMutableRawPointer] = unsafe []
     /// Work that goes on in the next turn, because it has had its share of this one.
-    var postponed: [(inout Shard) -> Void] = []
+    var postponed = PostponedWork<Shard>()
     /// The work of `after(ms:)` and `scheduleRetry`.
-    var waits = WaitList<(inout Shard) -> Void>()
+    var waits = WaitList<PostponedWork<Shard>.Step>()
     /// What the shard had sent and written when it last looked for events.
     var seenProgress: UInt64 = 0
     /// The steps of `observeWakeUps`.

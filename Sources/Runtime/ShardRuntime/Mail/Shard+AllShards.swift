@@ -102,16 +102,10 @@ extension Shard {
 
     @inline(never)
     private mutating func runPostponedWork() {
-        let steps = mail.postponed
-        mail.postponed = []
+        let work = mail.postponed.takeAll()
         let startNs = Clock.monotonicNs()
-        var waiting = steps[...]
-        while let step = waiting.popFirst() {
-            step(&self)
-            if Clock.monotonicNs() &- startNs >= Self.jobsNs { break }
-        }
-        // Work that did not run goes first in the next turn.
-        mail.postponed.insert(contentsOf: waiting, at: 0)
+        let rest = work.run(on: &self) { Clock.monotonicNs() &- startNs >= Self.jobsNs }
+        mail.postponed.putBack(rest)
     }
 
     /// The last shard to finish returns the results to the caller.
@@ -122,7 +116,7 @@ extension Shard {
         guard case .done(let result) = step else {
             let next: (inout Shard) -> Void = { $0.runBroadcastStep(broadcast, work) }
             if case .waits = step { return scheduleRetry(next) }
-            guard let tenant = broadcast.tenant else { return mail.postponed.append(next) }
+            guard let tenant = broadcast.tenant else { return mail.postponed.add(next) }
             return scheduleWork(.job(next), as: .bulk, for: tenant)
         }
         let shard = shardIndex

@@ -34,7 +34,7 @@ extension Shard {
         onShard target: Int, for tenant: Tenant? = nil, _ task: @escaping (inout Shard) -> Void
     ) {
         guard target == shardIndex else { return run(onShard: target, for: tenant, task) }
-        mail.postponed.append(task)
+        mail.postponed.add(task)
     }
 
     @inline(never)

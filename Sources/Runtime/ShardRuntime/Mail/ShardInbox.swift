@@ -1,4 +1,5 @@
 import Machine
+import Safety
 import Synchronization
 
 /// Steps that other threads hand to one shard.
@@ -6,7 +7,7 @@ public final class ShardInbox: Sendable {
     /// Only the shard calls it, and touches what it captures.
     private struct Step<Value>: @unchecked Sendable { let run: (inout Shard, Value) -> Void }
 
-    private let steps = Guarded<[@Sendable (inout Shard) -> Void]>([])
+    private let steps = Guarded<[Callback<@Sendable (inout Shard) -> Void>]>([])
     private let hasSteps = Atomic(false)
     private let waker: Waker
 
@@ -18,7 +19,8 @@ public final class ShardInbox: Sendable {
     {
         let step = Step(run: step)
         return { [self] value in
-            steps.withLock { $0.append { step.run(&$0, value) } }
+            let run: @Sendable (inout Shard) -> Void = { step.run(&$0, value) }
+            steps.withLock { $0.append(Callback(run)) }
             if !hasSteps.exchange(true, ordering: .sequentiallyConsistent) { waker.wake() }
         }
     }
@@ -33,6 +35,6 @@ public final class ShardInbox: Sendable {
             defer { steps = [] }
             return steps
         }
-        for step in arrived { step(&shard) }
+        for step in arrived { step.invoke(&shard) }
     }
 }

@@ -165,16 +165,16 @@ extension Shard {
             peers.absences[origin] = sinceMs...max(sinceMs, atMs)
         case .receipts(let number, let receipts):
             let step = peers.leaseWaiters.receiptSteps.removeValue(forKey: number)
-            step?(&self, receipts)
+            step?.invoke(&self, receipts)
         case .queryEnded(let number, let result):
             let step = peers.leaseWaiters.querySteps.removeValue(forKey: number)
-            step?(&self, result)
+            step?.invoke(&self, result)
         case .connectionsListed(let number, let rows):
             guard let step = peers.leaseWaiters.querySteps.removeValue(forKey: number) else {
                 break
             }
             peers.leaseWaiters.connectionRows[number] = rows
-            step(&self, rows.count)
+            step.invoke(&self, rows.count)
         case .adminQuery(let question, let id, let caller):
             handleAdminQuery(question) { shard, rows in
                 shard.peers.exchange.sendToThread(

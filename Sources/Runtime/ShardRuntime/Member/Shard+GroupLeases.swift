@@ -6,16 +6,31 @@ public import Storage
 
 /// One shard's view of the groups' leases, and its work that waits for them.
 package struct GroupWaiters {
+    struct Step {
+        let group: Int
+        let run: (inout Shard, WriteBlock?) -> Void
+    }
+
     var open: GroupSet = []
     var requested: GroupSet = []
     var slow: GroupSet = []
     var refused: GroupSet = []
-    var steps: [(group: Int, run: (inout Shard, WriteBlock?) -> Void)] = []
+    private var steps: [Step] = []
 
     /// Counts the barriers that have closed a lease. Other leases stay open meanwhile, so a barrier
     /// waits only for the transactions of earlier rounds.
     private(set) var round: UInt32 = 1
     private var transactions: [UInt32: Int] = [:]
+
+    mutating func add(_ step: Step) { steps.append(step) }
+
+    func hasSteps(of groups: GroupSet) -> Bool { steps.contains { groups.has($0.group) } }
+
+    /// Removes the steps of these groups. The others wait on.
+    mutating func takeSteps(of groups: GroupSet) -> [Step] {
+        defer { steps.removeAll { groups.has($0.group) } }
+        return steps.filter { groups.has($0.group) }
+    }
 
     package mutating func beginTransaction() -> UInt32 {
         transactions[round, default: 0] += 1
@@ -73,7 +88,7 @@ extension Shard {
     mutating func hasPendingRequests(inUnserved groups: GroupSet) -> Bool {
         let groups = groups.subtracting(store.mapView?.served ?? .all)
         let requests = peers.requests
-        return peers.groupWaiters.steps.contains { groups.has($0.group) }
+        return peers.groupWaiters.hasSteps(of: groups)
             || requests.contains {
                 $0.names.first.flatMap { leaseGroup(of: $0) }.map(groups.has) == true
             }
@@ -145,9 +160,7 @@ extension Shard {
     /// Each of these groups has its lease here, or a refusal.
     private mutating func resumeLeaseWaiters(of groups: GroupSet) {
         peers.groupWaiters.requested.subtract(groups)
-        let steps = peers.groupWaiters.steps
-        peers.groupWaiters.steps.removeAll { groups.has($0.group) }
-        for step in steps where groups.has(step.group) {
+        for step in peers.groupWaiters.takeSteps(of: groups) {
             let refusal = leaseRefusal(ofGroup: step.group)
             step.run(&self, refusal)
         }

@@ -3,6 +3,7 @@ public import HTTPAPI
 import Keyspace
 import Machine
 public import Replication
+import Safety
 import Storage
 
 /// Requests about the cluster, from clients and from other nodes.
@@ -60,8 +61,10 @@ extension Shard {
         peers.leaseWaiters.barriers = []
         peers.leaseWaiters.receiptSteps = [:]
         peers.leaseWaiters.querySteps = [:]
-        for step in leaseWaiters.receiptSteps.values { step(&self, Receipts(count: 0, others: 0)) }
-        for step in leaseWaiters.querySteps.values { step(&self, nil) }
+        for step in leaseWaiters.receiptSteps.values {
+            step.invoke(&self, Receipts(count: 0, others: 0))
+        }
+        for step in leaseWaiters.querySteps.values { step.invoke(&self, nil) }
         peers.isDiskFull = false
         peers.absences = [:]
         setWriteBlock(nil)

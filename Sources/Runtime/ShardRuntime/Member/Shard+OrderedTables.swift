@@ -117,15 +117,15 @@ extension Shard {
 
     /// Call before a draft, when the shard has the rules at the end of the strong log.
     mutating func holdRequestsOfWaitingTables() {
-        var steps: [TableNumber: (inout Shard) -> Void] = [:]
+        var steps: [TableNumber: Callback<(inout Shard) -> Void>] = [:]
         for request in peers.requests {
             guard let table = request.names.first?.table, steps[table] == nil else { continue }
-            steps[table] = stepBefore(request, in: table)
+            if let step = stepBefore(request, in: table) { steps[table] = Callback(step) }
         }
         guard !steps.isEmpty else { return }
         for (table, step) in steps {
             peers.heldRequests.beginHolding(table)
-            runLater(onShard: shardIndex, step)
+            runLater(onShard: shardIndex) { step.invoke(&$0) }
         }
         // The earlier requests of those tables wait too, so that a table never has two queues.
         let requests = peers.requests

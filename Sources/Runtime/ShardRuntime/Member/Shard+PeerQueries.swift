@@ -20,7 +20,7 @@ extension Shard {
         peers.leaseWaiters.lastWait += 1
         let query = PeerQuery(
             subject: subject, shard: shardIndex, number: peers.leaseWaiters.lastWait)
-        peers.leaseWaiters.querySteps[query.number] = step
+        peers.leaseWaiters.querySteps[query.number] = Callback(step)
         peers.exchange.sendToThread(.queryPeers(query))
     }
 

@@ -2,6 +2,7 @@ public import Cluster
 import Keyspace
 import Machine
 package import Replication
+import Safety
 import Storage
 import Synchronization
 
@@ -32,12 +33,12 @@ package struct LeaseWaiters {
     var openedTurn: UInt32 = 0
     /// How many changes of a table's consistency are running.
     var pinCount = 0
-    var steps: [(inout Shard, _ hasMajority: Bool) -> Void] = []
+    var steps: [Callback<(inout Shard, _ hasMajority: Bool) -> Void>] = []
     /// The tickets of blocked clients that were woken while the lease was refused.
     package var woken: [UInt64] = []
     var barriers: [(number: UInt64, condition: Condition)] = []
-    var receiptSteps: [UInt64: (inout Shard, Receipts) -> Void] = [:]
-    var querySteps: [UInt64: (inout Shard, Int?) -> Void] = [:]
+    var receiptSteps: [UInt64: Callback<(inout Shard, Receipts) -> Void>] = [:]
+    var querySteps: [UInt64: Callback<(inout Shard, Int?) -> Void>] = [:]
     /// The replies to a query, until its step runs.
     var connectionRows: [UInt64: [Origin: ConnectionRows]] = [:]
     package var lastWait: UInt64 = 0
@@ -138,11 +139,12 @@ extension Shard {
             Self.reportWriteRefusal(block)
             then(&shard, block)
         }
-        if let group { return peers.groupWaiters.steps.append((group, step)) }
-        peers.leaseWaiters.steps.append { shard, _ in
+        if let group { return peers.groupWaiters.add(.init(group: group, run: step)) }
+        let resume = { (shard: inout Shard, _: Bool) in
             let refusal = shard.peers.leaseWaiters.refusal
             step(&shard, refusal)
         }
+        peers.leaseWaiters.steps.append(Callback(resume))
     }
 
     /// Asks all members to make this node the write leader. Calls `then` with whether a majority
@@ -158,7 +160,7 @@ extension Shard {
             then(&shard, hasMajority)
         }
         guard peers.leaseWaiters.refusal == nil else { return step(&self, false) }
-        peers.leaseWaiters.steps.append(step)
+        peers.leaseWaiters.steps.append(Callback(step))
         peers.exchange.sendToThread(.wantLease(anew: true))
     }
 
@@ -191,7 +193,7 @@ extension Shard {
         let steps = peers.leaseWaiters.steps
         peers.leaseWaiters.steps = []
         peers.leaseWaiters.hasRequested = false
-        for step in steps { step(&self, hasMajority) }
+        for step in steps { step.invoke(&self, hasMajority) }
     }
 
     /// Lets the connections that wait for the lease try again.
@@ -218,7 +220,7 @@ extension Shard {
         let wait = ReceiptWait(
             shard: shardIndex, number: peers.leaseWaiters.lastWait, count: count, groups: groups,
             timeoutMs: timeoutMs ?? Self.receiptWaitMs)
-        peers.leaseWaiters.receiptSteps[wait.number] = step
+        peers.leaseWaiters.receiptSteps[wait.number] = Callback(step)
         peers.exchange.sendToThread(.wantReceipts(wait))
     }
 

@@ -8,12 +8,12 @@ import Synchronization
 extension Shard {
     /// Calls `step` after `ms` milliseconds, and never before this call has returned.
     public mutating func after(ms: UInt64, _ step: @escaping (inout Shard) -> Void) {
-        mail.waits.add(step, atMs: turn.nowMs + ms)
+        mail.waits.add(Callback(step), atMs: turn.nowMs + ms)
     }
 
     /// Calls `step` when it may be able to go on: see `WaitList`. If it can't, it calls this again.
     public mutating func scheduleRetry(_ step: @escaping (inout Shard) -> Void) {
-        mail.waits.add(retry: step)
+        mail.waits.add(retry: Callback(step))
     }
 
     /// The same for work that each turn tries by itself. It needs only the turn, so its step is empty.
@@ -39,13 +39,13 @@ extension Shard {
     @inline(never)
     mutating func queueDueRetries() {
         detectRetryEvents()
-        mail.postponed += mail.waits.takeDueRetries(atMs: turn.nowMs)
+        mail.postponed.add(contentsOf: mail.waits.takeDueRetries(atMs: turn.nowMs))
         nodeState.isWaiting[shardIndex].store(mail.waits.hasRetries, ordering: .relaxed)
     }
 
     @inline(never)
     mutating func runTimers() {
-        for step in mail.waits.takeDueTimers(atMs: turn.nowMs) { step(&self) }
+        for step in mail.waits.takeDueTimers(atMs: turn.nowMs) { step.invoke(&self) }
     }
 
     /// Calls `step` whenever another thread has woken the shard, for as long as it returns true.

@@ -24,5 +24,7 @@ struct WakeUpObservers<Context: ~Copyable> {
         return staying
     }
 
-    mutating func putBack(_ staying: Self) { observers.insert(contentsOf: staying.observers, at: 0) }
+    mutating func putBack(_ staying: Self) {
+        observers.insert(contentsOf: staying.observers, at: 0)
+    }
 }

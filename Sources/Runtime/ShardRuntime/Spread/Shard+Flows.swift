@@ -1,6 +1,7 @@
 public import Cluster
 import Machine
 import Replication
+import Safety
 import Storage
 import Synchronization
 
@@ -21,7 +22,7 @@ extension Shard {
         case .restore: serveGatherJob(RestoreJob.self, on: flow, request: first)
         default:
             guard let handler = extensions.flows[kind] else { return refuseFlow(flow) }
-            handler(flow, first, &self)
+            handler.invoke(flow, first, &self)
         }
     }
 

@@ -3,6 +3,7 @@ import HookDelivery
 package import Keyspace
 import Machine
 import Replication
+import Safety
 import Storage
 
 /// How a job has ended on a replica. It travels as the first byte of the reply.
@@ -22,7 +23,7 @@ private final class Gathering<Job: GatherJob> {
     let job: Job
     let freshness: Freshness
     /// nil once it has been called.
-    var then: Then?
+    var then: Callback<Then>?
     var missing: GroupSet
     var results: [Job.Output] = []
     /// The nodes that have failed it. They are asked again only when no other replica is left.
@@ -34,7 +35,7 @@ private final class Gathering<Job: GatherJob> {
         self.job = job
         missing = groups
         self.freshness = freshness
-        self.then = then
+        self.then = Callback(then)
     }
 }
 
@@ -181,9 +182,9 @@ extension Shard {
         guard let then = gathering.then.take() else { return }
         mail.gatherCount -= 1
         guard let failure else {
-            return then(&self, .success(Job.Output(joining: gathering.results)))
+            return then.invoke(&self, .success(Job.Output(joining: gathering.results)))
         }
-        runLater(onShard: shardIndex) { then(&$0, .failure(failure)) }
+        runLater(onShard: shardIndex) { then.invoke(&$0, .failure(failure)) }
     }
 
     // MARK: On a replica

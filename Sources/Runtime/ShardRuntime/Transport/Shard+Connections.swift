@@ -43,7 +43,7 @@ extension Shard {
         transport.driver.startReceiving(connection.number)
         guard listener >= ListenerKind.firstOfFeatures else { return }
         let begin = extensions.listeners[Int(listener) - ListenerKind.firstOfFeatures]
-        begin(connection, &self)
+        begin.invoke(connection, &self)
     }
 
     /// A connection for a socket that this shard has made itself. nil: the node has no capacity for

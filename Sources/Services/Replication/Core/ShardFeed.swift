@@ -1,5 +1,6 @@
 import Cluster
 import Keyspace
+import Safety
 import Synchronization
 
 /// Gives the shards what the journal has merged, and waits until they have passed a barrier.
@@ -25,7 +26,7 @@ final class ShardFeed: Hosted {
     private var guardOrder = GuardOrder<HeldMessage>()
     /// The log's stamp that the shards were last told, and when they may be told another.
     private var announced = (stamp: Stamp(rawValue: 0), dueMs: Int64(0))
-    private var barriers: [UInt64: (left: Int, next: () -> Void)] = [:]
+    private var barriers: [UInt64: (left: Int, next: Callback<() -> Void>)] = [:]
 
     init(_ host: ClusterHost, local: LocalReplica, walks: Walks, incomingCopy: IncomingCopy) {
         self.host = host
@@ -152,14 +153,14 @@ final class ShardFeed: Hosted {
     func after(_ barrier: Barrier, _ next: @escaping () -> Void) {
         flush()
         let number = host.makeNumber()
-        barriers[number] = (exchange.shardCount, next)
+        barriers[number] = (exchange.shardCount, Callback(next))
         exchange.sendToAllShards(.barrier(barrier, number: number))
     }
 
     func shardDidPassBarrier(_ number: UInt64) {
         barriers[number]?.left -= 1
         guard barriers[number]?.left == 0 else { return }
-        barriers.removeValue(forKey: number)?.next()
+        barriers.removeValue(forKey: number)?.next.invoke()
     }
 
     func shardDidFailBarrier(_ number: UInt64) { barriers[number] = nil }
