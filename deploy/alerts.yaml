@@ -45,6 +45,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "No node of {{ $labels.job }} has served a backup for 26 hours. Read journalctl -u needletail-backup."
+      - alert: NeedletailEntriesLost
+        expr: sum without (shard) (increase(needletail_entries_lost_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Logs on {{ $labels.instance }} have lost entries. Its output names them, after 'log lost entries'."
       - alert: NeedletailCertificateExpires
         expr: needletail_certificate_expiry_time_seconds - time() < 2 * 86400
         labels: {severity: critical}

@@ -108,6 +108,17 @@ private final class Logs {
         }
     }
 
+    /// Replaces the head as a restore does.
+    func markRestored() {
+        let record = shard.run(.get, Array("log".utf8)).record!
+        shard.space.restoredLog(of: record, placeholderStatus: 2).head.withUnsafeBytes { head in
+            Array("log".utf8).withUnsafeBytes {
+                let key = Key(0, $0, hasher: shard.space.hasher)
+                run(Command(.put, key, writableOwners: .all, value: Value(.log, head)))
+            }
+        }
+    }
+
     func read(
         _ position: LogSeekTarget = .start, of name: String = "log", count: Int = .max,
         backwards: Bool = false
@@ -348,10 +359,60 @@ private func values(_ count: Int, _ byte: UInt8, bytes: Int = 1000) -> [[UInt8]]
         }
         let dueMs = logs.shard.space.nextTrimTimeMs(of: logs.log(), tableRetention: LogRetention())
         #expect(dueMs == 0)
-        logs.write()
+        #expect(logs.write().lostCount == 32)
         let left = logs.read().entries
         #expect(left.count == 68 && logs.log().count == 68 && left == all.suffix(68))
         #expect(logs.read(.after(all[20].offset)).state == .gone)
+    }
+
+    @Test func `a restored log waits for a page until all writes of its restore have arrived`()
+        throws
+    {
+        let (one, other) = (try Logs(origin: 1), try Logs(origin: 2))
+        let backedUp = one.write(values(100, 1)).end.stamp.milliseconds + 1000
+        one.shard.now += 5000
+        one.markRestored()
+        other.merge(one) { $0.table == 0 || LogParts.pageNumber(ofKey: $0.key.bytes) != 1 }
+        func isLost(atHorizonMs ms: Int64) -> Bool {
+            let horizon = Stamp(milliseconds: ms, counter: 0, origin: 0)
+            other.shard.space.logBookkeeping.pointee.horizon = horizon
+            return other.shard.space.nextTrimTimeMs(of: other.log(), tableRetention: .init()) == 0
+        }
+        #expect(!isLost(atHorizonMs: backedUp))
+        one.write(values(1, 2))
+        other.merge(one) { $0.table == 0 }
+        #expect(!isLost(atHorizonMs: backedUp))
+        #expect(isLost(atHorizonMs: one.shard.now + 1000))
+    }
+
+    @Test func `after many restores, only the offsets that they have undone are gone`() throws {
+        let logs = try Logs()
+        logs.replica = try Shard()
+        let note = Array("of a fork".utf8)
+        func replace() -> LogOffset {
+            logs.shard.now += 10
+            let name = "likes".withBytes { EntryName($0) }
+            let reply = logs.write(values(1, 1), entries: .replace(name, isQuiet: false)) {
+                $0.retention = LogRetention(count: 50)
+            }
+            return reply.end
+        }
+        var replaced = [replace()]
+        note.withUnsafeBytes { bytes in _ = logs.write { $0.note = bytes } }
+        var undone: [LogOffset] = []
+        for _ in 0..<9 {
+            let ms = logs.shard.now + 5
+            undone.append(LogOffset(stamp: Stamp(milliseconds: ms, counter: 0, origin: 0)))
+            logs.markRestored()
+            replaced += [replace(), replace()]
+        }
+        for offset in undone { #expect(logs.read(.after(offset)).state == .gone) }
+        // The three oldest ranges have become one, with the entries between them.
+        let reset = replaced.filter { logs.read(.after($0)).state != .ready }
+        #expect(reset == Array(replaced[1...4]))
+        #expect(Array(logs.log().note) == note)
+        let copy = try #require(logs.replica?.run(.get, Array("log".utf8)).record)
+        #expect(Array(Log(copy).lostRanges) == Array(logs.log().lostRanges))
     }
 
     @Test func `a fork has the offsets of its source, and then greater ones`() throws {

@@ -32,15 +32,19 @@ enum TestRoutes {
             let body = JSONText(["shard": shard.shardIndex]).bytes
             return connection.replyJSON(format, body.bytes, on: &shard)
         case "damage":
-            // Damages the key `n` of the table `audited` on this node alone.
+            // Damages the key `n` of the table `audited` on this node alone, or a `page` of
+            // the log there.
             guard let table = "audited".withBytes({ shard.store.table($0, adding: false) }) else {
                 return connection.replyError(
                     format, .notFound, message: "There is no such table", on: &shard)
             }
             let key = Array("\(number)".utf8)
             let drops = queryNumber(in: request, named: "drop") == 1
+            let page = queryNumber(in: request, named: "page")
             shard.run(onShard: shard.store.shard(of: key.bytes, in: table)) {
-                $0.corruptRecordForTest(RecordName(table: table, key: key), drops: drops)
+                let name = RecordName(table: table, key: key)
+                let damaged = $0.store.nameForTest(ofPage: page, ofLog: name) ?? name
+                $0.corruptRecordForTest(damaged, drops: drops)
             }
         case "compute":
             let endNs = Clock.threadCPUTimeNs() + queryNumber(in: request, named: "ms") * 1_000_000

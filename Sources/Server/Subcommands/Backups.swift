@@ -7,13 +7,13 @@ import Storage
 
 /// What `backup` and `restore` share.
 enum Backups {
-    /// The exit status if the backup lacks the bytes of some files.
-    private static let lostFilesCode: Int32 = 3
+    /// The exit status if the backup lacks the bytes of some files, or entries of some logs.
+    static let incompleteCode: Int32 = 3
 
     static func exitStatus(lostFiles: Int) -> Int32 {
         guard lostFiles > 0 else { return 0 }
         printError("the backup lacks the contents of \(lostFiles) files: no live node had them")
-        return lostFilesCode
+        return incompleteCode
     }
 
     static func adminToken(

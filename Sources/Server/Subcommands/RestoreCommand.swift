@@ -20,11 +20,8 @@ public enum RestoreCommand {
             if case .part = piece { return try parts.add(piece) }
             try parts.isEmpty ? target.add(piece) : parts.add(piece)
         }
-        var lost = parts.isEmpty ? 0 : try mergeParts(parts, into: target)
+        let gaps = try parts.isEmpty ? markLogs(in: target) : mergeParts(parts, into: target)
         try target.finish()
-        if parts.isEmpty {
-            lost = try UnpackedBackup.countLostFiles(in: path, directory.disk)
-        }
         if try RestoredOptions.read(directory.disk, in: path).isEmpty {
             printError(
                 "this backup has no options: give flags such as --table-read again, or their defaults apply"
@@ -32,7 +29,7 @@ public enum RestoreCommand {
         }
         print("restored: start a node with --dir \(directory.path)")
         print("users must log in again, unless the node gets the same JWT_SECRET as before")
-        return Backups.exitStatus(lostFiles: lost)
+        return gaps.exitStatus()
     }
 
     /// Fills a running cluster, or a single node, that has no records.
@@ -49,10 +46,11 @@ public enum RestoreCommand {
         try readBackup(source, fd: fd, backup.add)
         try backup.finish()
         try upload.send(backup)
+        try upload.requireAllLogs()
         print("restored \(upload.count) records into \(url.address)")
         print("left out: usage counts, and \(upload.pendingChanges) pending changes of hooks")
         print("users must log in again, unless the nodes have the same JWT_SECRET as before")
-        return Backups.exitStatus(lostFiles: upload.lostFiles)
+        return upload.gaps.exitStatus()
     }
 
     private static func open(backup source: String) throws -> Int32 {
@@ -83,22 +81,45 @@ public enum RestoreCommand {
         return path
     }
 
-    /// Makes one snapshot of the parts. Returns the number of files without bytes.
+    /// Checks the files of one node, and adds a journal that marks each log as restored.
+    private static func markLogs(in target: RestoreTarget) throws -> BackupGaps {
+        try target.verify()
+        let disk = try target.stagingDisk()
+        var gaps = BackupGaps()
+        gaps.fileCount = try UnpackedBackup.countLostFiles(in: target.stagingPath, disk)
+        var edits: [[UInt8]] = []
+        try UnpackedBackup.readLogs(in: target.stagingPath, disk) { space, table, head, log in
+            gaps.check(log, in: table, of: space)
+            if let edit = log.edit { edits.append(head.followed(byEdit: edit)) }
+        }
+        try target.addJournal(of: edits)
+        return gaps
+    }
+
+    /// Makes one snapshot of the parts, and checks it.
     private static func mergeParts(_ backup: UnpackedBackup, into target: RestoreTarget)
-        throws -> Int
+        throws -> BackupGaps
     {
         try backup.finish()
         let disk = try target.stagingDisk()
         let rows = SnapshotRows(shard: 0)
         let snapshot = try SnapshotFile.forEmptyNode(on: disk)
-        var lost = 0
+        var gaps = BackupGaps()
         var moved: Set<VersionID> = []
-        try backup.readRecords { space, table, bytes in
+        try backup.readRecords { space, table, item in
+            let bytes: [UInt8]
+            switch item {
+            case .placeholder: return
+            case .record(let record): bytes = record
+            case .head(let head, let log):
+                bytes = head
+                gaps.check(log, in: table, of: space)
+            }
             if let entry = BackupRecord(bytes).fileEntry(space: space, table: table),
                 let id = entry.id,
                 !moved.contains(id)
             {
-                guard let path = backup.path(of: entry) else { return lost += 1 }
+                guard let path = backup.path(of: entry) else { return gaps.fileCount += 1 }
                 try target.addFile(movingFrom: path, as: "\(id)")
                 moved.insert(id)
             }
@@ -110,6 +131,7 @@ public enum RestoreCommand {
         try snapshot.publishAsOnlyRun(adding: rows, on: disk)
         try target.add(.file(FileNames.options))
         try target.add(.contents(RestoredOptions.fileContents(for: backup.rules)[...]))
-        return lost
+        try target.verify()
+        return gaps
     }
 }

@@ -10,23 +10,76 @@ import Safety
 import Storage
 
 /// Sends the records of a backup to a running node, a batch at a time.
+///
+/// The command may stop for any time between two requests. So a log arrives as an empty placeholder,
+/// then its parts, and in a later request its head. See docs/internals/decisions/0071.
 final class RestoreUpload {
-    /// A batch of a strong table must fit one proposal, and a turn must copy it.
-    private static let batchBytesMax = 256 << 10
+    private struct Table: Hashable {
+        let space: Space
+        let name: [UInt8]
+
+        /// The start of a request's body.
+        func pack(itemCount: Int) -> Packer {
+            var packer = Packer()
+            packer.put(space.rawValue)
+            packer.put(name)
+            packer.put(UInt32(itemCount))
+            return packer
+        }
+    }
+
+    /// Records that wait for their request. Those of one unit always share a request.
+    private struct Batch {
+        /// A batch of a strong table must fit one proposal, and a turn must copy it.
+        private static let bytesMax = 256 << 10
+
+        private var units: [[[UInt8]]] = []
+        private var bytes = 0
+
+        func hasCapacity(for unit: [[UInt8]]) -> Bool {
+            bytes + unit.reduce(0) { $0 + $1.count } <= Self.bytesMax
+        }
+
+        mutating func add(_ unit: [[UInt8]]) {
+            units.append(unit)
+            bytes += unit.reduce(0) { $0 + $1.count }
+        }
+
+        mutating func takeUnits() -> ArraySlice<[[UInt8]]> {
+            defer { self = Batch() }
+            return units[...]
+        }
+    }
+
+    /// The node has answered 413.
+    private struct TooLarge: Error, CustomStringConvertible {
+        let description: String
+    }
+
+    private static let remedy =
+        "the restore is incomplete: empty the cluster's data directories and try again"
     private static let busyTriesMax = 120
+    /// The reply lists the missing ones, and must fit what `NodeClient` reads as text.
+    private static let logsPerCheck = 1000
 
     private let node: NodeClient
     private let request: BackupRequest
     private var token: String?
-    private var batch: (space: Space, table: [UInt8], records: [[UInt8]], bytes: Int) = (
-        .shared, [], [], 0
-    )
+    private var hasAnswered = false
+    /// The table of `batch` and `heads`.
+    private var table = Table(space: .shared, name: [])
+    private var batch = Batch()
+    /// The heads of the logs whose parts are in `batch`, or were sent.
+    private var heads = Batch()
+    /// It travels with the anchor, which tells the cluster in which table the pages belong.
+    private var placeholder: [UInt8]?
+    private var sentLogs: [Table: [LogExpectation]] = [:]
     /// The markers of present keys. With them, each linger begins anew, as after a restart.
     private var markers: [[UInt8]] = []
     private var hooks: [[UInt8]] = []
     private var ownerNames: [[UInt8]] = []
     private(set) var count = 0
-    private(set) var lostFiles = 0
+    private(set) var gaps = BackupGaps()
     private(set) var pendingChanges = 0
 
     init(_ node: NodeClient, _ request: BackupRequest) {
@@ -35,22 +88,16 @@ final class RestoreUpload {
     }
 
     /// Returns the cluster's options, as JSON.
-    func fetchClusterOptions() throws -> String { try postBatch([]) }
+    func fetchClusterOptions() throws -> String { try post([]) }
 
     func send(_ backup: UnpackedBackup) throws {
         var hasBegun = false
         do {
-            try backup.readRecords(forRunningNode: true) {
+            try backup.readRecords {
                 try requireMatchingClusterOptions(backup.rules)
                 hasBegun = true
-            } _: { space, table, bytes in
-                guard
-                    let bytes = try prepareForUpload(
-                        BackupRecord(bytes), space: space, table: table, backup: backup)
-                else {
-                    return
-                }
-                try addToBatch(bytes, space: space, table: table)
+            } _: { space, table, item in
+                try add(item, space: space, table: table, backup: backup)
             }
             // A node drops a marker whose record it does not have.
             for bytes in markers {
@@ -75,9 +122,66 @@ final class RestoreUpload {
             try flush()
         } catch {
             guard hasBegun else { throw error }
+            throw LoadFailure("\(error); \(Self.remedy)")
+        }
+    }
+
+    /// Asks the node whether it has each log that was sent, and names those that are not whole.
+    func requireAllLogs() throws {
+        var missingCount = 0
+        for (table, logs) in sentLogs {
+            for start in stride(from: 0, to: logs.count, by: Self.logsPerCheck) {
+                for log in try findMissing(logs[start...].prefix(Self.logsPerCheck), in: table) {
+                    let name = BackupGaps.name(ofLog: log.key, in: table.name, of: table.space)
+                    printError("the node lacks the log \(name), or some of its entries")
+                    missingCount += 1
+                }
+            }
+        }
+        guard missingCount == 0 else {
             throw LoadFailure(
-                "\(error); the restore is incomplete: empty the cluster's data directories and try again"
-            )
+                "\(missingCount) logs were evicted, deleted or trimmed meanwhile; \(Self.remedy)")
+        }
+    }
+
+    private func findMissing(_ logs: ArraySlice<LogExpectation>, in table: Table) throws
+        -> [LogExpectation]
+    {
+        var packer = table.pack(itemCount: logs.count)
+        for log in logs { log.pack(into: &packer) }
+        do {
+            let reply = try post(packer.bytes, query: "?check=1")
+            guard reply.hasPrefix("{\"missing\":[") else {
+                throw LoadFailure("restore: the node answered a check with \(reply.prefix(300))")
+            }
+            let positions = Set(reply.split { !$0.isNumber }.compactMap { Int($0) })
+            return logs.enumerated().filter { positions.contains($0.offset) }.map(\.element)
+        } catch is TooLarge where logs.count > 1 {
+            let half = logs.count / 2
+            return try findMissing(logs.prefix(half), in: table)
+                + findMissing(logs.dropFirst(half), in: table)
+        }
+    }
+
+    private func add(
+        _ item: UnpackedBackup.Item, space: Space, table name: [UInt8], backup: UnpackedBackup
+    ) throws {
+        switch item {
+        case .placeholder(let bytes): placeholder = bytes
+        case .record(let bytes):
+            let record = BackupRecord(bytes)
+            guard
+                let bytes = try prepareForUpload(record, space: space, table: name, backup: backup)
+            else { return }
+            try addToBatch(bytes, space: space, table: name)
+        case .head(let bytes, let log):
+            placeholder = nil
+            gaps.check(log, in: name, of: space)
+            try select(Table(space: space, name: name))
+            if !heads.hasCapacity(for: [bytes]) { try flush() }
+            heads.add([bytes])
+            sentLogs[table, default: []].append(log.expectation)
+            count += 1
         }
     }
 
@@ -100,7 +204,7 @@ final class RestoreUpload {
     ) throws -> [UInt8]? {
         if var entry = record.fileEntry(space: space, table: table), entry.id != nil {
             guard let path = backup.path(of: entry) else {
-                lostFiles += 1
+                gaps.fileCount += 1
                 return nil
             }
             entry.id = try uploadFile(path, size: entry.size, as: record.key)
@@ -132,33 +236,41 @@ final class RestoreUpload {
         return nil
     }
 
-    private func addToBatch(_ record: [UInt8], space: Space, table: [UInt8]) throws {
-        if space != batch.space || table != batch.table
-            || batch.bytes + record.count > Self.batchBytesMax
-        {
-            try flush()
-            batch.space = space
-            batch.table = table
-        }
-        batch.records.append(record)
-        batch.bytes += record.count
+    private func addToBatch(_ record: [UInt8], space: Space, table name: [UInt8]) throws {
+        try select(Table(space: space, name: name))
+        let unit = placeholder.take().map { [$0, record] } ?? [record]
+        if !batch.hasCapacity(for: unit) { try postRecords(batch.takeUnits()) }
+        batch.add(unit)
         count += 1
     }
 
-    private func flush() throws {
-        guard !batch.records.isEmpty else { return }
-        var packer = Packer()
-        packer.put(batch.space.rawValue)
-        packer.put(batch.table)
-        packer.put(UInt32(batch.records.count))
-        for record in batch.records { packer.put(record) }
-        batch.records = []
-        batch.bytes = 0
-        _ = try postBatch(packer.bytes)
+    private func select(_ next: Table) throws {
+        guard next != table else { return }
+        try flush()
+        table = next
     }
 
-    private func postBatch(_ body: [UInt8]) throws -> String {
-        try sendWithRetries("POST", path: "/admin/restore", bytes: body.count) { _ in body }
+    private func flush() throws {
+        try postRecords(batch.takeUnits())
+        try postRecords(heads.takeUnits())
+    }
+
+    /// The node's `--max-value` may be less than a batch, so one that gets 413 is sent in halves.
+    private func postRecords(_ units: ArraySlice<[[UInt8]]>) throws {
+        guard !units.isEmpty else { return }
+        let records = Array(units.joined())
+        var packer = table.pack(itemCount: records.count)
+        for record in records { packer.put(record) }
+        do {
+            _ = try post(packer.bytes)
+        } catch is TooLarge where units.count > 1 {
+            try postRecords(units.prefix(units.count / 2))
+            try postRecords(units.dropFirst(units.count / 2))
+        }
+    }
+
+    private func post(_ body: [UInt8], query: String = "") throws -> String {
+        try sendWithRetries("POST", path: "/admin/restore" + query, bytes: body.count) { _ in body }
     }
 
     /// Returns the id that the cluster has given to the bytes.
@@ -184,32 +296,46 @@ final class RestoreUpload {
         return id
     }
 
-    /// Every request of a restore may be repeated. The token may expire during a long one.
+    /// Every request of a restore may be repeated. While the command is stopped, its token may expire,
+    /// even a new one, and the node may give up on a request that has begun.
     private func sendWithRetries(
         _ method: String, path: String, bytes: Int, _ body: (Int) -> [UInt8]
     )
         throws -> String
     {
         var tries = 0
+        var refusedTokenCount = 0
         while true {
-            let isNew = token == nil
-            if isNew { token = try Backups.adminToken(request, node) }
-            let (status, reply) = try node.request(
-                method, path, token: token, type: "application/octet-stream", bytes: bytes,
-                body: body)
-            let text = try reply.readText()
             tries += 1
+            let status: Int
+            let text: String
+            do {
+                if token == nil { token = try Backups.adminToken(request, node) }
+                let reply = try node.request(
+                    method, path, token: token, type: "application/octet-stream", bytes: bytes,
+                    body: body)
+                status = reply.status
+                text = try reply.body.readText()
+            } catch is NodeClient.Failure where tries < (hasAnswered ? Self.busyTriesMax : 2) {
+                usleep(250_000)
+                continue
+            }
+            hasAnswered = true
+            let refusal = "restore: the node answered \(status) \(text.prefix(300))"
             switch status {
             case 200, 201: return text
-            case 401 where !isNew: token = nil
-            case 429 where tries < Self.busyTriesMax, 503 where tries < Self.busyTriesMax:
+            case 401 where refusedTokenCount < 2:
+                refusedTokenCount += 1
+                token = nil
+            case 408, 429, 503:
+                guard tries < Self.busyTriesMax else { throw LoadFailure(refusal) }
                 usleep(250_000)
-            default:
-                let hint =
-                    status == 413
-                    ? "; a record has \(bytes) bytes: start this node with a higher --max-value"
-                    : ""
-                throw LoadFailure("restore: the node answered \(status) \(text.prefix(300))\(hint)")
+            case 413:
+                throw TooLarge(
+                    description:
+                        "\(refusal); a record has \(bytes) bytes: start this node with a higher --max-value"
+                )
+            default: throw LoadFailure(refusal)
             }
         }
     }

@@ -12,9 +12,21 @@ import Storage
 /// A backup in a scratch folder, with a node's directory for each of its parts. It reads one part
 /// at a time, so it needs about the memory of one node.
 final class UnpackedBackup {
-    /// A record in the journal's format. The parts of a log come under the table of their head.
-    typealias Visit = (_ space: Space, _ table: [UInt8], _ record: [UInt8]) throws ->
-        Void
+    /// A record in the journal's format.
+    enum Item {
+        case record([UInt8])
+        /// It comes before the parts of a log, of which the anchor is the first.
+        case placeholder([UInt8])
+        /// The head of a log. It comes after the parts.
+        case head([UInt8], RestoredLog)
+    }
+
+    /// The parts of a log come under the table of their head.
+    typealias Visit = (_ space: Space, _ table: [UInt8], _ item: Item) throws -> Void
+
+    /// A restore into a directory may run beside the old node, so it loads only this share of the
+    /// records at a time.
+    private static let passCount = 8
 
     private let folder: String
     /// The label is nil in the backup of a node that has all records.
@@ -59,7 +71,9 @@ final class UnpackedBackup {
     }
 
     private func endPart() throws {
-        try target.take()?.finish()
+        guard let target = target.take() else { return }
+        try target.verify()
+        try target.finish()
     }
 
     /// Where the bytes of a file are; nil: no node had them.
@@ -79,9 +93,9 @@ final class UnpackedBackup {
         var lost = 0
         try directory.readRecords(
             only: [files, ReservedTable.name(of: ReservedTable.cleared)], begin: {}
-        ) {
-            space, table, bytes in
-            guard let entry = BackupRecord(bytes).fileEntry(space: space, table: table),
+        ) { space, table, item in
+            guard case .record(let bytes) = item,
+                let entry = BackupRecord(bytes).fileEntry(space: space, table: table),
                 !entry.isFolder
             else {
                 return
@@ -91,11 +105,26 @@ final class UnpackedBackup {
         return lost
     }
 
+    /// Visits the head of each log in a node's directory.
+    static func readLogs(
+        in path: String, _ disk: FileDisk,
+        _ visit: (Space, _ table: [UInt8], BackupRecord, RestoredLog) -> Void
+    ) throws {
+        let directory = UnpackedBackup(in: path)
+        directory.parts = [(path, disk, nil)]
+        for pass in 0..<passCount {
+            let groups = GroupSet { $0 % passCount == pass }
+            try directory.readRecords(onlyHeadsOf: groups) { space, table, item in
+                guard case .head(let bytes, let log) = item else { return }
+                visit(space, table, BackupRecord(bytes), log)
+            }
+        }
+    }
+
     /// Visits each living record once, the node's own tables first. `begin` runs before the first.
-    /// A rule or a revocation may come again, and for a running node so may the head of a log. The
-    /// later record replaces the first.
+    /// A rule or a revocation may come again. The later record replaces the first.
     func readRecords(
-        only tables: [[UInt8]]? = nil, forRunningNode: Bool = false,
+        only tables: [[UInt8]]? = nil, onlyHeadsOf groups: GroupSet? = nil,
         begin: () throws -> Void = {}, _ visit: Visit
     ) throws {
         var guardStamps: [RecordName: Stamp] = [:]
@@ -103,8 +132,9 @@ final class UnpackedBackup {
             var loading = Loading(
                 part.disk, in: part.path, keyspace: Keyspace.Settings(seed: Randomness.uint64()),
                 parseSettings: TableSettingsBody.readStored, isAdminHook: Hook.isOfAdmin(encoded:),
-                log: Logger(level: tables == nil ? .info : .warn, format: .text))
+                log: Logger(level: tables == nil && groups == nil ? .info : .warn, format: .text))
             loading.onlyTables = tables
+            loading.onlyLogsOf = groups
             let loader = try loading.loadReadOnly()[0]
             defer { _ = loader.take() }
             if index == 0 {
@@ -113,13 +143,13 @@ final class UnpackedBackup {
             }
             try Self.readRecords(
                 of: loader.value.keyspace, loading: loading, label: part.label, isFirst: index == 0,
-                forRunningNode: forRunningNode, guardStamps: &guardStamps, visit)
+                guardStamps: &guardStamps, visit)
         }
     }
 
     private static func readRecords(
         of keyspace: borrowing Keyspace, loading: Loading, label: PartLabel?, isFirst: Bool,
-        forRunningNode: Bool, guardStamps: inout [RecordName: Stamp], _ visit: Visit
+        guardStamps: inout [RecordName: Stamp], _ visit: Visit
     ) throws {
         var tables = Tables(seed: 0)
         loading.registry.refreshCopy(&tables)
@@ -148,18 +178,20 @@ final class UnpackedBackup {
             let isGuard =
                 label != nil && [ReservedTable.settings, ReservedTable.logins].contains(table)
             guard isFirst || isSpread || isGuard else { continue }
-            func emit(_ record: Record, as value: [UInt8]? = nil) throws {
-                let entry = unsafe Store.replicationEntry(
+            func encode(_ record: Record) -> Entry {
+                unsafe Store.replicationEntry(
                     of: record, tables: tables, owners: loading.owners,
                     contentTypes: loading.contentTypes)
-                let bytes = entry.value
+            }
+            func emit(_ record: Record) throws {
+                guard loading.onlyLogsOf == nil else { return }
+                let entry = unsafe encode(record)
                 if isGuard {
-                    let name = RecordName(table: table, key: BackupRecord(bytes).key)
+                    let name = RecordName(table: table, key: BackupRecord(entry.value).key)
                     if let known = guardStamps[name], known >= entry.stamp { return }
                     guardStamps[name] = entry.stamp
                 }
-                try visit(
-                    info.space, name, value.map { BackupRecord(bytes).with(value: $0) } ?? bytes)
+                try visit(info.space, name, .record(entry.value))
             }
             try unsafe forEachRecord(in: table, prefix: []) { record in
                 if isSpread,
@@ -169,20 +201,20 @@ final class UnpackedBackup {
                 {
                     return
                 }
-                guard unsafe record.kind == .log, let parts = unsafe Log(record).parts else {
-                    return try unsafe emit(record)
-                }
-                // The anchor tells a node where the pages belong. But from then on it trims the log
-                // by age, and would skip pages that have not arrived. So that limit comes last.
-                let isTrimmed = unsafe forRunningNode && Log(record).retention.ageMs > 0
-                try unsafe emit(record, as: isTrimmed ? Log(record).withoutAgeLimit : nil)
-                for kind in [LogParts.Kind.anchor, .page, .side] {
-                    let prefix = parts.withKey(kind) { Array($0) }
-                    try unsafe forEachRecord(in: ReservedTable.logs, prefix: prefix) { part in
-                        try unsafe emit(part)
+                guard unsafe record.kind == .log else { return try unsafe emit(record) }
+                let head = BackupRecord(unsafe encode(record).value)
+                let log = unsafe keyspace.restoredLog(
+                    of: record, placeholderStatus: DurableStatus.unfinished.rawValue)
+                if loading.onlyLogsOf == nil, let (placeholder, parts) = log.placeholder {
+                    try visit(info.space, name, .placeholder(head.with(value: placeholder)))
+                    for kind in [LogParts.Kind.anchor, .page, .side] {
+                        let prefix = parts.withKey(kind) { Array($0) }
+                        try unsafe forEachRecord(in: ReservedTable.logs, prefix: prefix) { part in
+                            try unsafe emit(part)
+                        }
                     }
                 }
-                if isTrimmed { try unsafe emit(record) }
+                try visit(info.space, name, .head(head.with(value: log.head), log))
             }
         }
     }
@@ -205,9 +237,22 @@ struct BackupRecord {
 
     var value: [UInt8] { bytes.suffix(valueCount) }
 
-    func with(value: [UInt8]) -> [UInt8] {
+    func with(value: [UInt8]) -> [UInt8] { with(value: value) { _ in } }
+
+    /// The journal's record of an edit that directly follows this head of a log.
+    func followed(byEdit edit: [UInt8]) -> [UInt8] {
+        with(value: edit) { record in
+            var clock = HybridClock(origin: record.stamp.origin, last: record.stamp)
+            record.kind = .spliced
+            record.base = record.stamp
+            record.stamp = clock.next(at: 0)
+        }
+    }
+
+    private func with(value: [UInt8], changing change: (inout JournalRecord) -> Void) -> [UInt8] {
         unsafe bytes.withUnsafeBytes { bytes in
             guard var record = unsafe JournalRecord(encoded: bytes) else { return [] }
+            change(&record)
             return unsafe value.withUnsafeBytes {
                 unsafe record.value = $0
                 return unsafe record.encoded

@@ -104,6 +104,10 @@ struct MetricRow: Sendable {
             MetricRow(
                 "needletail_records_evicted", .counter, "Records evicted at the memory limit."
             ) { $0.evicted },
+            MetricRow(
+                "needletail_entries_lost", .counter,
+                "Entries that logs have lost, other than by retention, deletion or eviction."
+            ) { $0.lostEntries },
             MetricRow("needletail_records_expired", .counter, "Records that expired.") {
                 $0.expired
             },

@@ -51,6 +51,8 @@ public struct ShardCounters: BitwiseCopyable, Sendable {
     public var changes: UInt64 = 0
     public var expired: UInt64 = 0
     public var evicted: UInt64 = 0
+    /// Entries that logs have lost although nobody asked for that.
+    public var lostEntries: UInt64 = 0
     /// Writes refused at `--max-memory`, and 1 while the limit is reached.
     public var refusedForMemory: UInt64 = 0
     public var memoryLimitReached: UInt64 = 0

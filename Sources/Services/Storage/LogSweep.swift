@@ -221,8 +221,10 @@ extension Store {
     /// Whether a log whose head is not there has ended. In a cluster the head may be on its way.
     private mutating func hasLogEnded(_ task: LogCleanupTask, lastStamp: Stamp?) -> Bool {
         guard isInCluster, !task.hasEnded, let parts = task.parts else { return true }
-        if keyspace.hasAllWrites(upTo: parts.id) { return true }
-        return lastStamp.map { !parts.id.replaces($0) } == true
+        // A restore writes the anchor long after the time in its name.
+        let anchorStamp = unsafe keyspace.anchorRecord(of: parts)?.stamp ?? parts.id
+        if keyspace.hasAllWrites(upTo: anchorStamp) { return true }
+        return lastStamp.map { !anchorStamp.replaces($0) } == true
     }
 
     /// Applies the retention of the log and of its table. False: more entries must go.

@@ -18,6 +18,8 @@ public struct RecordName: Hashable, Sendable {
 }
 
 extension RecordName {
+    init(_ key: Key) { unsafe self.init(table: key.table, key: Array(key.bytes)) }
+
     @unsafe public init(of change: Change) {
         self.init(table: change.table, key: unsafe Array(change.record.key))
     }

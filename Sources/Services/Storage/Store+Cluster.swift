@@ -43,6 +43,12 @@ extension Store {
         -> Stamp?
     {
         guard var incoming = unsafe incomingRecord(record, in: table) else { return nil }
+        // A client has made this log while the restore was running.
+        if let live = unsafe keyspace.get(incoming.key, at: wallMs),
+            unsafe live.kind == .log && live.created != incoming.created
+        {
+            unsafe reportLostEntries(Log(live).count, of: RecordName(incoming.key), cause: .restore)
+        }
         var clock = keyspace.clock
         // A log's offsets, and the names of its pages, are stamps from the old cluster's clocks.
         clock.advance(to: record.stamp)

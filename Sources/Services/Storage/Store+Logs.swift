@@ -15,6 +15,7 @@ struct LogWork: ~Copyable {
     var plan = LogPlan()
     var sweep = LogSweep()
     var retentionScan = RetentionScan()
+    var losses = RecentLosses()
     /// The parts that the running request has changed in a draft.
     var drafted: [RecordName] = []
     /// The last edit of each head that it has changed.
@@ -267,6 +268,9 @@ extension Store {
         unsafe reply.record = record
         reply.position = result.position
         if reply.isCreated { markOrdered(key.table) }
+        if reply.lostCount > 0 {
+            unsafe reportLostEntries(Int(reply.lostCount), of: RecordName(key), cause: .lostPages)
+        }
         if isDrafting { recordDraftedEdit(formerExpiry: formerExpiry) }
         if logs.plan.pageCount > 0, !isDrafting { speedUpLogSweep(afterPages: logs.plan.pageCount) }
         if logs.plan.freesPages, !isDrafting, let parts = unsafe Log(record).parts {

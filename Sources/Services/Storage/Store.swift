@@ -155,6 +155,8 @@ public struct StoreCounts {
     public var misses: UInt64 = 0
     public internal(set) var expired: UInt64 = 0
     public internal(set) var evicted: UInt64 = 0
+    /// See `Store.reportLostEntries`.
+    public internal(set) var lostEntries: UInt64 = 0
     /// Writes refused at `--max-memory`.
     public internal(set) var refusedForMemory: UInt64 = 0
     /// Whose quota has refused a write last. It is no result, because every write returns its

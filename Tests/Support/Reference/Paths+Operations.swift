@@ -151,6 +151,13 @@ extension Paths {
                     whether the cluster is empty.
                     """,
                 access: .admin,
+                parameters: [
+                    Parameter(
+                        name: "check", location: .query,
+                        text:
+                            "`1` writes nothing. The body lists restored logs, and the reply's `missing` has the positions of those that lack entries.",
+                        schema: #"{"type":"string"}"#)
+                ],
                 body: Body(
                     text: "Records of one table, in the journal's format.",
                     schema: #"{"type":"string","format":"binary"}"#,
@@ -160,7 +167,10 @@ extension Paths {
                         status: 200, text: "The records are written, or the cluster is empty.",
                         schema: #"{"type":"object"}"#),
                     .badRequest, .error(401, "No token, or one that has expired."), .notAdmin,
-                    .error(409, "The cluster has records or accounts, or a node is missing."),
+                    .error(
+                        409,
+                        "The cluster has records or accounts, a node is missing, or a log lacks pages."
+                    ),
                     .error(503, "A replica of the records cannot take them now."),
                     .error(507, "A replica is at `--max-memory`."),
                 ],

@@ -58,7 +58,7 @@ struct LogState: BitwiseCopyable {
     var status: UInt64 = 0
     /// Bit 0: closed. Bit 1: a non-owner has added the limit on bytes, or has deleted or named an
     /// entry since. Bit 2: `hasGaps`. Bit 3: `hasSmallPages`. Bit 4: `hasInheritedGaps`.
-    /// Bits 16 to 31: the tag of the parts.
+    /// Bit 5: `isRestored`. Bits 8 to 10: `lostRangeCount`. Bits 16 to 31: the tag of the parts.
     private var flags: UInt32 = 0
     /// The marks, removals, replacements, and trims without an append.
     var changeCount: UInt32 = 0
@@ -108,6 +108,21 @@ struct LogState: BitwiseCopyable {
         set { flags = newValue ? flags | 8 : flags & ~8 }
     }
 
+    /// The log comes from a backup, and has had no append since.
+    var isRestored: Bool {
+        get { flags & 32 != 0 }
+        set { flags = newValue ? flags | 32 : flags & ~32 }
+    }
+
+    /// How many `LostRanges` follow the note.
+    var lostRangeCount: Int {
+        get { Int(flags >> 8 & 7) }
+        set { flags = flags & ~0x700 | UInt32(newValue) << 8 }
+    }
+
+    /// The log comes from a backup, however long ago.
+    var wasEverRestored: Bool { flags & (32 | 0x700) != 0 }
+
     var hasPages: Bool { firstPage < tailPage }
 
     /// About what the entries take, without holes.
@@ -152,10 +167,10 @@ struct LogState: BitwiseCopyable {
 /// ```
 ///   0  u8   6, the kind of value; u8 0
 ///   2  u16  length of the content type
-///   4  u16  length of the note; u16 0
+///   4  u16  length of the note and the lost ranges; u16 0
 ///   8  u32  length of the tail
 ///  12       `LogState`
-/// 196       content type, note, tail, spare capacity
+/// 196       content type, note, `LostRanges`, tail, spare capacity
 /// ```
 ///
 /// The tail holds the newest entries. Older ones are in pages; see `LogParts`.
@@ -168,6 +183,7 @@ struct LogState: BitwiseCopyable {
     static var fixedBytes: Int { unsafe stateAt + 8 * LogState.wordCount }
     public static var contentTypeBytesMax: Int { 1024 }
     public static var noteBytesMax: Int { 2048 }
+    static var storedNoteBytesMax: Int { unsafe noteBytesMax + LostRanges.bytesMax }
 
     public init(_ value: UnsafeRawBufferPointer) { unsafe self.value = value }
     @inline(always) public init(_ record: Record) {
@@ -198,7 +214,9 @@ struct LogState: BitwiseCopyable {
     public var idleMs: Int64 { unsafe state.idleMs }
     /// `status` and `note` belong to the protocol that made the log.
     public var status: UInt64 { unsafe state.status }
-    public var note: UnsafeRawBufferPointer { unsafe slice(at: noteAt, count: lengthField(at: 4)) }
+    public var note: UnsafeRawBufferPointer {
+        unsafe slice(at: noteAt, count: storedNoteBytes - lostRanges.count)
+    }
     public var contentType: UnsafeRawBufferPointer {
         unsafe slice(at: Self.fixedBytes, count: lengthField(at: 2))
     }
@@ -249,17 +267,12 @@ struct LogState: BitwiseCopyable {
         unsafe state.firstPage == state.tailPage ? 0 : max(0, bytes + 16 * count - tailBytes)
     }
 
-    /// A copy of the head that keeps entries of any age.
-    public var withoutAgeLimit: [UInt8] {
-        unsafe copyOfHead { $0.retention.ageMs = 0 }
-    }
-
     /// A copy of the head that is to replace another log. Its revision goes on from that one's.
     public func succeeding(_ old: Log) -> [UInt8] {
         unsafe copyOfHead { unsafe $0.changeCount = old.changeCount &+ 1 }
     }
 
-    private func copyOfHead(changing change: (inout LogState) -> Void) -> [UInt8] {
+    func copyOfHead(changing change: (inout LogState) -> Void) -> [UInt8] {
         var head = unsafe Array(value)
         var changed = unsafe state
         change(&changed)
@@ -270,7 +283,13 @@ struct LogState: BitwiseCopyable {
     }
 
     var noteAt: Int { unsafe Self.fixedBytes + lengthField(at: 2) }
-    var tailAt: Int { unsafe noteAt + lengthField(at: 4) }
+    /// An edit replaces the note and the lost ranges together.
+    var storedNoteBytes: Int { unsafe lengthField(at: 4) }
+    var lostRanges: UnsafeRawBufferPointer {
+        let bytes = unsafe state.lostRangeCount * LostRanges.bytesEach
+        return unsafe slice(at: tailAt - bytes, count: bytes)
+    }
+    var tailAt: Int { unsafe noteAt + storedNoteBytes }
     var tailBytes: Int { Int(unsafe value.bytes.integer(at: 8, as: UInt32.self)) }
     var tail: UnsafeRawBufferPointer { unsafe slice(at: tailAt, count: tailBytes) }
     var usedBytes: Int { unsafe tailAt + tailBytes }

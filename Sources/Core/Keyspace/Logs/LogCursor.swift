@@ -92,6 +92,7 @@ extension Log {
     fileprivate func mayHaveRemoved(_ offset: LogOffset) -> Bool {
         let state = unsafe state
         guard state.hasGaps, offset > state.start, offset < state.end else { return false }
+        if unsafe LostRanges.contain(offset.stamp, packed: lostRanges.bytes) { return false }
         if unsafe beganAfter(offset) { return state.hasInheritedGaps }
         // An eventual log may have lost the entry instead.
         return !offset.stamp.isPlain || offset.stamp.milliseconds <= state.deletedIDMax.ms

@@ -23,7 +23,7 @@ import Safety
 
     /// The most bytes before the entries.
     static var headBytesMax: Int {
-        unsafe 4 + 8 * LogState.wordCount + 2 + EntryNotice.packedBytesMax + Log.noteBytesMax
+        unsafe 4 + 8 * LogState.wordCount + 2 + EntryNotice.packedBytesMax + Log.storedNoteBytesMax
     }
 
     private static var noticeBit: UInt32 { 1 << 31 }
@@ -50,7 +50,7 @@ import Safety
         }
         let entriesAt = noteAt + max(0, splice.countChange - 1)
         guard entriesAt <= bytes.count, mask >> LogState.wordCount == 0,
-            unsafe splice.countChange <= Log.noteBytesMax + 1,
+            unsafe splice.countChange <= Log.storedNoteBytesMax + 1,
             unsafe max(splice.offset, splice.removed) <= log.tailBytes
         else { return nil }
         unsafe note = UnsafeRawBufferPointer(rebasing: bytes[noteAt..<entriesAt])
@@ -91,7 +91,7 @@ import Safety
     }
 
     private func newNoteBytes(for log: Log) -> Int {
-        unsafe splice.countChange > 0 ? note.count : log.note.count
+        unsafe splice.countChange > 0 ? note.count : log.storedNoteBytes
     }
 
     /// The length of all entries of the log, which is word 1 of its state.
@@ -135,8 +135,7 @@ import Safety
         let keptAt = unsafe log.tailAt + splice.removed
         let tail = unsafe start + noteAt + noteBytes
         if unsafe old != UnsafeRawPointer(start) {
-            unsafe memcpy(
-                start, old, log.tailAt - log.note.count + (splice.countChange > 0 ? 0 : noteBytes))
+            unsafe memcpy(start, old, noteAt + (splice.countChange > 0 ? 0 : noteBytes))
         }
         if unsafe old + keptAt != UnsafeRawPointer(tail) {
             unsafe memmove(tail, old + keptAt, kept)

@@ -181,8 +181,13 @@ extension Keyspace {
         return unsafe record?.isTombstone == false ? record : nil
     }
 
+    @inline(always)
     func page(_ number: UInt64, stamp: Stamp, of log: Log) -> LogPage? {
-        let record = unsafe log.state.parts.withKey(ofPage: number, stamp) {
+        page(number, stamp: stamp, of: unsafe log.state.parts)
+    }
+
+    func page(_ number: UInt64, stamp: Stamp, of parts: LogParts) -> LogPage? {
+        let record = unsafe parts.withKey(ofPage: number, stamp) {
             unsafe recordOrTombstone(forPart: $0)
         }
         guard let record = unsafe record, unsafe !record.isTombstone else { return nil }
@@ -211,6 +216,18 @@ extension Keyspace {
         return found
     }
 
+    /// The key of a page of the log at `key`; nil: it has no such page.
+    public func keyForTest(ofPage number: UInt64, ofLog key: RawSpan, in table: TableNumber)
+        -> [UInt8]?
+    {
+        guard let head = unsafe get(key, in: table, at: 0), unsafe head.kind == .log,
+            case let (log, state) = unsafe (Log(head), Log(head).state),
+            (state.firstPage..<state.tailPage).contains(number),
+            let page = unsafe page(number, of: log)
+        else { return nil }
+        return state.parts.withKey(ofPage: number, page.stamp) { Array($0) }
+    }
+
     /// Whether every write up to this stamp has arrived, so that what is absent will never come.
     public func hasAllWrites(upTo stamp: Stamp) -> Bool {
         if let draftSource = unsafe logBookkeeping.pointee.draftSource {
@@ -225,7 +242,8 @@ extension Keyspace {
         let record = unsafe log.state.parts.withKey(ofPage: number, stamp) {
             unsafe recordOrTombstone(forPart: $0)
         }
-        return unsafe record?.isTombstone ?? hasAllWrites(upTo: stamp)
+        // A restore writes a page long after the time in its name.
+        return unsafe record?.isTombstone ?? hasAllWrites(upTo: max(stamp, log.restoredBy))
     }
 
     /// Makes a draft read the parts of logs from the keyspace that it stands for.

@@ -55,6 +55,8 @@ public struct LogPlan: ~Copyable {
     var pages = GrowableBuffer()
     /// A packed `EntryNotice`, or nothing.
     var notice: [UInt8] = []
+    /// The new note of a restored log, with its lost ranges.
+    var storedNote: [UInt8] = []
 
     private struct PageHeader: BitwiseCopyable {
         let count: Int
@@ -498,33 +500,37 @@ extension Keyspace {
         guard !planned.hasAppends, planned.reply.removed == 0,
             unsafe isLost(page: old.firstPage, stamp: old.firstPageStamp, of: log)
         else { return false }
-        var cursor = unsafe seek(log, to: .end)
-        var count = 0
-        var bytes = 0
-        var marked = old
-        marked.markedCount = 0
-        var oldest = old.end
-        while let entry = unsafe stepBackward(&cursor) {
-            if !entry.isHole {
-                (count, bytes) = unsafe (count + 1, bytes + entry.bytes.count)
-                marked.countState(entry.state, sign: 1)
-            }
-            // No entry has this offset, so every earlier reader gets `gone`.
-            oldest = .max
-            oldest.stamp.rawValue = entry.offset.stamp.rawValue - 1
-        }
-        guard unsafe isLost(page: cursor.page.number - 1, stamp: cursor.page.previous, of: log)
-        else {
+        var state = planned.state
+        let oldest = unsafe skipMissingPages(of: log, in: &state)
+        guard unsafe isLost(page: oldest.number - 1, stamp: oldest.previous, of: log) else {
             return false
         }
-        planned.state.count = count
-        planned.state.bytes = bytes
-        planned.state.markedCount = marked.markedCount
-        planned.state.start = oldest
-        planned.state.firstPage = cursor.page.number
-        planned.state.firstPageStamp = cursor.page.stamp
-        planned.state.firstPosition = 0
+        planned.reply.lostCount = Int32(clamping: max(0, planned.state.count - state.count))
+        planned.state = state
         return true
+    }
+
+    /// Makes `state` begin after the newest page that this node lacks. Returns its new first page.
+    func skipMissingPages(of log: Log, in state: inout LogState) -> LogPage {
+        var cursor = unsafe seek(log, to: .end)
+        state.count = 0
+        state.bytes = 0
+        state.markedCount = 0
+        state.start = state.end
+        while let entry = unsafe stepBackward(&cursor) {
+            if !entry.isHole {
+                state.count += 1
+                state.bytes += unsafe entry.bytes.count
+                state.countState(entry.state, sign: 1)
+            }
+            // No entry has this offset, so every earlier reader gets `gone`.
+            state.start = .max
+            state.start.stamp.rawValue = entry.offset.stamp.rawValue - 1
+        }
+        state.firstPage = cursor.page.number
+        state.firstPageStamp = cursor.page.stamp
+        state.firstPosition = 0
+        return cursor.page
     }
 
     /// Moves entries from the tail into new pages, until at most a page is left.
@@ -618,7 +624,10 @@ extension Keyspace {
         }
         var bytes: UnsafeRawBufferPointer
         if let log = unsafe planned.log {
-            let note = unsafe write.note.flatMap { unsafe $0.elementsEqual(log.note) ? nil : $0 }
+            var note = unsafe write.note.flatMap { unsafe $0.elementsEqual(log.note) ? nil : $0 }
+            if planned.state.wasEverRestored {
+                unsafe note = plan.planStoredNote(note, ofRestored: log, state: &planned.state)
+            }
             let count = unsafe LogEdit.writeHead(
                 from: log.state, to: planned.state, notice: plan.notice.bytes, note: note,
                 before: entries)

@@ -117,6 +117,8 @@ public struct LogGrowth: Sendable {
     public var hasDeleted = false
     /// More entries must go than one write may trim.
     public var isTrimUnfinished = false
+    /// How many entries the log has given up, because their pages are lost.
+    public var lostCount: Int32 = 0
 
     public init(_ status: Status, _ record: Record? = nil) {
         self.status = status

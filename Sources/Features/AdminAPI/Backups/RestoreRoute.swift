@@ -13,8 +13,8 @@ enum RestoreRoute {
     /// `needletail restore SRC URL` calls it.
     static func declare(in server: inout Declarations) {
         server.route(
-            .post, "/admin/restore", summary: "Restore records from a backup", body: .bytes,
-            access: .admin, handler: serve)
+            .post, "/admin/restore", summary: "Restore records from a backup", query: ["check"],
+            body: .bytes, access: .admin, handler: serve)
     }
 
     private static func serve(_ call: Call, request: borrowing Request, on shard: inout Shard)
@@ -24,11 +24,25 @@ enum RestoreRoute {
             throw RequestRefusal(status: .serviceUnavailable, message: reason)
         }
         guard !request.bodySpan.isEmpty else { return try replyRequiredOptions(call, on: &shard) }
+        if call.query("check") == "1" {
+            return try replyMissingLogs(call, among: Array(request.bodySpan), on: &shard)
+        }
         let restore = try shard.validateRestore(of: Array(request.bodySpan))
         shard.runRestore(restore) { shard, refusal in
             call.resume(on: &shard) { _ in
                 if let refusal { throw refusal }
                 call.reply(json: ["restored": true])
+            }
+        }
+    }
+
+    private static func replyMissingLogs(_ call: Call, among logs: [UInt8], on shard: inout Shard)
+        throws
+    {
+        try shard.checkRestore(of: logs) { shard, result in
+            call.resume(on: &shard) { _ in
+                let positions = try result.get().map { String($0) }.joined(separator: ",")
+                call.reply(body: Array("{\"missing\":[\(positions)]}".utf8), as: "application/json")
             }
         }
     }

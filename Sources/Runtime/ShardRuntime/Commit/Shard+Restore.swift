@@ -4,11 +4,13 @@ import Journal
 import Keyspace
 import Machine
 import Pools
+import Safety
 import Storage
 import Wire
 
 /// Records from a backup, in the journal's format. They are of one table, or parts of its logs.
-/// Each is written anew, with a stamp of this cluster.
+/// Each is written anew, with a stamp of this cluster. The head of a log is refused unless earlier
+/// jobs have brought all its pages. See docs/internals/decisions/0071.
 struct RestoreJob: GatherJob {
     static let kind = FlowKind.restore
     static let writes = true
@@ -16,9 +18,11 @@ struct RestoreJob: GatherJob {
     struct Item: Sendable {
         let name: RecordName
         let group: Int
-        /// The head of a log, or a part of one.
-        let isOfLog: Bool
+        /// The record's value, if it is the head of a log.
+        let head: [UInt8]?
         let bytes: [UInt8]
+
+        var isPart: Bool { name.table == ReservedTable.logs }
     }
 
     let table: TableNumber
@@ -51,11 +55,12 @@ struct RestoreJob: GatherJob {
                 return unsafe Item(
                     name: RecordName(table: own, key: Array(record.key)),
                     group: shard.store.group(of: record.key.bytes, in: own),
-                    isOfLog: isPart || record.valueKind == .log, bytes: bytes)
+                    head: record.valueKind == .log ? Array(record.value) : nil, bytes: bytes)
             }
         }
         guard items.count == records.count else { return nil }
-        return Self(table: table, hasLogs: items.contains(where: \.isOfLog), items: items[...])
+        let hasLogs = items.contains { $0.isPart || $0.head != nil }
+        return Self(table: table, hasLogs: hasLogs, items: items[...])
     }
 
     static func unpack(from unpacker: inout Unpacker, flow _: Flow, on shard: inout Shard) -> Self?
@@ -91,8 +96,11 @@ struct RestoreJob: GatherJob {
         if let refusal = shard.writeRefusal { return unsafe .done(PrefixResult(refusal)) }
         if hasLogs { shard.store.markOrdered(table) }
         let areGuards = shard.store.isInCluster && ReservedTable.hasGuards(table)
-        if areGuards || shard.store.writesNeedMajority(in: table) {
-            verdict = shard.proposeRestore(of: items.filter(isMine))
+        let isStrong = areGuards || shard.store.writesNeedMajority(in: table)
+        let next = isStrong ? items.filter(isMine) : [item]
+        if let refusal = shard.refusalOfHalfLog(among: next) { return .done(refusal) }
+        if isStrong {
+            verdict = shard.proposeRestore(of: next)
             return .waits
         }
         if shard.hasLocks, shard.mustWaitForLock(shard.store.hash(of: item.name)) { return .waits }
@@ -149,13 +157,32 @@ extension Shard {
         }
     }
 
+    /// Pages are missing if a client or eviction has removed the log's placeholder. In a cluster they
+    /// may also be on their way.
+    fileprivate mutating func refusalOfHalfLog(among items: [RestoreJob.Item]) -> PrefixResult? {
+        for item in items {
+            guard let head = item.head, !store.keyspace.hasAllPages(ofHead: head.bytes) else {
+                continue
+            }
+            let key = String(decoding: item.name.key, as: UTF8.self)
+            let table: String = displayName(of: item.name.table)
+            var refusal = PrefixResult(count: 0)
+            refusal.failure = (
+                store.isInCluster ? .serviceUnavailable : .conflict,
+                "Pages of the log \(table)/\(key) are missing"
+            )
+            return refusal
+        }
+        return nil
+    }
+
     /// False: there is no memory for the record or its owner.
     fileprivate mutating func restoreRecord(_ item: RestoreJob.Item) -> Bool {
         unsafe item.bytes.withUnsafeBytes { bytes in
             guard let record = unsafe JournalRecord(encoded: bytes),
                 let stamp = unsafe store.restore(record, into: item.name.table)
             else { return false }
-            if item.name.table == ReservedTable.logs, !store.isDrafting {
+            if item.isPart, !store.isDrafting {
                 store.scheduleLogSweep()
             } else if item.name.table < ReservedTable.count, !store.isDrafting {
                 let value = unsafe Array(record.value)
@@ -173,8 +200,10 @@ extension Shard {
     {
         let verdict = Guarded<PrefixResult?>(nil)
         let bytes = items.reduce(0) { $0 + $1.bytes.count }
+        // A draft takes the table of the parts from its first name, or else from a stored anchor.
+        let names = (items.filter { !$0.isPart } + items.filter(\.isPart)).map(\.name)
         let request = StrongRequest(
-            items.map(\.name), writes: true, growthBytes: bytes,
+            names, writes: true, growthBytes: bytes,
             run: { shard in
                 let isWhole = items.allSatisfy { shard.restoreRecord($0) }
                 let tally =

@@ -65,9 +65,8 @@ extension Shard {
         guard peers.missingHeads.byName[name] === missing else { return }
         guard missing.requestsLeft > 0, store.isInCluster else {
             peers.missingHeads.byName[name] = nil
-            return log.warn(
-                "no node has the end of a log", ("table", displayName(of: name.table)),
-                ("hint", "its last entries are lost: check the disks, or restore a backup"))
+            // Only the head that is lost could say how many entries it had.
+            return store.reportLostEntries(1, of: name, cause: .lostHead)
         }
         let requestAgain = { (shard: inout Shard) in
             shard.after(ms: MissingHeads.replyTimeoutMs) {

@@ -76,6 +76,7 @@ extension Shard {
         metrics.counters.keyspaceMisses = store.counts.misses
         metrics.counters.expired = store.counts.expired
         metrics.counters.evicted = store.counts.evicted
+        metrics.counters.lostEntries = store.counts.lostEntries
         metrics.counters.refusedForMemory = store.counts.refusedForMemory
         metrics.counters.memoryLimitReached = store.memoryLimit.isReached ? 1 : 0
     }

@@ -14,7 +14,7 @@ public enum FlowKind: UInt8, Sendable {
     case channels = 22
     // The kinds of `GatherJob`.
     case page = 30
-    case count, deletion, census, sight, restore
+    case count, deletion, census, sight, restore, restoreCheck
     case backup = 39
     case outbox = 60
 }

@@ -20,6 +20,7 @@ extension Shard {
         case .census: serveGatherJob(TableCensus.self, on: flow, request: first)
         case .sight: serveGatherJob(VisibilityCheck.self, on: flow, request: first)
         case .restore: serveGatherJob(RestoreJob.self, on: flow, request: first)
+        case .restoreCheck: serveGatherJob(RestoreCheck.self, on: flow, request: first)
         default:
             guard let handler = extensions.flows[kind] else { return refuseFlow(flow) }
             handler.invoke(flow, first, &self)

@@ -1,6 +1,7 @@
 import Glibc
 public import Journal
 import Machine
+import Safety
 
 /// The directory that a backup is restored into.
 ///
@@ -89,8 +90,8 @@ public final class RestoreTarget {
         hasFiles = true
     }
 
-    /// Reads the files as `needletail check` does, and moves them into place.
-    public func finish() throws(LoadFailure) {
+    /// Reads the files as `needletail check` does. Call it when all have arrived.
+    public func verify() throws(LoadFailure) {
         let report = try mappingDiskFailure { () throws(DiskFailure) in
             try closeFile()
             try disk.syncDirectory(stagedPath(FileNames.journals))
@@ -104,6 +105,30 @@ public final class RestoreTarget {
                 "the backup's file \(damage.file) at byte \(damage.offset): \(damage.what)")
         }
         guard report.node != nil else { throw LoadFailure("the backup has no manifest") }
+    }
+
+    /// Adds a journal with these records to the verified files, as one more run of a node would.
+    public func addJournal(of records: [[UInt8]]) throws(LoadFailure) {
+        guard !records.isEmpty else { return }
+        let staging = try stagingDisk()
+        let files: RunFiles
+        do throws(JournalFailure) {
+            let recovery = try Recovery.open(staging)
+            let verdicts = try recovery.scanAndValidateJournals(staging)
+            files = RunFiles(staging, after: recovery, verdicts, shards: 1, zeroed: false)
+        } catch {
+            throw LoadFailure(error, in: stagingPath)
+        }
+        try mappingDiskFailure { () throws(DiskFailure) in
+            let segment = try files.firstSegment(of: 0)
+            defer { staging.close(segment.file) }
+            var writer = JournalWriter(segment)
+            try writer.writeAndSync(records, to: staging)
+        }
+    }
+
+    /// Moves the verified files into place.
+    public func finish() throws(LoadFailure) {
         try mappingDiskFailure { () throws(DiskFailure) in
             let names = try disk.list(Self.folder)
             for name in [
@@ -142,6 +167,45 @@ public final class RestoreTarget {
     ) throws(LoadFailure) -> Result {
         do throws(DiskFailure) { return try calls() } catch {
             throw LoadFailure(error, in: directory)
+        }
+    }
+}
+
+extension JournalWriter {
+    /// So many records share one call of `write`.
+    private static var recordsPerWrite: Int { 4096 }
+
+    /// Fills the open segment, which grows as needed.
+    fileprivate mutating func writeAndSync(_ records: [[UInt8]], to disk: FileDisk)
+        throws(DiskFailure)
+    {
+        for (index, bytes) in records.enumerated() {
+            if let record = unsafe JournalRecord(encoded: bytes.bytes.unsafeBuffer) {
+                unsafe append(record)
+            }
+            if index.isMultiple(of: Self.recordsPerWrite) { try writePending(to: disk) }
+        }
+        try writePending(to: disk)
+        guard let sync = beginSync() else { return }
+        try disk.sync(fileToSync(at: 0))
+        didSync(sync)
+        // Without it, later damage to these records would pass for a torn end.
+        appendWatermark()
+        try writePending(to: disk)
+        try disk.sync(fileToSync(at: 0))
+    }
+
+    private mutating func writePending(to disk: FileDisk) throws(DiskFailure) {
+        while true {
+            if let write = pendingWrite() {
+                try unsafe disk.write(write.file, at: write.offset, write.bytes)
+                didWrite()
+            } else if let growth = wantsGrowth {
+                try disk.allocate(growth.file, bytes: growth.bytes)
+                didGrow(growth)
+            } else {
+                return
+            }
         }
     }
 }

@@ -1,3 +1,4 @@
+public import Cluster
 import Glibc
 public import Identity
 public import Journal
@@ -38,6 +39,8 @@ public struct Loading: Sendable {
     public var signals: Signals?
     /// The names of the tables to load; nil: all.
     public var onlyTables: [[UInt8]]?
+    /// Loads only what it takes to read the logs of these groups; nil: there is no such limit.
+    public var onlyLogsOf: GroupSet?
     /// What the cluster file says of the journals; nil: the node is no member of a cluster.
     public var memberEnds: JournalEnds?
 
@@ -261,16 +264,24 @@ public struct Loading: Sendable {
         into loader: inout ShardLoader, at nowMs: Int64
     ) throws(JournalFailure) {
         let shard = loader.number
-        loader.keyspace.beginLoading(
-            expecting: recovery.estimatedRecordCount(for: shard, of: shardCount, verdicts: verdicts)
-        )
+        let count = recovery.estimatedRecordCount(for: shard, of: shardCount, verdicts: verdicts)
+        loader.keyspace.beginLoading(expecting: count * (onlyLogsOf ?? .all).count / Slot.groups)
+        let parts = ReservedTable.name(of: ReservedTable.logs)
+        let cleared = ReservedTable.name(of: ReservedTable.cleared)
         try recovery.readRecords(
             disk, for: shard, of: shardCount, verdicts: verdicts, incomplete: incomplete,
-            withSlots: false, skipped: { unsafe loader.skip($0, at: nowMs) }
+            withSlots: onlyLogsOf != nil, skipped: { unsafe loader.skip($0, at: nowMs) }
         ) { record in
             let name = unsafe record.table
             if let onlyTables, !onlyTables.contains(where: { unsafe name.elementsEqual($0) }) {
                 return
+            }
+            // The record of a clearing covers all groups, whichever it lies in.
+            if let onlyLogsOf, unsafe !name.elementsEqual(cleared) {
+                let isReserved = unsafe record.space == .shared && name.first == UInt8(ascii: "_")
+                guard onlyLogsOf.has(slot: record.slot),
+                    unsafe !isReserved || name.elementsEqual(parts)
+                else { return }
             }
             unsafe loader.apply(record, at: nowMs)
         }
