@@ -2,14 +2,17 @@
 
 import os
 import re
+import signal
 import socket
 import socketserver
 import subprocess
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
 
+from harness.http1 import Connection
 from harness.machine import engine
 from harness.members import ADMIN, LONG_TIMEOUT_S, Member, await_replication, eventually, log_in
 from harness.node import binary
@@ -294,3 +297,32 @@ def test_only_a_subscriber_that_is_ahead_of_the_backup_gets_reset(scene, target,
         eventually(has_newest, f"{node.name} lacks the newest entry")
         assert [resume(node, offset) for offset in (ahead, ahead_of_restore)] == [["reset", "Appended"]] * 2
         assert [resume(node, offset) for offset in silent] == [["Appended"]] * 4
+
+
+@pytest.mark.all
+def test_the_backups_of_a_member_have_whole_logs_while_other_members_free_their_pages(scene):
+    nodes = scene.cluster(3)
+    token, stops = log_in(nodes[0], "admin", ADMIN), threading.Event()
+    scene.append(nodes[0], "inbox/0", 0)
+
+    def write(number):
+        """Each entry fills a page, so each append frees one."""
+        with closing(Connection(nodes[number % 2], LONG_TIMEOUT_S)) as http:
+            while not stops.is_set():
+                http.request("POST", f"/inbox/append/{number}?keep=3", {"value": "x" * 2000}, token)
+
+    with ThreadPoolExecutor(8) as pool:
+        writers = [pool.submit(write, number) for number in range(8)]
+        try:
+            for number in range(6):
+                # A member that catches up gets the plain and the agreed writes in any order.
+                scene.old = nodes[number % 3]
+                scene.old.signal_engine(signal.SIGSTOP)
+                threading.Timer(0.4, scene.old.signal_engine, [signal.SIGCONT]).start()
+                scene.back_up()
+                ended = scene.run("restore", "backup", f"restored{number}")
+                assert ended.returncode == 0, ended.stderr
+        finally:
+            stops.set()
+    assert [writer.exception() for writer in writers] == [None] * 8
+    assert [len(scene.entries(nodes[number % 2], f"inbox/{number}")) for number in range(8)] == [3] * 8

@@ -88,6 +88,8 @@ import Storage
     var retryMs: UInt64 = 0
     /// The last cut that this shard has asked the cluster thread for, and its deadline.
     var cut: (snapshot: UInt64, endMs: UInt64)?
+    /// See `holdsUntilBackupEnds`.
+    var heldPartDeletions: [Entry] = []
     var syncs: [Sync] = []
     var walks: [UInt64: Walk] = [:]
     /// Set while a copy arrives that may replace agreed records.

@@ -276,6 +276,9 @@ extension Shard {
     @unsafe private mutating func mergeRemoteRecord(
         _ record: borrowing JournalRecord, of entry: Entry
     ) {
+        if entry.isTombstone, unsafe holdsUntilBackupEnds(record) {
+            return peers.heldPartDeletions.append(entry)
+        }
         let position = store.keyspace.position
         unsafe mergeRemoteRecord(record)
         let isIgnoredSplice = entry.isSplice && store.keyspace.position == position
