@@ -105,6 +105,15 @@ extension Applicant.Answer {
         #expect(file.clusterID == "cluster" && file.signingKey == node.settings.signingKey)
     }
 
+    @Test func `a join whose engine is replaced is told to try again`() throws {
+        let request = try applicant.makeRequest()
+        #expect(applicant.send(request) == .notYet)
+        node.participation.rebuild(
+            as: node.local.membership, clusterID: "cluster_1_1", for: node.regrouping,
+            monitor: node.monitor)
+        #expect(applicant.answer(to: request).isWait("rebuilding"))
+    }
+
     @Test func `the loser of two joins at the same moment is told to try again`() throws {
         let request = try applicant.makeRequest()
         _ = applicant.send(request)

@@ -161,7 +161,10 @@ class Inspector:
         return False
 
     def get(self, path, missing=(404,), token=None):
-        reply = self.connection.request("GET", path, None, token or self.workload.admin_token, EVENTUAL)
+        try:
+            reply = self.connection.request("GET", path, None, token or self.workload.admin_token, EVENTUAL)
+        except OSError as error:
+            raise ConnectionError(f"{self.node.name} does not answer GET {path}: {error}") from None
         if reply.status != 200 and reply.status not in missing:
             raise ConnectionError(f"{self.node.name} answers {path} with {reply}")
         return reply.json if reply.status == 200 else None

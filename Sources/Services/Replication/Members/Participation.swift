@@ -62,6 +62,7 @@ final class Participation: ClusterPart {
         block = nil
         leases.beginMembership()
         serving.beginMembership()
+        flows.beginMembership()
         shards.closeIfNew()
         if shards.isClosed { streams.awaitReplicas() }
         startEpochAndEngine()
@@ -93,6 +94,9 @@ final class Participation: ClusterPart {
         regrouping.didRebuild()
         walks.endAll()
         exchange.sendToAllShards(.verdict(isCommitted: false))
+        for case .membership(_, let join?, _) in engine.requests.values {
+            join.send(.wait("the cluster is rebuilding the data of NATS"), through: host)
+        }
         engine.forgetRequests()
         incomingCopy.cancel()
         streams.didDestroyEngine()
@@ -110,7 +114,6 @@ final class Participation: ClusterPart {
         guard syncs.saveAndBeginEpoch() else { return terminateProcess() }
         shards.restart()
         strong.restart()
-        flows.restart()
         roster.restart()
         leases.awaitAllChains()
         catchUp.restart()

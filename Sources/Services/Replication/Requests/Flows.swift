@@ -8,7 +8,10 @@ final class Flows: ClusterPart {
 
     init(_ core: MemberCore) { self.core = core }
 
-    func restart() {
+    /// The links then last for as long as the membership, also when the nodes replace their
+    /// engines. Only a link's numbers show that packets were lost with an engine. Without them, a
+    /// shard would keep its flows open, and wait for ever for their replies.
+    func beginMembership() {
         // A busy link is given longer than a member, whose death breaks the link anyway.
         links = FlowLinks(
             me, silenceMs: 2 * settings.silenceMaxMs, firstNumber: Clock.monotonicNs())
