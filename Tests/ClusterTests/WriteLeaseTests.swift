@@ -77,6 +77,18 @@ import Testing
         #expect(next.last == .acquire(hasMajority: false, afterMs: 0))
     }
 
+    @Test func `writes are refused while the node's own shards hold the lease up for too long`() {
+        var lease = Self.requesting([2])
+        _ = lease.receive(.grant(LeaseGrant(ticket: 1, marks: [:])), from: 2, at: 1)
+        _ = lease.tick(at: 1, conditions: Self.conditions([2]))
+        _ = lease.tick(at: WriteLease.refusalMs - 1, conditions: Self.conditions([2]))
+        #expect(lease.block == .slow)
+        _ = lease.tick(at: WriteLease.refusalMs, conditions: Self.conditions([2]))
+        #expect(lease.block == .noMajority)
+        #expect(lease.didAcquire() == true)
+        #expect(lease.block == nil)
+    }
+
     @Test func `a write that comes during an arrival in doubt is not forgotten`() {
         var lease = Self.requesting([2])
         _ = lease.tick(at: 1, conditions: Self.conditions([]))

@@ -83,6 +83,9 @@ public struct WriteLease: Sendable {
     static let majorityWaitMs: Int64 = 3000
     /// How long a plain write waits for the lease.
     static let slowMs: Int64 = 1000
+    /// After this time the waiting writes are refused, whatever holds the lease up. That may be this
+    /// node's own shards, which have to merge or finish their work first.
+    public static let refusalMs: Int64 = 25_000
     static let repeatMs: Int64 = 100
 
     private let me: Origin
@@ -303,6 +306,7 @@ public struct WriteLease: Sendable {
             markInDoubt(at: now)
         } else if let sinceMs = wantedSinceMs {
             if block == nil, now - sinceMs >= Self.slowMs { block = .slow }
+            if now - sinceMs >= Self.refusalMs { block = .noMajority }
         } else {
             block = nil
         }

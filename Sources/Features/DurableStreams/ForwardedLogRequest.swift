@@ -26,17 +26,19 @@ final class ForwardedLogRequest: LiveResponse {
     private var retry: Retry
     private var flow: Flow?
     private var hasBytes = false
-    private var isLive = false
+    private let isLive: Bool
     /// nil once the reply has ended or the client has left.
     private var receiver: ((inout Shard, Part) -> Void)?
 
     private init(
-        _ name: KeyName, request: [UInt8], memory: HeldBytes, isWrite: Bool, at nowMs: UInt64
+        _ name: KeyName, request: [UInt8], memory: HeldBytes, isWrite: Bool, isLive: Bool,
+        at nowMs: UInt64
     ) {
         self.name = name
         self.request = request
         self.memory = memory
         self.isWrite = isWrite
+        self.isLive = isLive
         retry = Retry(at: nowMs)
     }
 
@@ -56,7 +58,6 @@ final class ForwardedLogRequest: LiveResponse {
                 call, at: call.name, step: nil, bytes: Array(body),
                 token: shard.consistencyToken(of: connection), on: &shard)
         else { return call.finish(with: .retryLater(.tooBusy), on: &shard) }
-        forwarded.isLive = live != .no
         forwarded.receiver = { [unowned forwarded] shard, part in
             switch part {
             case .bytes(let bytes):
@@ -127,7 +128,7 @@ final class ForwardedLogRequest: LiveResponse {
         let isWrite = step.map { $0 != .read && $0 != .inspect } ?? call.format.contains(.withToken)
         let forwarded = ForwardedLogRequest(
             KeyName(name), request: packer.bytes, memory: memory, isWrite: isWrite,
-            at: shard.turn.nowMs)
+            isLive: step == nil && call.request.live != .no, at: shard.turn.nowMs)
         forwarded.openFlow(on: &shard)
         return forwarded
     }
@@ -158,6 +159,7 @@ final class ForwardedLogRequest: LiveResponse {
             case .writable: break
             }
         }
+        if !isLive { flow?.replyTimeoutS = Flow.promptReplyS }
     }
 
     private func retry(isRefused: Bool, on shard: inout Shard) {

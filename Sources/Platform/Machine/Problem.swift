@@ -19,6 +19,7 @@ public enum Problem: String, CaseIterable, Sendable {
     case tcpMemoryPressure = "tcp_memory_pressure"
     case syncStalled = "sync_stalled"
     case lockStalled = "lock_stalled"
+    case requestStalled = "request_stalled"
     case snapshotStalled = "snapshot_stalled"
     case snapshotFailed = "snapshot_failed"
     case diskLow = "disk_low"
@@ -73,6 +74,8 @@ public enum Problem: String, CaseIterable, Sendable {
         case .tcpMemoryPressure: "If this lasts, raise net.ipv4.tcp_mem, or add memory."
         case .syncStalled: "Check the disk and its load."
         case .lockStalled: "Check the disk, and stop any script with SCRIPT KILL."
+        case .requestStalled:
+            "Fix the other problems first. If this one stays, restart the node and report it with its output."
         case .snapshotStalled: "Check the disk and CPU load, and look for a long script."
         case .snapshotFailed: "The node's output says why. The next try is in a minute."
         case .diskLow: "Free space on the disk of --dir, or enlarge it."

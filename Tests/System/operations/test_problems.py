@@ -8,6 +8,7 @@ import itertools
 import os
 import random
 import re
+import select
 import shutil
 import signal
 import socket
@@ -19,7 +20,7 @@ import pytest
 
 from harness import SEED, TOP, until
 from harness.faults import HANG, Faults
-from harness.http1 import Connection
+from harness.http1 import Connection, encode_request
 from harness.machine import need
 from harness.node import Node, binary
 from harness.receiver import PUSH_KEYS, Receiver
@@ -226,6 +227,46 @@ def test_a_disk_that_hangs_stalls_syncs_locks_snapshots_and_backups(home):
         assert backup.read().status == 200
         ends(node, *names)
         is_well(node)
+
+
+def has_input(client):
+    return bool(select.select([client.socket], [], [], 0)[0])
+
+
+def test_a_request_without_a_reply_is_a_problem_and_is_cut_off_unless_it_may_wait(home):
+    faults = Faults(home)
+    with start(home, "--fsync", "always", env=faults.environment).wait_ready() as node:
+        token, writer = log_in(node), Connection(node, LONG_TIMEOUT_S)
+        locker, saver, blocked = admin_redis(node), admin_redis(node), [admin_redis(node) for _ in KEYS]
+        # These wait on their own shard, on the other one, and on both.
+        for count, (redis, key) in enumerate(zip(blocked, KEYS)):
+            redis.send_only(["BLPOP", key, *(KEYS if count == 0 else []), 0])
+        until(lambda: f"blocked_clients:{len(KEYS)}" in saver("INFO", "clients"), "not all clients block", node)
+        # The dump waits until somebody opens this pipe, and a SAVE may take any time.
+        pipe = node.directory + "/dump.rdb.new"
+        os.mkfifo(pipe)
+        saver.send_only(["SAVE"])
+        faults.arm("sync", HANG)
+        armed = node.now()
+        locker.send_only(["MULTI"], *(["SET", "locked" + key, 1] for key in KEYS), ["EXEC"])
+        until(lambda: faults.hits("sync"), "nothing is synced", node)
+        writer.send(encode_request("PUT", "/shop/key/k", {"value": 1}, token))
+        hurry(lambda: "request_stalled" in logged(node), "no request is a problem", node)
+        assert node.now() - armed > 119
+        hurry(lambda: has_input(writer), "the writer is not cut off", node)
+        assert not has_input(saver)
+        with pytest.raises(ConnectionError):
+            writer.read()
+        assert re.search(r"request stalled kind=(http|redis) .* waits=\S*syncs:1", node.log())
+        # The problem outlasts the clients.
+        begins(node, "request_stalled")
+        faults.disarm("sync")
+        ends(node, "request_stalled")
+        with open(pipe, "rb"), suppress(Refusal):
+            saver.reply()
+        for redis, key in zip(blocked, KEYS):
+            saver("RPUSH", key, "x")
+            assert redis.reply() == [key, "x"]
 
 
 def test_a_failed_snapshot_is_a_problem_until_one_succeeds(home):

@@ -83,6 +83,7 @@ struct PrefixRequest {
         let ticket = shard.enqueuePendingReply(
             connection, format: shard.store.isInCluster && deletes ? format.union(token) : format,
             in: slot, pauses: true)
+        shard.allowAnyTime(forReply: ticket)
         // A deletion in an ordered table has to find every key that a majority has agreed on.
         let freshness = Freshness(
             toRead: table, consistency: !deletes ? consistency : isOrdered ? .strong : .eventual,

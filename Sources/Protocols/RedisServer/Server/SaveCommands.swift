@@ -31,6 +31,7 @@ enum SaveCommands {
         Sessions.flushReplies(connection, on: &shard)
         guard connection.state == .open else { return }
         let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
+        shard.allowAnyTime(forReply: ticket)
         shard[.redis].saves.add(ticket, waitingFor: dump)
     }
 

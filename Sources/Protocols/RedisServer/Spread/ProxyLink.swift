@@ -26,6 +26,9 @@ final class ProxyLink {
         var isBounced = false
     }
 
+    /// A script may run for 30 s, and a WAIT may take a minute.
+    private static let replyTimeoutS = 90
+
     let node: Origin
     let settings: ProxiedSessionSettings
     /// Stands for the stamps of the keys that the proxied session watches. No record has such a
@@ -72,6 +75,7 @@ final class ProxyLink {
     func send(_ request: ForwardedRequest, on shard: inout Shard) {
         if request.catchesUp { preface.append(ProxyControl.catchUp) }
         sent.append(Sent(request: request, left: preface.count + request.commands.count))
+        updateReplyTimeout()
         guard let flow else { return }
         let commands = preface
         for command in commands { shard.sendFlowMessage(command, on: flow) }
@@ -105,12 +109,17 @@ final class ProxyLink {
         }
         sent.removeFirst()
         if sent.isEmpty { sent = [] }
+        updateReplyTimeout()
         guard oldest.isBounced else {
             if request.writes { hasWritten = true }
             return .answered(request, oldest.reply)
         }
         if !preface.contains(ProxyControl.resume) { preface.append(ProxyControl.resume) }
         return .bounced(request)
+    }
+
+    private func updateReplyTimeout() {
+        flow?.replyTimeoutS = isIdle || isBlocked ? nil : Self.replyTimeoutS
     }
 
     /// A reply may name one long value a thousand times, so the replica's memory does not bound it.

@@ -36,13 +36,18 @@ struct ShardChecks {
     var time = TimeCheck()
     /// The first turn after this time runs `runPeriodicChecks`.
     var dueMs: UInt64 = 0
-    /// Its parts: the checks of the accounts, the gauge, and the count of the connections.
+    /// Its parts: the checks of the accounts and of the waits, the gauge, and the count of the
+    /// connections.
     var accountsDueMs: UInt64 = 0
+    var waitsDueMs: UInt64 = 0
     var gaugeDueMs: UInt64 = 0
     var scanDueMs: UInt64 = 0
     /// A higher level does not wait for that time.
     var scannedLevel = LoadShedding.Level.none
-    /// Set only while the memory is low or above its margin, so an idle node sleeps.
+    /// The last check of the waits has found one.
+    var hasWaits = false
+    /// Set only while the memory is low or above its margin, or a request waits. So an idle node
+    /// sleeps.
     var wakeMs: UInt64? = nil
     /// When the leak check gives up.
     var leakCheckDueMs: UInt64? = nil

@@ -40,10 +40,12 @@ extension Shard {
         shedLoadIfMemoryIsLow(nowMs: turn.nowMs)
         // Only a busy turn lets requests wait.
         if awaitsSessionMemory { chargeStepTime(to: nil) }
-        metrics.checks.dueMs = min(metrics.checks.accountsDueMs, metrics.checks.gaugeDueMs)
+        let waitsWakeMs = checkWaitsIfDue()
+        metrics.checks.dueMs = min(
+            metrics.checks.accountsDueMs, metrics.checks.gaugeDueMs, metrics.checks.waitsDueMs)
         // Even an idle node must notice that a leak lasts, or that a shortage is over.
         let isUrgent = isSheddingLoad || nodeState.checks.memory.withLock { $0.isOverMargin }
-        metrics.checks.wakeMs = isUrgent ? metrics.checks.accountsDueMs : nil
+        metrics.checks.wakeMs = earlier(isUrgent ? metrics.checks.accountsDueMs : nil, waitsWakeMs)
     }
 
     private static func clockReading(atNs ns: UInt64) -> TimeCheck.Reading {

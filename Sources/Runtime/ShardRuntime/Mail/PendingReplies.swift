@@ -30,6 +30,8 @@ package import Wire
     var pausesConnection = false
     /// The shard on which the client is blocked (as in BLPOP), plus one; 0: it is not blocked.
     package var waitsOn: UInt8 = 0
+    /// Only the check of waits changes this.
+    var wait = ObservedWait()
     /// The complete reply, while it waits for its turn. In a slot that is not ready: replies of this
     /// shard that come just before the awaited one.
     fileprivate var buffer: UnsafeMutablePointer<UInt8>?
@@ -156,6 +158,14 @@ package import Wire
 
     /// The slots in use.
     var count: Int { untouched - freeCount }
+
+    /// No other slot has ever been in use.
+    var usedIndices: Range<UInt32> { 0..<UInt32(untouched) }
+
+    /// Whether the slot is in use, and its reply has not come yet.
+    func isAwaitingReply(at index: UInt32) -> Bool {
+        self[index].serial != 0 && !self[index].isReady
+    }
 
     @inline(always)
     mutating func acquireSlot(

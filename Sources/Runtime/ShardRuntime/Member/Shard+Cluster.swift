@@ -164,13 +164,13 @@ extension Shard {
             guard let sinceMs = peers.absences[origin]?.lowerBound else { break }
             peers.absences[origin] = sinceMs...max(sinceMs, atMs)
         case .receipts(let number, let receipts):
-            let step = peers.leaseWaiters.receiptSteps.removeValue(forKey: number)
+            let step = peers.leaseWaiters.receiptSteps.take(number)
             step?.invoke(&self, receipts)
         case .queryEnded(let number, let result):
-            let step = peers.leaseWaiters.querySteps.removeValue(forKey: number)
+            let step = peers.leaseWaiters.querySteps.take(number)
             step?.invoke(&self, result)
         case .connectionsListed(let number, let rows):
-            guard let step = peers.leaseWaiters.querySteps.removeValue(forKey: number) else {
+            guard let step = peers.leaseWaiters.querySteps.take(number) else {
                 break
             }
             peers.leaseWaiters.connectionRows[number] = rows

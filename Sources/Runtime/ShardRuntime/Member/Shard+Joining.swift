@@ -57,14 +57,11 @@ extension Shard {
         updateTableConsistency()
         failAllStrongRequests()
         abortFlows(with: nil)
-        let leaseWaiters = peers.leaseWaiters
         peers.leaseWaiters.barriers = []
-        peers.leaseWaiters.receiptSteps = [:]
-        peers.leaseWaiters.querySteps = [:]
-        for step in leaseWaiters.receiptSteps.values {
-            step.invoke(&self, Receipts(count: 0, others: 0))
-        }
-        for step in leaseWaiters.querySteps.values { step.invoke(&self, nil) }
+        let receiptSteps = peers.leaseWaiters.receiptSteps.takeAll()
+        let querySteps = peers.leaseWaiters.querySteps.takeAll()
+        for step in receiptSteps { step.invoke(&self, Receipts(count: 0, others: 0)) }
+        for step in querySteps { step.invoke(&self, nil) }
         peers.isDiskFull = false
         peers.absences = [:]
         setWriteBlock(nil)

@@ -20,8 +20,22 @@ extension Shard {
         peers.leaseWaiters.lastWait += 1
         let query = PeerQuery(
             subject: subject, shard: shardIndex, number: peers.leaseWaiters.lastWait)
-        peers.leaseWaiters.querySteps[query.number] = Callback(step)
+        peers.leaseWaiters.querySteps.add(
+            Callback(step), number: query.number, dueMs: turn.nowMs + UInt64(PeerQuery.timeoutMs))
         peers.exchange.sendToThread(.queryPeers(query))
+    }
+
+    /// Fails the queries and the waits for receipts that the cluster thread has not ended in time.
+    mutating func failOverdueAnswers() {
+        let nowMs = turn.nowMs
+        for step in peers.leaseWaiters.querySteps.takeOverdue(atMs: nowMs) {
+            step.invoke(&self, nil)
+        }
+        for step in peers.leaseWaiters.receiptSteps.takeOverdue(atMs: nowMs) {
+            // Without other members, this node alone would be a majority.
+            let others = max(1, clusterNodes.count - 1)
+            step.invoke(&self, Receipts(count: 0, others: others))
+        }
     }
 
     /// `step` gets the replies that came in time.

@@ -37,8 +37,8 @@ package struct LeaseWaiters {
     /// The tickets of blocked clients that were woken while the lease was refused.
     package var woken: [UInt64] = []
     var barriers: [(number: UInt64, condition: Condition)] = []
-    var receiptSteps: [UInt64: Callback<(inout Shard, Receipts) -> Void>] = [:]
-    var querySteps: [UInt64: Callback<(inout Shard, Int?) -> Void>] = [:]
+    var receiptSteps = AwaitedAnswers<Callback<(inout Shard, Receipts) -> Void>>()
+    var querySteps = AwaitedAnswers<Callback<(inout Shard, Int?) -> Void>>()
     /// The replies to a query, until its step runs.
     var connectionRows: [UInt64: [Origin: ConnectionRows]] = [:]
     package var lastWait: UInt64 = 0
@@ -217,10 +217,12 @@ extension Shard {
     ) {
         guard store.isInCluster else { return step(&self, Receipts(count: 0, others: 0)) }
         peers.leaseWaiters.lastWait += 1
+        let timeoutMs = timeoutMs ?? Self.receiptWaitMs
         let wait = ReceiptWait(
             shard: shardIndex, number: peers.leaseWaiters.lastWait, count: count, groups: groups,
-            timeoutMs: timeoutMs ?? Self.receiptWaitMs)
-        peers.leaseWaiters.receiptSteps[wait.number] = Callback(step)
+            timeoutMs: timeoutMs)
+        peers.leaseWaiters.receiptSteps.add(
+            Callback(step), number: wait.number, dueMs: turn.nowMs + UInt64(clamping: timeoutMs))
         peers.exchange.sendToThread(.wantReceipts(wait))
     }
 

@@ -17,6 +17,17 @@ public enum FlowKind: UInt8, Sendable {
     case count, deletion, census, sight, restore, restoreCheck
     case backup = 39
     case outbox = 60
+
+    /// Whether the opener waits for a prompt reply for as long as the flow is open.
+    var isAnsweredPromptly: Bool {
+        switch self {
+        case .work, .page, .sight, .presence, .channels, .outbox: true
+        // These take longer the more records there are.
+        case .count, .deletion, .census, .restore, .restoreCheck, .backup: false
+        // These may be idle, or carry a request that blocks. Their openers know when they wait.
+        case .feed, .http, .redis, .farewell: false
+        }
+    }
 }
 
 /// What arrives at one end of a flow.
@@ -50,6 +61,9 @@ public final class Flow {
         let isOpener: Bool
     }
 
+    /// A replica answers sooner than this, also if it has to wait for a lease or a majority.
+    public static let promptReplyS = 30
+
     private static let windowBytes = 256 << 10
     private static let pieceBytesMax = 128 << 10
     private static let messageBytesMax = 256 << 20
@@ -61,6 +75,9 @@ public final class Flow {
     public private(set) var isOpen = true
     /// The receiver gives no credit while this is set.
     public var isPaused = false { didSet { sendCreditIfDue() } }
+    /// The flow breaks if nothing arrives for so many seconds. nil: this end awaits no reply, or one
+    /// that may take any time.
+    public var replyTimeoutS: Int?
     /// The topic lists of the callers that have come with this flow.
     var grants: Set<GrantsNumber> = []
     /// The user of the last caller, who counts as connected.
@@ -71,6 +88,7 @@ public final class Flow {
     /// Bytes that the other end has not consumed yet. They count as client memory, like `arriving`.
     private var unconsumed = 0
     private var pendingCredit = 0
+    private var silentS = 0
     private var arriving: [UInt8] = []
 
     init(_ name: Name, toShard shard: UInt16, in table: FlowTable) {
@@ -107,6 +125,7 @@ public final class Flow {
 
     /// Takes a packet from the other end, and returns the event that it completes.
     func receive(_ packet: FlowPacket) -> FlowEvent? {
+        silentS = 0
         switch packet.kind {
         case .open: return nil
         case .close: return .ended(.closed)
@@ -136,6 +155,14 @@ public final class Flow {
             pendingCredit += bytes.count
             return .message(bytes, tag: UInt8(truncatingIfNeeded: packet.value))
         }
+    }
+
+    /// Call once a second. True: the reply is overdue.
+    func countSecond() -> Bool {
+        // The other end of a paused flow waits for this one.
+        guard let replyTimeoutS, !isPaused else { return false }
+        silentS += 1
+        return silentS > replyTimeoutS
     }
 
     func sendCreditIfDue() {

@@ -38,6 +38,7 @@ extension Shard {
             peer: peer, number: UInt64(shardIndex) << 48 | table.lastNumber, isOpener: true)
         let flow = Flow(name, toShard: UInt16(truncatingIfNeeded: shard), in: table)
         flow.handler = handler
+        if kind.isAnsweredPromptly { flow.replyTimeoutS = Flow.promptReplyS }
         flow.enqueuePacket(.open, value: UInt32(kind.rawValue))
         sendFlowMessage(first, on: flow)
         return flow
@@ -142,6 +143,16 @@ extension Shard {
         table.outgoing = table.outgoing.filter { $0.key != peer ?? $0.key }
         let flows = table.open.values.filter { $0.peer == peer ?? $0.peer }
         for flow in flows where flow.isOpen { handleFlowEvent(.ended(.broken), of: flow) }
+    }
+
+    /// Call once a second. A link lives on the heartbeats of two cluster threads, so it does not
+    /// break when a shard of the other node hangs.
+    mutating func abortOverdueFlows() {
+        let overdue = peers.flows.open.values.filter { $0.countSecond() }
+        for flow in overdue where flow.isOpen {
+            flow.enqueuePacket(.close)
+            handleFlowEvent(.ended(.broken), of: flow)
+        }
     }
 
     /// The journal did not take this turn's writes, so no message may confirm them.

@@ -28,6 +28,7 @@ public struct PeerQuery: Sendable {
         case problems
     }
 
+    public static let timeoutMs: Int64 = 5000
     /// Short, because syncs and moves of the lease wait for the reply.
     public static let versionsTimeoutMs: Int64 = 500
 
@@ -59,7 +60,6 @@ final class PeerQueries: ClusterPart {
         var sequences: [Origin: UInt64] = [:]
     }
 
-    private static let queryMs: Int64 = 5000
     /// Above this many pending inquiries the timeout is short, so that forged tokens cannot
     /// crowd out real ones.
     private static let crowdedCount = 2048
@@ -117,7 +117,7 @@ final class PeerQueries: ClusterPart {
 
     private func poll(_ pending: Pending, id: UInt64, living: Set<Origin>) {
         let query = pending.query
-        let waitMs = queries.count > Self.crowdedCount ? Self.crowdedMs : Self.queryMs
+        let waitMs = queries.count > Self.crowdedCount ? Self.crowdedMs : PeerQuery.timeoutMs
         var isLate = nowMs >= pending.beganMs + waitMs
         var request = PeerMessage.requestEnd(id: id)
         var silent: [Origin] = []
