@@ -113,4 +113,21 @@ import Testing
         }
         #expect(taken == 1)
     }
+
+    @Test func `a step waits for its answer while as many others get theirs`() throws {
+        let runs = try onShardStack {
+            var sleeper = Sleeper()
+            var answers = AwaitedAnswers<PostponedWork<Sleeper>.Step>()
+            let last = UInt64(Self.wakeUps)
+            answers.add(Callback { $0.runs += 1 }, number: 0, dueMs: last)
+            for number in 1...last {
+                answers.add(Callback { $0.runs += 1 }, number: number, dueMs: number)
+                for step in answers.takeOverdue(atMs: number) { step.invoke(&sleeper) }
+                answers.take(number)?.invoke(&sleeper)
+            }
+            for step in answers.takeOverdue(atMs: .max) { step.invoke(&sleeper) }
+            return sleeper.runs
+        }
+        #expect(runs == Self.wakeUps + 1)
+    }
 }
