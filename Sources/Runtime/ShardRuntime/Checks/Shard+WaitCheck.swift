@@ -93,7 +93,7 @@ extension Shard {
             ("gathers", mail.gatherCount),
             ("queries", peers.leaseWaiters.querySteps.count),
             ("receipts", peers.leaseWaiters.receiptSteps.count),
-            ("leases", peers.leaseWaiters.steps.count + peers.groupWaiters.steps.count),
+            ("leases", peers.leaseWaiters.steps.count + peers.groupWaiters.stepCount),
             ("strong_requests", peers.requests.count + peers.heldRequests.count),
             ("cluster_messages", peers.inbox.count),
             ("locks", transactions.locks.waitingNumbers.count),

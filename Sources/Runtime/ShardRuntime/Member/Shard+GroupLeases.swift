@@ -22,6 +22,8 @@ package struct GroupWaiters {
     private(set) var round: UInt32 = 1
     private var transactions: [UInt32: Int] = [:]
 
+    var stepCount: Int { steps.count }
+
     mutating func add(_ step: Step) { steps.append(step) }
 
     func hasSteps(of groups: GroupSet) -> Bool { steps.contains { groups.has($0.group) } }
