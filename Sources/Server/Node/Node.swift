@@ -56,6 +56,7 @@ public struct Node {
         let shardCount = try ShardMemory.shardCount(configuration)
         let descriptors = Descriptors.raiseLimit(shards: shardCount)
         let postgres = try configuration.databaseURL.map { try DatabaseThread.connect($0) }
+        try RestoreTarget.requireNoUnfinishedRestore(in: configuration.dir)
         let directory = try DataDirectory.open(configuration.dir, nodeID: configuration.nodeID)
         let setup = try Setup(
             configuration, ports: features.openPorts, directory: directory, shardCount: shardCount,

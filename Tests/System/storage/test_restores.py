@@ -326,3 +326,15 @@ def test_the_backups_of_a_member_have_whole_logs_while_other_members_free_their_
             stops.set()
     assert [writer.exception() for writer in writers] == [None] * 8
     assert [len(scene.entries(nodes[number % 2], f"inbox/{number}")) for number in range(8)] == [3] * 8
+
+
+def test_no_node_starts_in_the_folder_of_a_killed_restore(scene):
+    expected = scene.fill("inbox/a")
+    scene.back_up()
+    node = scene.member()
+    with subprocess.Popen([binary(), "restore", "-", node.directory], stdin=subprocess.PIPE) as restore:
+        eventually(lambda: os.path.exists(node.directory + "/restore.new"), "the restore does not begin")
+        restore.kill()
+    node.start().expect_exit("has not finished: run it again")
+    assert scene.run("restore", "backup", node.directory).returncode == 0
+    assert scene.entries(node.start().wait_ready(), "inbox/a") == expected

@@ -38,6 +38,16 @@ public final class RestoreTarget {
         }
     }
 
+    /// A node must not take the directory of a killed restore for a new one. It would serve no
+    /// records, and with the default rules.
+    public static func requireNoUnfinishedRestore(in directory: String) throws(LoadFailure) {
+        let names = (try? FileDisk(directory: AT_FDCWD).list(directory)) ?? []
+        guard names.contains(folder), !names.contains(FileNames.manifest) else { return }
+        throw LoadFailure(
+            "a restore into \(directory) has not finished: run it again, or remove \(folder) there "
+                + "to start without records")
+    }
+
     /// The caller holds the directory's lock.
     public init(_ disk: FileDisk, in directory: String) throws(LoadFailure) {
         self.disk = disk
