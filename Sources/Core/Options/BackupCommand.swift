@@ -44,8 +44,8 @@ enum BackupCommand {
         or empty. The node that starts there is a single node with a new id, which others can join.
         URL is a node of a running cluster without records and accounts. The backup is unpacked in
         TMPDIR or /var/tmp, and sent to the cluster. It logs in as `needletail backup` does.
-        Exit codes: 0 restored, 3 restored except for the contents of some files, 1 any other
-        failure, 64 usage error.
+        Exit codes: 0 restored, 3 restored although the backup lacks something, which is named,
+        1 any other failure, 64 usage error.
 
           needletail restore monday.backup restored
           needletail restore monday.backup http://127.0.0.1:6660

@@ -10,6 +10,7 @@ public enum Problem: String, CaseIterable, Sendable {
     case engineDamaged = "nats_damaged"
     case groupsUnreachable = "groups_unreachable"
     case filesLost = "files_lost"
+    case restoreUnfinished = "restore_unfinished"
     case noMajority = "no_majority"
     case memoryFull = "memory_full"
     case memoryLow = "memory_low"
@@ -72,6 +73,8 @@ public enum Problem: String, CaseIterable, Sendable {
         case .clientMemoryFull: "Raise --client-memory, or close slow clients."
         case .poolFull: "Raise that pool's limit (see docs/reference/operations.md), or add a node."
         case .tcpMemoryPressure: "If this lasts, raise net.ipv4.tcp_mem, or add memory."
+        case .restoreUnfinished:
+            "Wait for needletail restore. If it has ended, empty the data directories and run it again."
         case .syncStalled: "Check the disk and its load."
         case .lockStalled: "Check the disk, and stop any script with SCRIPT KILL."
         case .requestStalled:

@@ -107,7 +107,7 @@ public enum BackupCommand {
                 "this backup lacks the flags of the node, such as --table-read: give them again after a restore"
             )
         }
-        return try UnpackedBackup.countLostFiles(in: path, disk)
+        return try UnpackedBackup.findGaps(in: path, disk).fileCount
     }
 
     private static func verifyAndSave(to destination: String, _ input: Backups.Input) throws {

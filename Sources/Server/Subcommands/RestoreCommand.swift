@@ -85,8 +85,7 @@ public enum RestoreCommand {
     private static func markLogs(in target: RestoreTarget) throws -> BackupGaps {
         try target.verify()
         let disk = try target.stagingDisk()
-        var gaps = BackupGaps()
-        gaps.fileCount = try UnpackedBackup.countLostFiles(in: target.stagingPath, disk)
+        var gaps = try UnpackedBackup.findGaps(in: target.stagingPath, disk)
         var edits: [[UInt8]] = []
         try UnpackedBackup.readLogs(in: target.stagingPath, disk) { space, table, head, log in
             gaps.check(log, in: table, of: space)
@@ -110,7 +109,9 @@ public enum RestoreCommand {
             let bytes: [UInt8]
             switch item {
             case .placeholder: return
-            case .record(let record): bytes = record
+            case .record(let record):
+                bytes = record
+                gaps.check(BackupRecord(record), in: table, of: space)
             case .head(let head, let log):
                 bytes = head
                 gaps.check(log, in: table, of: space)

@@ -95,6 +95,7 @@ final class RestoreUpload {
         do {
             try backup.readRecords {
                 try requireMatchingClusterOptions(backup.rules)
+                _ = try post([], query: "?mark=unfinished")
                 hasBegun = true
             } _: { space, table, item in
                 try add(item, space: space, table: table, backup: backup)
@@ -120,6 +121,7 @@ final class RestoreUpload {
                     bytes, space: .shared, table: ReservedTable.name(of: ReservedTable.owners))
             }
             try flush()
+            _ = try post([], query: "?mark=finished")
         } catch {
             guard hasBegun else { throw error }
             throw LoadFailure("\(error); \(Self.remedy)")
@@ -229,6 +231,8 @@ final class RestoreUpload {
                 pendingChanges += 1
             }
             if record.key == HookRecord.pushKey.key { hooks.append(record.bytes) }
+        case ReservedTable.settings where record.key == StoredSetting.restoreName:
+            gaps.check(record, in: table, of: space)
         case ReservedTable.settings
         where SharedOption.allCases.contains { $0.storedName == record.key }: break
         default: if ReservedTable.restored.contains(reserved) { return record.bytes }

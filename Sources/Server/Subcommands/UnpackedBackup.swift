@@ -85,24 +85,24 @@ final class UnpackedBackup {
         }
     }
 
-    /// The number of files whose bytes a node's directory lacks. It loads no other records.
-    static func countLostFiles(in path: String, _ disk: FileDisk) throws -> Int {
+    /// What a node's directory lacks, apart from entries of logs. It loads only the tables that show
+    /// this.
+    static func findGaps(in path: String, _ disk: FileDisk) throws -> BackupGaps {
         let directory = UnpackedBackup(in: path)
         directory.parts = [(path, disk, nil)]
-        let files = Array(Tables.filesName)
-        var lost = 0
-        try directory.readRecords(
-            only: [files, ReservedTable.name(of: ReservedTable.cleared)], begin: {}
-        ) { space, table, item in
-            guard case .record(let bytes) = item,
-                let entry = BackupRecord(bytes).fileEntry(space: space, table: table),
-                !entry.isFolder
-            else {
+        let reserved = [ReservedTable.cleared, ReservedTable.settings].map(ReservedTable.name)
+        var gaps = BackupGaps()
+        try directory.readRecords(only: [Array(Tables.filesName)] + reserved, begin: {}) {
+            space, table, item in
+            guard case .record(let bytes) = item else { return }
+            let record = BackupRecord(bytes)
+            gaps.check(record, in: table, of: space)
+            guard let entry = record.fileEntry(space: space, table: table), !entry.isFolder else {
                 return
             }
-            if directory.path(of: entry) == nil { lost += 1 }
+            if directory.path(of: entry) == nil { gaps.fileCount += 1 }
         }
-        return lost
+        return gaps
     }
 
     /// Visits the head of each log in a node's directory.

@@ -7,6 +7,11 @@ public enum StoredSetting {
     /// several libraries is atomic, even in a crash.
     public static let functionsName = Array("_functions".utf8)
 
+    /// This record says whether a restore into the running node or cluster has sent all records.
+    public static let restoreName = Array("_restore".utf8)
+    public static let unfinishedRestore = encode("unfinished")
+    public static let finishedRestore = encode("finished")
+
     public static func encode(_ text: String) -> [UInt8] { Array("\"\(text)\"".utf8) }
 
     public static func decode(_ value: RawSpan) -> String {

@@ -156,7 +156,12 @@ extension Paths {
                         name: "check", location: .query,
                         text:
                             "`1` writes nothing. The body lists restored logs, and the reply's `missing` has the positions of those that lack entries.",
-                        schema: #"{"type":"string"}"#)
+                        schema: #"{"type":"string"}"#),
+                    Parameter(
+                        name: "mark", location: .query,
+                        text:
+                            "`unfinished` before the first record, and `finished` after the last. In between, the nodes have the problem `restore_unfinished`.",
+                        schema: #"{"type":"string","enum":["unfinished","finished"]}"#),
                 ],
                 body: Body(
                     text: "Records of one table, in the journal's format.",

@@ -338,3 +338,26 @@ def test_no_node_starts_in_the_folder_of_a_killed_restore(scene):
     node.start().expect_exit("has not finished: run it again")
     assert scene.run("restore", "backup", node.directory).returncode == 0
     assert scene.entries(node.start().wait_ready(), "inbox/a") == expected
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_an_interrupted_restore_shows_in_the_status_and_in_the_next_backup(scene, size):
+    def is_reported(node):
+        return "restore_unfinished" in node.status()
+
+    scene.fill("inbox/a")
+    scene.back_up()
+    nodes = scene.cluster(size)
+    refusal = b"HTTP/1.1 500 Interrupted\r\n\r\n"
+    assert (
+        scene.restore_in_steps(nodes[0], lambda request: refusal if len(request) > len(LONG) else None).returncode == 1
+    )
+    nodes[0].drain()
+    nodes[0].start().wait_ready()
+    for node in nodes:
+        eventually(lambda: is_reported(node), f"{node.name} hides that records are missing")
+    eventually(lambda: scene.run("backup", f"http://{nodes[0].address}", "backup").returncode == 0, "no backup")
+    for target in "directory", "url":
+        ended, (node,) = scene.restore(target)
+        assert ended.returncode == 3 and "a restore into its node had not finished" in ended.stderr
+        assert is_reported(node) == (target == "directory")

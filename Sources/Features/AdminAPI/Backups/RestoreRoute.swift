@@ -13,7 +13,8 @@ enum RestoreRoute {
     /// `needletail restore SRC URL` calls it.
     static func declare(in server: inout Declarations) {
         server.route(
-            .post, "/admin/restore", summary: "Restore records from a backup", query: ["check"],
+            .post, "/admin/restore", summary: "Restore records from a backup",
+            query: ["check", "mark"],
             body: .bytes, access: .admin, handler: serve)
     }
 
@@ -23,6 +24,7 @@ enum RestoreRoute {
         if let reason = shard.clusterRefusal {
             throw RequestRefusal(status: .serviceUnavailable, message: reason)
         }
+        if let mark = call.query("mark") { return try replyMarked(call, as: mark, on: &shard) }
         guard !request.bodySpan.isEmpty else { return try replyRequiredOptions(call, on: &shard) }
         if call.query("check") == "1" {
             return try replyMissingLogs(call, among: Array(request.bodySpan), on: &shard)
@@ -32,6 +34,18 @@ enum RestoreRoute {
             call.resume(on: &shard) { _ in
                 if let refusal { throw refusal }
                 call.reply(json: ["restored": true])
+            }
+        }
+    }
+
+    private static func replyMarked(_ call: Call, as mark: String, on shard: inout Shard) throws {
+        guard ["unfinished", "finished"].contains(mark) else {
+            throw Refusal(.badRequest, "mark must be unfinished or finished")
+        }
+        shard.markRestore(isFinished: mark == "finished") { shard, refusal in
+            call.resume(on: &shard) { _ in
+                if let refusal { throw refusal }
+                call.reply(json: ["restored": mark == "finished"])
             }
         }
     }
@@ -63,7 +77,9 @@ enum RestoreRoute {
                     let hasRecords = try result.getOrRefuse()
                     guard !hasRecords, accounts.allSatisfy({ $0 == 0 }) else {
                         throw Refusal(
-                            .conflict, "A restore needs a cluster without records and accounts")
+                            .conflict,
+                            "A restore needs a cluster without records and accounts: stop its nodes, and empty their data directories"
+                        )
                     }
                     call.reply(body: JSONText(["options": rules]).bytes, as: "application/json")
                 }

@@ -157,6 +157,34 @@ extension Shard {
         }
     }
 
+    private static var restoreRecordName: RecordName {
+        RecordName(table: ReservedTable.settings, key: StoredSetting.restoreName)
+    }
+
+    /// Stores whether a restore has sent all its records. If the command is killed, only this shows
+    /// that some are missing, also in later backups.
+    public mutating func markRestore(
+        isFinished: Bool, then: @escaping (inout Shard, RequestRefusal?) -> Void
+    ) {
+        let value = isFinished ? StoredSetting.finishedRestore : StoredSetting.unfinishedRestore
+        changeGuard(Self.restoreRecordName, by: nil, usesReserve: true) { _, _ in
+            (.put(value), ())
+        } then: { shard, result in
+            guard case .failure(let failure) = result else { return then(&shard, nil) }
+            then(&shard, failure.refusal)
+        }
+    }
+
+    /// Call when the record of `markRestore` may have changed. One shard has it.
+    mutating func reportUnfinishedRestore() {
+        let isUnfinished =
+            store.value(of: Self.restoreRecordName) == StoredSetting.unfinishedRestore
+        problems.raiseOrClear(
+            .restoreUnfinished,
+            isUnfinished ? "A restore has not finished, so records are missing." : nil,
+            source: shardIndex)
+    }
+
     /// Pages are missing if a client or eviction has removed the log's placeholder. In a cluster they
     /// may also be on their way.
     fileprivate mutating func refusalOfHalfLog(among items: [RestoreJob.Item]) -> PrefixResult? {

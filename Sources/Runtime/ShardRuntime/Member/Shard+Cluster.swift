@@ -381,6 +381,8 @@ extension Shard {
         if key == StoredSetting.functionsName {
             guard let texts = try? RDBPayload.decodeLibraries(value.bytes) else { return }
             commandServer?.handle(.librariesChanged(texts: texts), on: &self)
+        } else if key == StoredSetting.restoreName {
+            reportUnfinishedRestore()
         } else if let (option, text) = SharedOption.parseStored(key: key.bytes, value: value.bytes)
         {
             applyOption(option, value: text, at: stamp)

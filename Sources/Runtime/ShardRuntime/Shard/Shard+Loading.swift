@@ -26,6 +26,7 @@ extension Shard {
             evicts: nodeState.options.evicts)
         updateTableConsistency()
         store.loadPresenceMarkers()
+        reportUnfinishedRestore()
         updateKeyspaceMetrics()
         store.durability.markShardReady()
         if store.keyspace.recordCount(of: ReservedTable.hooks) > 0 || hooks.isInUse {
