@@ -206,7 +206,8 @@ final class UnpackedBackup {
                 let log = unsafe keyspace.restoredLog(
                     of: record, placeholderStatus: DurableStatus.unfinished.rawValue)
                 if loading.onlyLogsOf == nil, let (placeholder, parts) = log.placeholder {
-                    try visit(info.space, name, .placeholder(head.with(value: placeholder)))
+                    try visit(
+                        info.space, name, .placeholder(head.replaced(byPlaceholder: placeholder)))
                     for kind in [LogParts.Kind.anchor, .page, .side] {
                         let prefix = parts.withKey(kind) { Array($0) }
                         try unsafe forEachRecord(in: ReservedTable.logs, prefix: prefix) { part in
@@ -238,6 +239,11 @@ struct BackupRecord {
     var value: [UInt8] { bytes.suffix(valueCount) }
 
     func with(value: [UInt8]) -> [UInt8] { with(value: value) { _ in } }
+
+    /// A placeholder does not expire with its log, or the pages that come later would belong to nobody.
+    func replaced(byPlaceholder value: [UInt8]) -> [UInt8] {
+        with(value: value) { $0.expiresAt = 0 }
+    }
 
     /// The journal's record of an edit that directly follows this head of a log.
     func followed(byEdit edit: [UInt8]) -> [UInt8] {

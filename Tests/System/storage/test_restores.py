@@ -361,3 +361,41 @@ def test_an_interrupted_restore_shows_in_the_status_and_in_the_next_backup(scene
         ended, (node,) = scene.restore(target)
         assert ended.returncode == 3 and "a restore into its node had not finished" in ended.stderr
         assert is_reported(node) == (target == "directory")
+
+
+def test_a_log_may_expire_while_it_is_being_restored(scene):
+    def expire_after_first_page(request):
+        if pages:
+            assert node.request("GET", "/_test/clock?ms=7200000").status == 200
+            scene.await_sweep(node)
+            pages.clear()
+        elif len(request) > len(LONG):
+            pages.append(request)
+
+    for value in LONG, LONG, 1:
+        scene.append(scene.old, "inbox/expiring", value, "ttl=1h")
+    expected = scene.fill("inbox/lasting")
+    scene.back_up()
+    (node,), pages = scene.cluster(1, options=["--test-routes"]), []
+    ended = scene.restore_in_steps(node, expire_after_first_page)
+    assert ended.returncode == 0, ended.stderr
+    assert [scene.entries(node, log) for log in ("inbox/expiring", "inbox/lasting")] == [404, expected]
+
+
+def test_a_repeated_head_does_not_undo_later_appends(scene):
+    def lose_reply_to_head(request):
+        sizes.append(len(request))
+        if [size > len(LONG) for size in sizes[-3:]] != [True, True, False]:
+            return None
+        with closing(Connection(node)) as http:
+            http.send(request)
+            assert http.read().status == 200
+        scene.append(node, "inbox/a", "later")
+        return b""
+
+    expected = scene.fill("inbox/a")
+    scene.back_up()
+    (node,), sizes = scene.cluster(1), []
+    ended = scene.restore_in_steps(node, lose_reply_to_head)
+    assert ended.returncode == 0, ended.stderr
+    assert [entry["value"] for entry in scene.entries(node, "inbox/a")] == [*(e["value"] for e in expected), "later"]

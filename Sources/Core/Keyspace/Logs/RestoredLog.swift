@@ -96,6 +96,13 @@ extension Keyspace {
         unsafe head.count >= Log.fixedBytes && hasAllPages(Log(head.unsafeBuffer).state)
     }
 
+    /// Whether the key has the real head of the log that was created at this stamp, and no placeholder.
+    public func hasRestoredLog(at key: RawSpan, in table: TableNumber, created: Stamp) -> Bool {
+        guard let record = unsafe get(key, in: table, at: 0) else { return false }
+        return unsafe record.kind == .log && record.created == created
+            && Log(record).state.wasEverRestored
+    }
+
     /// Whether this node has a restored log with all entries that its retention and its expiry
     /// leave. They go by the clock of whichever node has applied them.
     public mutating func hasLog(

@@ -20,6 +20,8 @@ struct RestoreJob: GatherJob {
         let group: Int
         /// The record's value, if it is the head of a log.
         let head: [UInt8]?
+        let created: Stamp
+        let expiresAtMs: Int64
         let bytes: [UInt8]
 
         var isPart: Bool { name.table == ReservedTable.logs }
@@ -55,7 +57,9 @@ struct RestoreJob: GatherJob {
                 return unsafe Item(
                     name: RecordName(table: own, key: Array(record.key)),
                     group: shard.store.group(of: record.key.bytes, in: own),
-                    head: record.valueKind == .log ? Array(record.value) : nil, bytes: bytes)
+                    head: record.valueKind == .log ? Array(record.value) : nil,
+                    created: record.created,
+                    expiresAtMs: record.expiresAt, bytes: bytes)
             }
         }
         guard items.count == records.count else { return nil }
@@ -85,7 +89,7 @@ struct RestoreJob: GatherJob {
         func isMine(_ item: Item) -> Bool {
             Slot.shard(ofGroup: item.group, shards: count) == number
         }
-        items = items.drop { !isMine($0) }
+        items = items.drop { !isMine($0) || shard.hasRestoredLog($0) }
         guard let item = items.first else {
             if shard.store.ensureDurable(upTo: shard.store.keyspace.position) {
                 return .done(result)
@@ -97,7 +101,7 @@ struct RestoreJob: GatherJob {
         if hasLogs { shard.store.markOrdered(table) }
         let areGuards = shard.store.isInCluster && ReservedTable.hasGuards(table)
         let isStrong = areGuards || shard.store.writesNeedMajority(in: table)
-        let next = isStrong ? items.filter(isMine) : [item]
+        let next = isStrong ? items.filter { isMine($0) && !shard.hasRestoredLog($0) } : [item]
         if let refusal = shard.refusalOfHalfLog(among: next) { return .done(refusal) }
         if isStrong {
             verdict = shard.proposeRestore(of: next)
@@ -185,13 +189,21 @@ extension Shard {
             source: shardIndex)
     }
 
+    /// Whether a repeated request brings a head that has arrived already. The log may have had appends
+    /// and trims since.
+    fileprivate mutating func hasRestoredLog(_ item: RestoreJob.Item) -> Bool {
+        item.head != nil
+            && store.keyspace.hasRestoredLog(
+                at: item.name.key.bytes, in: item.name.table, created: item.created)
+    }
+
     /// Pages are missing if a client or eviction has removed the log's placeholder. In a cluster they
     /// may also be on their way.
     fileprivate mutating func refusalOfHalfLog(among items: [RestoreJob.Item]) -> PrefixResult? {
         for item in items {
-            guard let head = item.head, !store.keyspace.hasAllPages(ofHead: head.bytes) else {
-                continue
-            }
+            let hasExpired = item.expiresAtMs != 0 && item.expiresAtMs <= turn.wallMs
+            guard let head = item.head, !hasExpired, !store.keyspace.hasAllPages(ofHead: head.bytes)
+            else { continue }
             let key = String(decoding: item.name.key, as: UTF8.self)
             let table: String = displayName(of: item.name.table)
             var refusal = PrefixResult(count: 0)
