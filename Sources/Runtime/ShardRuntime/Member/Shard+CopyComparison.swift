@@ -35,7 +35,7 @@ final class CopyComparison {
         hashes[Int(hash >> 56)].insert(hash)
     }
 
-    func nextStep(in store: inout Store, onlyGuards: Bool) -> Step {
+    func nextStep(in store: inout Store, of copy: CopyCoverage, onlyGuards: Bool) -> Step {
         if let name = missing.last { return .examine(name) }
         guard !isAtEnd else {
             (cursor, isAtEnd) = (0, false)
@@ -43,8 +43,11 @@ final class CopyComparison {
         }
         let hasher = store.keyspace.hasher
         var cursor = cursor
-        let (names, isMore) = store.scanLiveRecords(cursor: &cursor) { table, key, _ in
-            guard ReservedTable.hasGuards(table) == onlyGuards, !skippedTables.contains(table)
+        // A node that gains groups serves its others meanwhile, so their records must cost little.
+        let groups = copy.hasUnspreadTables ? .all : copy.groups
+        let (names, isMore) = store.scanLiveRecords(cursor: &cursor) { table, key, slot in
+            guard groups.has(slot: slot), ReservedTable.hasGuards(table) == onlyGuards,
+                !skippedTables.contains(table)
             else { return false }
             let hash = hasher.hash(table, key)
             return !hashes[Int(hash >> 56)].contains(hash)
@@ -89,7 +92,7 @@ extension Shard {
     ) -> Bool {
         let comparison = currentCopyComparison()
         repeat {
-            switch comparison.nextStep(in: &store, onlyGuards: guardStamp != nil) {
+            switch comparison.nextStep(in: &store, of: copy, onlyGuards: guardStamp != nil) {
             case .scanned: break
             case .examine(let name):
                 guard prepareToChange(name) else { return false }
@@ -128,17 +131,19 @@ extension Shard {
     /// Whether the source must have had this record, which its copy lacks.
     private mutating func wasDeleted(_ name: RecordName, accordingTo copy: CopyCoverage) -> Bool {
         let agreement = store.agreement(on: name)
-        guard agreement != .eventual, let entry = store.replicationEntry(of: name),
-            !entry.isTombstone,
-            // A longer record is from before the first join, and has never left this node.
-            entry.value.count <= Keyspace.clusterValueBytesMax
+        guard agreement != .eventual,
+            let entry = store.replicationEntry(of: name, withValue: false),
+            !entry.isTombstone
         else { return false }
         var group = copy.map?.group(of: entry)
         if name.table == ReservedTable.logs, entry.key.isEmpty, copy.map != nil {
             // Without its anchor, a part may belong to a spread table.
             group = store.group(of: name.key.bytes, in: name.table)
         }
-        return copy.includes(group: group)
-            && copy.includes(writeAt: entry.stamp, isDrafted: agreement == .drafted)
+        guard copy.includes(group: group),
+            copy.includes(writeAt: entry.stamp, isDrafted: agreement == .drafted)
+        else { return false }
+        // A longer record is from before the first join, and has never left this node.
+        return store.replicationEntry(of: name)?.value.count ?? 0 <= Keyspace.clusterValueBytesMax
     }
 }
