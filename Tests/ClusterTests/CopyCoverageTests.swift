@@ -33,6 +33,14 @@ private let history: LogHistory = {
         #expect(history.includes(proposalAt: stamp(50, of: 1)))
     }
 
+    @Test func `it lacks a proposal only if it knows that time`() {
+        var history = history
+        #expect(history.lacks(proposalAt: stamp(21, of: 1)))
+        history.forgetRuns(before: stamp(30))
+        #expect([15, 21, 35, 40].filter { history.lacks(proposalAt: stamp($0, of: 1)) } == [35])
+        #expect(!LogHistory(knownAfter: stamp(30)).lacks(proposalAt: stamp(21, of: 1)))
+    }
+
     @Test func `it survives being sent`() {
         var packer = Packer()
         history.pack(into: &packer)

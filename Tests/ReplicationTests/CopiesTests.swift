@@ -71,9 +71,15 @@ private func entry(at stamp: Stamp) -> Entry {
         #expect(node.local.journal.sequence == 9 && node.local.file.history == history)
     }
 
-    @Test func `it drops nothing if its source regroups, or has another history`() throws {
-        #expect(try receiveCopy(history: LogHistory()) == [])
-        #expect(try receiveCopy(history: nil, atSequence: 10) == [])
+    @Test(arguments: [nil, LogHistory(knownAfter: stamp(60))])
+    func `it drops nothing if its source can't vouch for the node's history`(history: LogHistory?)
+        throws
+    {
+        #expect(try receiveCopy(history: history) == [] && node.local.journal.sequence == 9)
+    }
+
+    @Test func `a node drops and skips nothing if the source has another history`() throws {
+        #expect(try receiveCopy(history: LogHistory()) == [] && node.local.journal.sequence == 5)
     }
 
     @Test func `it drops nothing on a node that has read the strong log as far`() throws {

@@ -14,7 +14,7 @@ public struct CopyCoverage: Sendable {
     private let receiverStamp: Stamp
 
     /// `receiverStamp` is that of the last proposal that the receiver has applied; nil if there is
-    /// none. Returns nil if the source's log lacks that proposal. The receiver may then have the
+    /// none. Returns nil if the source's log may lack that proposal. The receiver may then have the
     /// only copy of an acknowledged write.
     public init?(_ head: CopyHead, stamp: Stamp, history: LogHistory, receiverStamp: Stamp?) {
         if let receiverStamp, receiverStamp <= stamp, !history.includes(proposalAt: receiverStamp) {

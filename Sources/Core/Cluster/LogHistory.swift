@@ -18,8 +18,10 @@ public struct LogHistory: Equatable, Sendable {
     }
 
     private var runs: [Run] = []
+    /// Runs up to this stamp may be missing: they were forgotten, or version 2.0.0 has applied them.
+    private var knownAfter: Stamp
 
-    public init() {}
+    public init(knownAfter: Stamp = Stamp(rawValue: 0)) { self.knownAfter = knownAfter }
 
     /// Records the log's next proposal, which was made in this epoch of the stamp's origin.
     public mutating func recordProposal(stamp: Stamp, epoch: UInt32) {
@@ -33,10 +35,19 @@ public struct LogHistory: Equatable, Sendable {
         runs.contains { $0.first.origin == stamp.origin && $0.first <= stamp && stamp <= $0.last }
     }
 
+    /// Whether the log, which has come as far as this proposal, is sure to have gone on without it.
+    public func lacks(proposalAt stamp: Stamp) -> Bool {
+        stamp > knownAfter && !includes(proposalAt: stamp)
+    }
+
     /// Every member has passed the horizon, so none will ask about an earlier proposal.
-    public mutating func forgetRuns(before horizon: Stamp) { runs.removeAll { $0.last < horizon } }
+    public mutating func forgetRuns(before horizon: Stamp) {
+        runs.removeAll { $0.last < horizon }
+        knownAfter = max(knownAfter, horizon)
+    }
 
     public func pack(into packer: inout Packer) {
+        packer.put(knownAfter)
         packer.put(UInt32(runs.count))
         for run in runs {
             packer.put(run.epoch)
@@ -46,6 +57,7 @@ public struct LogHistory: Equatable, Sendable {
     }
 
     public init(from: inout Unpacker) {
+        knownAfter = from.readStamp()
         runs = (0..<from.readCount(bytesMin: 20)).map { _ in
             Run(epoch: from.read(UInt32.self), first: from.readStamp(), last: from.readStamp())
         }

@@ -182,6 +182,9 @@ public struct StrongGroup<Operation: Sendable, Reply: Sendable>: Sendable {
         return applyIfConfirmed(&records)
     }
 
+    /// Call when a member's `LogHistory` lacks a message that this node has applied.
+    public mutating func markForked() { isForked = true }
+
     /// Records `LogMonitor.hasRecentReportsFromMajority`. Call it after the positions that have
     /// changed it.
     public mutating func update(reachesMajority: Bool, _ records: inout some GroupRecords)

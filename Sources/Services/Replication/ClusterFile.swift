@@ -272,7 +272,7 @@ public struct ClusterFile: Equatable, Sendable {
         journalEnds.positions = (0..<from.readCount(bytesMin: 8)).map { _ in
             from.read(UInt64.self)
         }
-        if hasHistory { history = LogHistory(from: &from) }
+        history = hasHistory ? LogHistory(from: &from) : LogHistory(knownAfter: committedStamp)
         if from.remainingBytes > 0 {
             guard let inventory = Inventory(from: &from) else { return nil }
             self.inventory = inventory

@@ -164,16 +164,17 @@ def test_the_only_holder_of_an_acknowledged_entry_keeps_it(home):
         damaged.start().wait_ready()
         trim_strong_log(cluster, [lagging, damaged])
         assert cluster.entries(lagging, "warm/only") is None
-        holder.start().wait_ready()
+        holder.start()
+        eventually(lambda: "a copy has another history" in holder.log(), "the fork is not noticed")
+        eventually(lambda: all("regrouped" in node.log() for node in cluster.nodes), "the nodes do not unite")
         cluster.await_stable()
-        assert "a copy has another history" in holder.log()
-
-        def has_reached_all():
-            assert cluster.entries(holder, "warm/only") == ["acknowledged"]
-            audit(lagging)
-            return all(cluster.entries(node, "warm/only") == ["acknowledged"] for node in cluster.nodes)
-
-        eventually(has_reached_all, "the audit does not give the entry to the others")
+        for node in cluster.nodes:
+            assert cluster.await_entry(node, "warm/only", "acknowledged") == ["acknowledged"]
+        # Another copy must not take it for deleted.
+        with cluster.stopped(holder):
+            trim_strong_log(cluster, [lagging, damaged])
+        cluster.await_stable()
+        assert cluster.entries(holder, "warm/only") == ["acknowledged"]
 
 
 @pytest.mark.soak

@@ -109,7 +109,7 @@ final class IncomingCopy: Hosted {
             cancel()
             return nil
         }
-        transfer?.committed.history = piece.history ?? LogHistory()
+        if let history = piece.history { transfer?.committed.history = history }
         return .piece(piece)
     }
 
@@ -126,9 +126,11 @@ final class IncomingCopy: Hosted {
     private func receiveHead(from: inout Unpacker) {
         transfer?.number = from.read(UInt64.self)
         var head = CopyHead(from: &from)
+        let position = from.readLogPosition()
+        let stamp = from.readStamp()
         transfer?.committed = GroupCopy(
-            position: from.readLogPosition(),
-            entries: [Entry(key: [], value: [], stamp: from.readStamp())])
+            position: position, entries: [Entry(key: [], value: [], stamp: stamp)])
+        transfer?.committed.history = LogHistory(knownAfter: stamp)
         if from.remainingBytes > 0 { head.part = CopyHead.Part(from: &from) }
         guard from.isValid, local.beginCopy(head) else { return cancel() }
         transfer?.head = head

@@ -96,13 +96,15 @@ struct Copies: ClusterPart {
         else { return nil }
         // A node that has come as far in the strong log has found the deletions there.
         guard incomingCopy.isGain || committed.sequence > local.journal.sequence else { return nil }
-        let coverage = CopyCoverage(
-            head, stamp: stamp, history: history, receiverStamp: logWatch.furthestStamp)
-        if coverage == nil {
+        let ownStamp = logWatch.furthestStamp
+        if let ownStamp, ownStamp <= stamp, history.lacks(proposalAt: ownStamp) {
+            // This node must not skip to the source's position. It would forget that it has writes
+            // which the others lack, and the next copy would drop them.
+            strong.markForked()
             log.warn(
                 "a copy has another history", ("addr", local.address(of: origin)),
-                ("hint", "NATS may have lost writes, so this node keeps all of its records"))
+                ("hint", "NATS has lost writes, so the nodes unite their records once all answer"))
         }
-        return coverage
+        return CopyCoverage(head, stamp: stamp, history: history, receiverStamp: ownStamp)
     }
 }

@@ -242,6 +242,7 @@ public final class StrongLog: ClusterPart {
     }
 
     func apply(_ copy: GroupCopy) { execute(group.applyCopy(copy, &local.journal)) }
+    func markForked() { group.markForked() }
     func read() { engine.readProposals(after: endSequence) }
 
     func didRead(_ messages: [StoredMessage], isWhole: Bool) {
