@@ -8,7 +8,8 @@ package import Storage
 extension Shard {
     package mutating func startReplicaAudit() { peers.exchange.sendToThread(.audit) }
 
-    /// These records are acknowledged too, but the strong log never deletes them.
+    /// Not API keys and hooks. If most replicas lack one, it may have been deleted before a recovery
+    /// or an upgrade, and to give access back is worse than to lose it.
     private static let keptInternalTables = [
         ReservedTable.settings, ReservedTable.accounts, ReservedTable.logins, ReservedTable.logs,
     ]
@@ -27,13 +28,10 @@ extension Shard {
     }
 
     private mutating func wasCommitted(_ name: RecordName) -> Bool {
-        if Self.keptInternalTables.contains(name.table) { return true }
-        switch store.agreement(on: name) {
-        case .eventual: return false
-        case .drafted: return true
-        case .ordered:
-            return unsafe store.lastVersion(of: name).map { unsafe store.isAgreed($0) } == true
+        if Self.keptInternalTables.contains(name.table) || store.isStrong(name.table) {
+            return true
         }
+        return unsafe store.lastVersion(of: name).map { unsafe store.isAgreed($0) } == true
     }
 
     /// Replaces or drops a record that an audit found to differ, unless it was written since.
