@@ -6,6 +6,7 @@ import os
 import subprocess
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -621,6 +622,30 @@ class TestHooks:
             cluster.change(other, "DELETE", f"/hooks/{name}")
         # The checkpoint passed the first entry, although one shard had nothing to merge then.
         assert received().count("first") == 1
+
+    @pytest.mark.all
+    def test_a_hook_gets_an_entry_of_a_strong_database_whose_commit_was_slow(self, home, receiver):
+        def has_got(value):
+            return any(post.json["value"] == value for post in receiver.at("/all"))
+
+        with Cluster(home, "--replicas", "all", size=4) as cluster, ThreadPoolExecutor(1) as pool:
+            first = cluster.start().nodes[0]
+            cluster.change(first, "PUT", "/db1", {"consistency": "strong"})
+            cluster.change(first, "PUT", "/hooks/all", {"topics": ["db1/*", "notes/*"], "url": f"{receiver.url}/all"})
+            cluster.append(first, "db1/a", "first")
+            eventually(lambda: has_got("first"), "the hook sends nothing")
+            sender = eventually(lambda: next((n for n in cluster.nodes if n.metric("hooks")), None), "none sends")
+            writer, *slow = cluster.others(sender)
+            cluster.append(writer, "db1/a", "second")
+            with cluster.frozen(slow[0]), cluster.frozen(slow[1]):
+                append = pool.submit(cluster.append, writer, "db1/b", "slow")
+                # These pass the append for some periods of the checkpoint, before any node counts as dead.
+                for key in range(12):
+                    time.sleep(0.1)
+                    cluster.change(writer, "PUT", f"/notes/key/{key}", {"value": key})
+                sender.kill()
+            append.result()
+            eventually(lambda: has_got("slow"), "the next sender skips the entry")
 
     def test_a_browser_keeps_only_the_hooks_of_its_last_user(self, cluster):
         hook = {"topics": ["news/*"], "push": {"endpoint": "https://push.example/shared", "keys": PUSH_KEYS}}

@@ -241,9 +241,14 @@ extension Shard {
         }
     }
 
-    /// A head that this shard is fetching will bring entries of unknown age.
     private mutating func hookLowWatermark() -> Stamp {
-        peers.missingHeads.isEmpty ? store.hookLowWatermark() : Stamp(rawValue: 0)
+        // A head that this shard is fetching will bring entries of unknown age.
+        guard peers.missingHeads.isEmpty else { return Stamp(rawValue: 0) }
+        let watermark = store.hookLowWatermark()
+        // A write to a strong table has the stamp of the member that has drafted it, and that
+        // member's later plain writes may arrive first.
+        guard store.isInCluster, store.catalog.hasStrongTables else { return watermark }
+        return min(watermark, peers.logStamp)
     }
 
     /// True: more attempts may be due.

@@ -64,6 +64,8 @@ import Storage
     var hasRoundTimer = false
     /// All guards of the strong log up to this stamp are in effect on this shard.
     var guardStamp = Stamp(rawValue: 0)
+    /// This shard has merged the records of the strong log up to this stamp.
+    var logStamp = Stamp(rawValue: 0)
     /// The last draft could not hold all of them.
     var hasBacklog = false
     var logCleanup = LogCleanupTasks()

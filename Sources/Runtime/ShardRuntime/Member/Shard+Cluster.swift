@@ -116,6 +116,7 @@ extension Shard {
         case .fence(let number, let stamp): return passFence(number, at: stamp)
         case .logProgress(let stamp, let timeMs):
             peers.guardStamp = stamp
+            peers.logStamp = stamp
             store.setAgreedTime(ms: timeMs)
         case .awaitFile(let number): return pollClusterFileIsWritten(number: number)
         case .cut(let snapshot): return mayMergePastBackupCut(ofSnapshot: snapshot)
