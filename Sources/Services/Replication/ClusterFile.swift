@@ -208,6 +208,7 @@ public struct ClusterFile: Equatable, Sendable {
         ] { packer.put(stamp) }
         packer.put(committed.sequence)
         packer.put(committedStamp)
+        history.pack(into: &packer)
         packer.put(isRegrouping)
         packer.put(texts: rules)
         packer.put(lock)
@@ -218,7 +219,6 @@ public struct ClusterFile: Equatable, Sendable {
         packer.put(journalEnds.epoch)
         packer.put(UInt32(journalEnds.positions.count))
         for position in journalEnds.positions { packer.put(position) }
-        history.pack(into: &packer)
         inventory?.pack(into: &packer)
         return Self.appendingChecksum(to: Self.signature + packer.bytes)
     }
@@ -261,6 +261,7 @@ public struct ClusterFile: Equatable, Sendable {
         coverage.horizon = from.readStamp()
         committed.sequence = from.read(UInt64.self)
         committedStamp = from.readStamp()
+        history = hasHistory ? LogHistory(from: &from) : LogHistory(knownAfter: committedStamp)
         isRegrouping = from.readFlag()
         rules = from.readTexts()
         lock = from.readText()
@@ -272,7 +273,6 @@ public struct ClusterFile: Equatable, Sendable {
         journalEnds.positions = (0..<from.readCount(bytesMin: 8)).map { _ in
             from.read(UInt64.self)
         }
-        history = hasHistory ? LogHistory(from: &from) : LogHistory(knownAfter: committedStamp)
         if from.remainingBytes > 0 {
             guard let inventory = Inventory(from: &from) else { return nil }
             self.inventory = inventory

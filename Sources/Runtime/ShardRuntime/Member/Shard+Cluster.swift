@@ -170,17 +170,9 @@ extension Shard {
         case .queryEnded(let number, let result):
             let step = peers.leaseWaiters.querySteps.take(number)
             step?.invoke(&self, result)
-        case .connectionsListed(let number, let rows):
-            guard let step = peers.leaseWaiters.querySteps.take(number) else {
-                break
-            }
-            peers.leaseWaiters.connectionRows[number] = rows
-            step.invoke(&self, rows.count)
+        case .connectionsListed(let number, let rows): endQuery(number, with: rows)
         case .adminQuery(let question, let id, let caller):
-            handleAdminQuery(question) { shard, rows in
-                shard.peers.exchange.sendToThread(
-                    .sendMessage(.connections(id: id, rows), to: caller))
-            }
+            answerAdminQuery(question, id: id, of: caller)
         case .draft(let round, let stamp, let timeMs, let replicas):
             peers.replicas = replicas
             draftStrongRequests(round: round, after: stamp, atMs: timeMs)
@@ -206,6 +198,19 @@ extension Shard {
                 .remoteMessage(message, channel: channel, isSharded: isSharded), on: &self)
         }
         return true
+    }
+
+    private mutating func endQuery(_ number: UInt64, with rows: [Origin: ConnectionRows]) {
+        guard let step = peers.leaseWaiters.querySteps.take(number) else { return }
+        peers.leaseWaiters.connectionRows[number] = rows
+        step.invoke(&self, rows.count)
+    }
+
+    private mutating func answerAdminQuery(_ question: AdminQuestion, id: UInt64, of caller: Origin)
+    {
+        handleAdminQuery(question) { shard, rows in
+            shard.peers.exchange.sendToThread(.sendMessage(.connections(id: id, rows), to: caller))
+        }
     }
 
     private mutating func beginReplicating(as origin: Origin, after stamp: Stamp, isNew: Bool) {
