@@ -449,11 +449,16 @@ def test_a_backup_outlasts_any_number_of_wake_ups_of_its_shard(sandbox):
         download.send(encode_request("GET", "/admin/backup", None, log_in(node)))
         head = download.head()
         assert head.status == 200
+        length, read_at = int(head.headers["content-length"]), time.monotonic()
         # Half of these requests go to the other shard, which wakes both shards once.
         with closing(Redis(node)) as redis:
             for number in range(WAKING_REQUESTS):
                 assert redis("EXISTS", number) == 0
-        sandbox.do("restore", "-", "new", input=download.read_exactly(int(head.headers["content-length"])))
+                # On a busy machine this loop takes longer than the node waits for a client that reads nothing.
+                if time.monotonic() > read_at + 1 and len(download.unread) < length:
+                    download.read_more()
+                    read_at = time.monotonic()
+        sandbox.do("restore", "-", "new", input=download.read_exactly(length))
     assert node.request("GET", "/health").status == 200
     with closing(Redis(sandbox.node("new"))) as redis:
         assert redis("DBSIZE") == 16 * 256
