@@ -160,7 +160,8 @@ def check_paused_restore(scene, start_nodes, logs):
         long_requests.append(len(request) > len(LONG))
 
     ended = scene.restore_in_steps(nodes[0], pause)
-    assert (ended.returncode, sum(long_requests)) == (0, 2 * len(logs)), ended.stderr
+    # The command repeats a request that gets 503.
+    assert ended.returncode == 0 and sum(long_requests) >= 2 * len(logs), ended.stderr
     for node in nodes:
         for log in logs:
             eventually(lambda: scene.entries(node, log) == expected[log], f"{node.name} lacks entries of {log}")
@@ -365,15 +366,15 @@ def test_an_interrupted_restore_shows_in_the_status_and_in_the_next_backup(scene
 
 def test_a_log_may_expire_while_it_is_being_restored(scene):
     def expire_after_first_page(request):
-        if pages:
-            assert node.request("GET", "/_test/clock?ms=7200000").status == 200
+        if len(request) < len(LONG):
+            return
+        pages.append(request)
+        if len(pages) == 2:
+            assert node.request("GET", "/_test/clock?ms=1200000").status == 200
             scene.await_sweep(node)
-            pages.clear()
-        elif len(request) > len(LONG):
-            pages.append(request)
 
     for value in LONG, LONG, 1:
-        scene.append(scene.old, "inbox/expiring", value, "ttl=1h")
+        scene.append(scene.old, "inbox/expiring", value, "ttl=20m")
     expected = scene.fill("inbox/lasting")
     scene.back_up()
     (node,), pages = scene.cluster(1, options=["--test-routes"]), []
