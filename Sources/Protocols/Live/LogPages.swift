@@ -34,6 +34,14 @@ struct LogPages {
         // To a client that may see other users' records, a hidden one looks absent.
         if isHidden, access.reach.contains(.others) { unsafe record = nil }
         let isLog = unsafe record?.kind == .log && !isHidden
+        // A new rule denies the log that the client is reading. Any other page would make the stream
+        // forget its offset, and begin anew without a `reset` if the rule is lifted.
+        if isHidden, hasRead, reader.dialect == .events, !request.head.isKeyUnderPrefix,
+            let created = unsafe record?.created,
+            reader.from.offset.map({ created <= $0.stamp }) == true
+        {
+            return .entries(through: nil, endsStream: true)
+        }
         // The client may have seen the log begin or end on a node that is ahead of this one.
         if mayBeBehind(shard.store) {
             // A node that has missed the end would send the entries again.
