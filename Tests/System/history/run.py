@@ -253,12 +253,14 @@ class Player:
         end, copies, changed_at = self.run.now() + (REST_S if is_lost else CONVERGENCE_S), None, None
         while True:
             former, copies = copies, self.read_all(stage)
+            # On a busy machine the check takes seconds, which must not count as rest.
+            read_at = self.run.now()
             if not former or not are_same(former[0], copies[0]) or any(differences(copies)):
-                changed_at = self.run.now()
+                changed_at = read_at
             promises = {one.promise for one in check(replace(self.history, copies=earlier + copies))}
             has_late_reader = self.has_late_witness(copies[0]) or "device" in promises
-            is_at_rest = self.run.now() > changed_at + REST_S and not has_late_reader
-            if not promises or is_at_rest or self.run.now() > end:
+            is_at_rest = read_at > changed_at + REST_S and not has_late_reader
+            if not promises or is_at_rest or read_at > end:
                 break
             self.run.pause(1)
         self.history.copies = earlier + copies
