@@ -269,12 +269,22 @@ def test_only_a_subscriber_that_is_ahead_of_the_backup_gets_reset(scene, target,
         return scene.append(node, "inbox/a", 1, f"keep=50&id={name}")
 
     def resume(node, offset):
-        """The events before `following`."""
-        events = []
-        with closing(Stream(node, f"/inbox/subscribe/a?from={offset}", scene.tokens[node])) as stream:
-            while (event := stream.event()["event"]) != "following":
-                events.append(event)
-        return events
+        """The events before `following`.
+
+        While NATS elects a leader, a node may not get the writes of the others in time. It then cannot tell whether the
+        offset is gone, and says `bye`. A client connects again.
+        """
+
+        def try_once():
+            events = []
+            with closing(Stream(node, f"/inbox/subscribe/a?from={offset}", scene.tokens[node])) as stream:
+                while (event := stream.event()["event"]) != "following":
+                    if event == "bye" and not events:
+                        return None
+                    events.append(event)
+            return events
+
+        return eventually(try_once, f"{node.name} sends no events after {offset}")
 
     notify(scene.old, "stays")
     silent = [notify(scene.old, "likes"), notify(scene.old, "likes")]
