@@ -80,7 +80,8 @@ public enum Problem: String, CaseIterable, Sendable {
         case .requestStalled:
             "Fix the other problems first. If this one stays, restart the node and report it with its output."
         case .snapshotStalled: "Check the disk and CPU load, and look for a long script."
-        case .snapshotFailed: "The node's output says why. The next try is in a minute."
+        case .snapshotFailed:
+            "The node's output says why. Fix that, wait a minute, and POST /admin/snapshot."
         case .diskLow: "Free space on the disk of --dir, or enlarge it."
         case .backupStalled: "Check the client that reads the backup, and the disk."
         case .memberDead: "Start the unreachable nodes. Remove a lost one with CLUSTER FORGET."

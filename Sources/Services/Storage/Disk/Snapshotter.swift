@@ -378,7 +378,10 @@ public final class Snapshotter: @unchecked Sendable {
             run.backup?.fail("\(failure)")
             log.error(
                 "snapshot failed", ("error", "\(failure)"),
-                ("hint", "the journal is kept, so nothing is lost; it is tried again in a minute"))
+                (
+                    "hint",
+                    "the journal is kept, so nothing is lost; the next try waits at least a minute"
+                ))
         } else if let file = run.file {
             log.info(
                 "snapshot", ("records", file.footer.records), ("bytes", file.bytes),
