@@ -26,9 +26,9 @@ struct Tombstones: ~Copyable {
         var bytes: Int { Int(packed & 2047) + 80 }
     }
 
-    /// When the list is full, the parts of logs keep at most one entry in so many. Each trim frees
-    /// pages, and their tombstones would otherwise push out all deletions that users have made. A
-    /// page that comes back does no harm: the sweep deletes it again.
+    /// The parts of logs may keep only an eighth of a full list. Each trim frees pages, and their
+    /// tombstones would otherwise push out all deletions that users have made. A page that comes
+    /// back does no harm: the sweep deletes it again.
     private static let entriesPerPart = 8
 
     var entriesMax: Int

@@ -75,8 +75,8 @@ public final class Flow {
     public private(set) var isOpen = true
     /// The receiver gives no credit while this is set.
     public var isPaused = false { didSet { sendCreditIfDue() } }
-    /// The flow breaks if nothing arrives for so many seconds. nil: this end awaits no reply, or one
-    /// that may take any time.
+    /// The flow breaks after a silence of this length. nil: this end awaits no reply, or one that
+    /// may take any time.
     public var replyTimeoutS: Int?
     /// The topic lists of the callers that have come with this flow.
     var grants: Set<GrantsNumber> = []

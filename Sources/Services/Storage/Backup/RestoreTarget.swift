@@ -182,7 +182,7 @@ public final class RestoreTarget {
 }
 
 extension JournalWriter {
-    /// So many records share one call of `write`.
+    /// Records are written in batches, to save system calls.
     private static var recordsPerWrite: Int { 4096 }
 
     /// Fills the open segment, which grows as needed.
