@@ -75,8 +75,8 @@ private func signed(
     func `a forgotten user signs in again with a cached token, and the old credential is void`() {
         let doors = Doors()
         let token = signed("alice")
-        let old = Credential(caller: doors.caller(token))
-        #expect(!old.isRevoked(by: RevocationSet(), owners: doors.owners))
+        let old = doors.caller(token)
+        #expect(doors.owners.keep(old.principal))
         for stranger in ["one", "two"] {
             _ = doors.caller(signed(stranger))
             #expect(doors.owners.beginRound())
@@ -88,7 +88,7 @@ private func signed(
         let returned = doors.caller(token)
         #expect(returned.principal != old.principal && doors.name(returned) == "app:alice")
         #expect(doors.here.takeNewOwner()?.name == Array("app:alice".utf8))
-        #expect(old.isRevoked(by: RevocationSet(), owners: doors.owners))
+        #expect(!doors.owners.keep(old.principal))
     }
 
     @Test func `topics go along with the caller, as one number for equal lists`() {
@@ -156,40 +156,14 @@ private func signed(
         #expect(doors.caller(token) == .nobody && doors.callerThere(token) == .nobody)
     }
 
-    @Test func `a flood of logouts ends no session of another user, and hides no logout`() {
-        let ends = RevocationRegistry()
-        let (ada, bob, mallory) = (
-            Identifier.admin, Identifier.default, Identifier(high: 8, low: 8)
-        )
-        func logOut(_ login: UInt64, of user: Identifier) {
-            let id = Identifier(high: 9, low: login)
-            _ = ends.apply(
-                ends.withEndedLogins(of: user) {
-                    $0.makeRevocation(login: id, of: user, nowS: 1, lifetimeS: 9)
-                }, nowS: 1)
-        }
-        logOut(1, of: ada)
-        var seen = ends.changes
-        logOut(2, of: bob)
-        for login in 10..<10_000 as Range<UInt64> { logOut(login, of: mallory) }
-        let missed = ends.readRevocations(since: &seen)
-        #expect(missed.covers(login: 2, of: bob, opensTopics: false))
-        #expect(missed.covers(login: 10, of: mallory, opensTopics: false))
-        #expect(!missed.covers(login: 3, of: ada, opensTopics: true))
-    }
-
-    @Test func `revocations of many users are not listed for ever, and none is hidden`() {
-        let ends = RevocationRegistry()
-        var (far, near) = (0, 0)
-        for number in 1...UInt64(2 * RevocationRegistry.droppedMax) {
-            let user = Identifier(high: 9, low: number)
-            let revocation = Revocation(user: user, session: user, issuedUpToS: 1, untilS: 9)
-            _ = ends.apply(.application(revocation), nowS: 1)
-        }
-        near = ends.changes - 10_000
-        let (all, some) = (ends.readRevocations(since: &far), ends.readRevocations(since: &near))
-        #expect(all.covers(login: 0, of: Identifier(high: 9, low: 1), opensTopics: true))
-        #expect(all.covers(login: 0, of: .admin, opensTopics: false))
-        #expect(!some.covers(login: 0, of: .admin, opensTopics: false))
+    @Test func `a caller is covered by the revocations after its check, and by no earlier one`() {
+        let doors = Doors()
+        let before = doors.caller(signed("alice"))
+        let id = doors.owners.identifier(of: before.principal.rawValue)
+        let history = doors.shared.revocations.history
+        #expect(!history.covers(before, of: id))
+        history.record(.init(of: id, .allLogins))
+        let after = doors.caller(signed("alice"))
+        #expect(history.covers(before, of: id) && !history.covers(after, of: id))
     }
 }

@@ -54,20 +54,4 @@ import Testing
         order.didSendLog(upTo: Self.stamp(5), fence: nil)
         #expect(order.release(afterFence: 0) == [4, 5])
     }
-
-    @Test func `a request is refused only if its user was revoked after its node's position`() {
-        var revoked = RevokedUsers<Int>()
-        revoked.recordRevocation(of: 1, at: Self.stamp(20))
-        revoked.recordRevocation(of: 1, at: Self.stamp(15))
-        #expect(revoked.mayBeRevoked(1, after: Self.stamp(19)))
-        #expect(!revoked.mayBeRevoked(1, after: Self.stamp(20)))
-        #expect(!revoked.mayBeRevoked(2, after: Self.stamp(0)))
-    }
-
-    @Test func `a revocation that is forgotten still refuses the requests before it`() {
-        var revoked = RevokedUsers<UInt64>()
-        for user: UInt64 in 1...100_000 { revoked.recordRevocation(of: user, at: Self.stamp(user)) }
-        #expect(revoked.mayBeRevoked(5, after: Self.stamp(4)))
-        #expect(!revoked.mayBeRevoked(5, after: Self.stamp(90_000)))
-    }
 }

@@ -12,7 +12,7 @@ import Testing
             mayGrow: false, after: EventOrder(), nowMs: 0)
     }
 
-    @Test func `takes 120 bytes`() { #expect(MemoryLayout<Subscriber>.stride == 120) }
+    @Test func `takes 128 bytes`() { #expect(MemoryLayout<Subscriber>.stride == 128) }
 
     @Test func `is asked for a token ahead of its end, and again after each renewal`() {
         var stream = subscriber(tokenEndsAtMs: 100_000)

@@ -9,8 +9,6 @@ public struct CallerCache: ~Copyable {
         @usableFromInline var section = HTTPHeadCache.Section.none
         @usableFromInline var caller = Caller.nobody
         @usableFromInline var endsAtMs: Int64 = 0
-        /// The number of revocations at the time when the token was checked.
-        @usableFromInline var revocationCount = 0
         /// The part of `Authorization.isLocalRequest` that the header fields decide. Only forwarded
         /// reads need it, so it is false with a single shard.
         @usableFromInline var hasLocalHeaders = false
@@ -27,11 +25,10 @@ public struct CallerCache: ~Copyable {
     }
 
     public mutating func store(
-        _ section: HTTPHeadCache.Section, caller: Caller, endsAtMs: Int64, revocationCount: Int,
-        hasLocalHeaders: Bool
+        _ section: HTTPHeadCache.Section, caller: Caller, endsAtMs: Int64, hasLocalHeaders: Bool
     ) {
         callers[section.entry] = Entry(
-            section: section, caller: caller, endsAtMs: endsAtMs, revocationCount: revocationCount,
+            section: section, caller: caller, endsAtMs: endsAtMs,
             hasLocalHeaders: hasLocalHeaders)
     }
 
@@ -43,7 +40,7 @@ public struct CallerCache: ~Copyable {
     {
         let known = callers[section.entry]
         guard known.section == section, nowMs < known.endsAtMs,
-            known.revocationCount == revocationCount
+            known.caller.checkedAt >= revocationCount
         else { return nil }
         return known.caller
     }

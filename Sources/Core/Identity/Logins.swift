@@ -342,6 +342,15 @@ public struct Logins: ~Copyable {
         }
     }
 
+    /// Ends a client's login with the verdict `busy`, unless it has had an effect.
+    public mutating func refuse(caller: UInt64) {
+        guard let number = attemptOfCaller[caller], let index = index(of: number) else { return }
+        if case .storing = attempts[index].stage { return }
+        let (name, address) = (attempts[index].name, attempts[index].address)
+        cancel(caller: caller)
+        results.append(LoginResult(caller: caller, verdict: .busy, name: name, address: address))
+    }
+
     // MARK: Work for the caller
 
     /// The next password hash to compute. Only one runs at a time.

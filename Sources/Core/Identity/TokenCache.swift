@@ -19,6 +19,8 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
     public var opensTopics: Bool
     /// The keyspace's number for the credential's list of topics; 0: it has none.
     public var topics: UInt32
+    /// The number of the node's last revocation when the credential was last presented.
+    public var checkedAt = 0
 
     public init(
         user: Identifier, login: Identifier, credential: Identifier, expiresAtS: UInt64,
@@ -57,8 +59,8 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
     /// The longest token we issue is under 400 bytes.
     public static let ownTokenBytesMax = 512 - tokenOffset
 
-    private static let lengthOffset = 72
-    private static let tokenOffset = 80
+    private static let lengthOffset = 80
+    private static let tokenOffset = 88
     private static let ways = 4
 
     /// The revocation count at the start of a verification. A later revocation makes the baseline
@@ -81,7 +83,7 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
 
     public private(set) var count = 0
 
-    /// Space for at least `capacity` credentials, rounded up to a power of two. Each takes 89 bytes
+    /// Space for at least `capacity` credentials, rounded up to a power of two. Each takes 97 bytes
     /// plus `tokenBytesMax`, and the memory becomes resident on first use. `seed` is random.
     public init(capacity: Int, tokenBytesMax: Int = ownTokenBytesMax, seed: SipKey) {
         self.tokenBytesMax = tokenBytesMax

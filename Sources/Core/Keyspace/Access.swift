@@ -7,7 +7,8 @@
 /// stores one.
 
 /// The principal and rights with which a command runs. Created when a credential is checked, and
-/// sent with each command to the key's shard.
+/// sent with each command to the key's shard. That shard refuses it if the credential has been
+/// revoked since (`Store.isRevoked`).
 public struct Caller: Hashable, Sendable, BitwiseCopyable {
     public struct Rights: OptionSet, Hashable, Sendable, BitwiseCopyable {
         public let rawValue: UInt32
@@ -44,14 +45,24 @@ public struct Caller: Hashable, Sendable, BitwiseCopyable {
     /// The number of the credential's topic list; 0 if it has none.
     public let grants: GrantsNumber
     public let rights: Rights
+    /// Which of the user's credentials it has shown.
+    public let login: LoginTag
+    /// The number of the node's last revocation when the credential was checked. `Int.max`: no
+    /// revocation ends this caller.
+    public let checkedAt: Int
 
     @inlinable
-    public init(_ principal: Principal, _ rights: Rights = [], grants: GrantsNumber = 0) {
+    public init(
+        _ principal: Principal, _ rights: Rights = [], grants: GrantsNumber = 0,
+        login: LoginTag = .none, checkedAt: Int = .max
+    ) {
         self.principal = principal
         self.rights =
             principal == .system && !rights.contains(.plain)
             ? rights.union([.admin, .ownerless]) : rights
         self.grants = grants
+        self.login = login
+        self.checkedAt = checkedAt
     }
 
     /// A client that has presented no credential.
@@ -96,8 +107,47 @@ public struct Caller: Hashable, Sendable, BitwiseCopyable {
 
     /// A copy of this caller with additional rights.
     @inlinable public func adding(_ more: Rights) -> Caller {
-        Caller(principal, rights.union(more), grants: grants)
+        Caller(principal, rights.union(more), grants: grants, login: login, checkedAt: checkedAt)
     }
+
+    public func with(login: LoginTag? = nil, checkedAt: Int) -> Caller {
+        Caller(principal, rights, grants: grants, login: login ?? self.login, checkedAt: checkedAt)
+    }
+
+    /// For a caller from another node that has named its login: the end of the user's other logins
+    /// does not concern it.
+    public func forwarded(login id: UInt64) -> Caller {
+        with(login: LoginTag(id: id).forwarded, checkedAt: checkedAt)
+    }
+
+    /// The same rights, which no revocation ends. Work that holds the locks of its keys runs like this:
+    /// nobody can tell that it has not finished yet, and half of it would be worse than all.
+    public var irrevocable: Caller { Caller(principal, rights, grants: grants) }
+}
+
+/// Tells one user's logins, sessions and API keys apart, by 31 random bits of their identifiers. If
+/// two of them have the same tag, the revocation of one interrupts the other.
+public struct LoginTag: Hashable, Sendable, BitwiseCopyable {
+    @usableFromInline let bits: UInt32
+
+    @inlinable init(bits: UInt32) { self.bits = bits }
+
+    /// `id` is the lower half of the identifier, or another node's `id`.
+    @inlinable public init(id: UInt64) {
+        bits = id == 0 ? 0 : max(4, UInt32(truncatingIfNeeded: id) & ~1)
+    }
+
+    /// The client has shown no token or key, so only the end of all its user's logins concerns it.
+    @inlinable public static var none: LoginTag { LoginTag(bits: 0) }
+    /// Another node has checked a credential, and has not said which.
+    public static var unknown: LoginTag { LoginTag(bits: 2).forwarded }
+
+    /// The same login, as checked by another node.
+    public var forwarded: LoginTag { LoginTag(bits: bits | 1) }
+    public var isForwarded: Bool { bits & 1 == 1 }
+    public var id: UInt64 { UInt64(bits & ~1) }
+
+    public func mayBe(_ revoked: LoginTag) -> Bool { id == revoked.id || self == .unknown }
 }
 
 /// Identifies a list of topics. Equal lists share one number.

@@ -1,10 +1,15 @@
-import FeatureKit
+import Accounts
+@_spi(Runtime) import FeatureKit
 import HTTPAPI
+import Keyspace
 import Safety
 import ShardRuntime
 import Wire
 
 extension Call {
+    /// Who has sent the request. Work that takes this along ends when the credential is revoked.
+    var author: Caller { credential.caller(atMs: .min) }
+
     /// Replies with JSON that no cache may store.
     func replyUncached(_ status: HTTPStatus = .ok, json: [UInt8]) {
         addHeader("Cache-Control", "no-store")

@@ -166,7 +166,6 @@ extension DurableCall {
                 ) { shard, connection, credential in
                     self.connection = connection
                     self.credential = credential
-                    self.author = nil
                     self.request.position = .after(found.end)
                     self.stepCount = 0
                     self.readLog(mayCatchUp: false, mayWait: false, on: &shard)

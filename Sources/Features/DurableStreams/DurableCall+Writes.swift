@@ -9,7 +9,6 @@ import Wire
 /// PUT and POST.
 extension DurableCall {
     func execute(_ request: borrowing Request, on shard: inout Shard) {
-        author = shard.author(of: credential.caller(atMs: shard.turn.wallMs))
         switch request.method {
         case .put: createLog(on: &shard)
         case .post: appendEntries(request.bodySpan, on: &shard)

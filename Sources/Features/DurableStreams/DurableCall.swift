@@ -13,8 +13,6 @@ final class DurableCall {
     let name: LogName
     var request: DurableRequest
     var credential: Credential
-    /// A node that catches up for the call may learn that the credential was revoked.
-    var author: Author?
     let consistency: TableConsistency
     var format: ReplyFormat
     var retention = AppendOptions()
@@ -56,9 +54,6 @@ final class DurableCall {
     ) {
         guard let connection = clientConnection(on: &shard) else {
             return finish(with: .retryLater(.tooBusy), on: &shard)
-        }
-        if let author, shard.mayBeRevoked(author) {
-            return then(&shard, .failure(.retryLater(ErrorText(Shard.revokedMeanwhile))))
         }
         guard !shard.isServedElsewhere(KeyName(name)) else {
             return then(

@@ -114,9 +114,10 @@ final class ForwardedLogRequest: LiveResponse {
     ) -> ForwardedLogRequest? {
         var packer = Packer()
         packer.put(call.name.stored)
-        shard.packAuthor(call.credential.caller(atMs: shard.turn.wallMs), into: &packer)
+        let caller = call.credential.caller(atMs: shard.turn.wallMs)
+        shard.packAuthor(caller, into: &packer)
         packer.put(call.credential.endsAtMs)
-        packer.put(call.credential.login)
+        packer.put(caller.login.id)
         packer.put(call.network)
         packer.put(optional: call.location.map { Array($0.utf8) })
         packer.put(stamps: token.map { [$0] } ?? [])

@@ -155,8 +155,9 @@ enum LogRoute {
             let caller = shard.unpackAuthor(from: &unpacker, for: flow),
             let connection = shard.admitHTTPProxiedSession(on: flow)
         else { return shard.refuseFlow(flow) }
+        let endsAtMs = unpacker.read(Int64.self)
         let credential = Credential(
-            caller: caller, endsAtMs: unpacker.read(Int64.self), login: unpacker.read(UInt64.self))
+            caller: caller.forwarded(login: unpacker.read(UInt64.self)), endsAtMs: endsAtMs)
         let network = unpacker.read(UInt64.self)
         let location = unpacker.readOptional()
         let token = unpacker.readStamps().first

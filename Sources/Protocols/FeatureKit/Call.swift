@@ -204,11 +204,10 @@ public final class Call: Client {
         of request: borrowing Request, for connection: Connection, on shard: inout Shard
     ) {
         guard !shard.isLoading else { return }
-        let cursor = shard.accounts.authenticator.revocationCursor
         let token = queryValues["access_token"].map { Array($0.utf8) }
         let credential = Authorization.credential(
             connection, request, accessToken: token, on: &shard)
-        signIn(as: credential, revocationCursor: cursor, on: &shard)
+        signIn(as: credential, on: &shard)
         guard !credential.hasSignedIn else { return }
         tokenRefusal = shard.accounts.tokenRefusal(request, accessToken: token, in: shard.turn)
     }

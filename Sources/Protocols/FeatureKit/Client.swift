@@ -39,7 +39,6 @@ public class Client {
     private(set) var isWaiting = false
     /// Whether an operation has run since the client was last idle.
     private var hasOperated = false
-    private var revocationsSeen = 0
 
     init(_ connection: Connection, at address: IPAddress, on shard: borrowing Shard) {
         self.connection = connection
@@ -136,22 +135,15 @@ public class Client {
 
     // MARK: The caller
 
-    /// `cursor` was read before the credential was checked, so that no revocation slips between.
-    func signIn(as credential: Credential, revocationCursor cursor: Int, on shard: inout Shard) {
+    func signIn(as credential: Credential, on shard: inout Shard) {
         self.credential = credential
-        revocationsSeen = cursor
         guard credential.hasSignedIn else { return }
         userName = String(decoding: shard.store.owners.name(of: credential.principal.rawValue))
     }
 
     /// Throws if the client has signed in, and that has ended since.
     func currentCaller(on shard: inout Shard) throws(Refusal) -> Caller {
-        if let ends = shard.accounts.authenticator.revocations(since: &revocationsSeen),
-            credential.isRevoked(by: ends, owners: shard.store.owners)
-        {
-            credential.endsAtMs = 0
-        }
-        guard shard.turn.wallMs < credential.endsAtMs else {
+        guard !credential.hasEnded(in: &shard.store) else {
             userName = nil
             throw Refusal(.unauthorized, text: ErrorText(TokenFault.ended))
         }

@@ -101,14 +101,13 @@ public final class Session: Client {
         enqueue { [self] connection, shard in
             try admitOperation(of: .nobody, on: &shard)
             let bytes = Array(token.utf8)
-            let cursor = shard.accounts.authenticator.revocationCursor
             let authentication = shard.authenticate(token: bytes.bytes)
             guard case .user = authentication else {
                 let fault = shard.accounts.authenticator.rejectionReason(
                     token: bytes.bytes, nowS: shard.turn.wallMs / 1000)
                 throw Refusal(.unauthorized, text: ErrorText(fault))
             }
-            signIn(as: shard.credential(of: authentication), revocationCursor: cursor, on: &shard)
+            signIn(as: shard.credential(of: authentication), on: &shard)
             shard.setTenant(Tenant(authentication.caller), of: connection)
             memory = nil
             chargeMemory(on: &shard)

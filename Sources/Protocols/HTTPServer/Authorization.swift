@@ -153,17 +153,15 @@ public enum Authorization {
     private static func authenticateAndCache(_ request: borrowing Request, on shard: inout Shard)
         -> Caller?
     {
-        // Another thread may revoke the token after its check. The entry must then be out of date.
-        let revocationCount = shard.accounts.authenticator.revocationCount
         let authentication = authenticate(of: request, on: &shard)
         guard case .user = authentication else { return nil }
-        cacheCaller(authentication, of: request, revocationCount: revocationCount, on: &shard)
+        cacheCaller(authentication, of: request, on: &shard)
         return authentication.caller
     }
 
     /// Also records a new user's name.
     static func cacheCaller(
-        _ authentication: Authentication, of request: borrowing Request, revocationCount: Int,
+        _ authentication: Authentication, of request: borrowing Request,
         on shard: inout Shard
     ) {
         // All requests share one head, so it is read before anything is written.
@@ -176,7 +174,7 @@ public enum Authorization {
         shard[.http].callers.store(
             section, caller: credential.caller(atMs: shard.turn.wallMs),
             endsAtMs: min(credential.endsAtMs, shard.turn.wallMs + CallerCache.lifetimeMs),
-            revocationCount: revocationCount, hasLocalHeaders: isLocal)
+            hasLocalHeaders: isLocal)
     }
 
     /// Who sent a request, by its header fields or by `?access_token=`.

@@ -10,7 +10,7 @@ struct EndedPolls {
 
     struct Poll {
         let connection: UInt32
-        fileprivate(set) var credential: Credential
+        let credential: Credential
         let completion: Completion
     }
 
@@ -27,13 +27,6 @@ struct EndedPolls {
 
     mutating func add(_ poll: Poll) {
         if polls.updateValue(poll, forKey: poll.connection) == nil { order.append(poll.connection) }
-    }
-
-    /// A poll must not read what was appended after its login had ended.
-    mutating func revokeCredentials(where isEnded: (Credential) -> Bool) {
-        for poll in polls.values where isEnded(poll.credential) {
-            polls[poll.connection]?.credential = Credential()
-        }
     }
 
     /// nil: none waits, or this turn has had its share.

@@ -31,43 +31,42 @@ public enum StreamTokens {
 
     /// Ends the streams, listings and sessions of revoked logins.
     static func endRevokedSessions(on shard: inout Shard) {
-        let ends = shard.accounts.authenticator.takeRevocations()
-        let owners = shard.store.owners
-        func isRevoked(_ credential: Credential) -> Bool {
-            credential.isRevoked(by: ends, owners: owners)
-        }
-        shard[.subscribers].endedPolls.revokeCredentials(where: isRevoked)
         for index in shard.transport.connectionNumbers
         where shard.transport.connection(index).state == .open {
-            let connection = shard.transport.connection(index)
-            // A listing's reply has begun, so only closing the connection can signal that it is
-            // incomplete.
-            if let reader = shard.requestServer.credential(of: connection, on: &shard),
-                isRevoked(reader)
-            {
-                shard.close(connection)
-                continue
-            }
-            if let stream = connection.subscriber, shard[.subscribers][stream].needsToken,
-                isRevoked(shard[.subscribers][stream].credential)
-            {
+            endIfRevoked(shard.transport.connection(index), on: &shard)
+        }
+    }
+
+    private static func endIfRevoked(_ connection: Connection, on shard: inout Shard) {
+        // A listing's reply has begun, so only closing the connection can signal that it is
+        // incomplete.
+        if let reader = shard.requestServer.credential(of: connection, on: &shard),
+            reader.isRevoked(in: &shard.store)
+        {
+            return shard.close(connection)
+        }
+        var isStreamRevoked = false
+        if let stream = connection.subscriber {
+            isStreamRevoked = !shard.states[.subscribers][stream].recheckCredential(
+                in: &shard.storage.store)
+            if isStreamRevoked, shard[.subscribers][stream].needsToken {
                 shard.recordForcedClose(
                     of: connection, because: "The token was revoked, or its login has ended")
             }
-            if let handler = shard.handler(of: connection) {
-                guard isRevoked(handler.credential) else { continue }
-                handler.loginWasRevoked(on: &shard)
+        }
+        if let handler = shard.handler(of: connection) {
+            guard handler.credential.isRevoked(in: &shard.store) else { return }
+            handler.loginWasRevoked(on: &shard)
+        }
+        if isStreamRevoked, let stream = connection.subscriber {
+            shard[.subscribers][stream].renewCredential(Credential())
+            if shard[.subscribers][stream].needsToken {
+                Streams.sendControlEvent(to: stream, named: "expired", on: &shard)
+                Streams.endStream(connection, on: &shard)
             }
-            if let stream = connection.subscriber {
-                guard isRevoked(shard[.subscribers][stream].credential) else { continue }
-                shard[.subscribers][stream].renewCredential(Credential())
-                if shard[.subscribers][stream].needsToken {
-                    Streams.sendControlEvent(to: stream, named: "expired", on: &shard)
-                    Streams.endStream(connection, on: &shard)
-                }
-            }
-            let session = shard.commandServer?.session(of: connection, in: shard.states)
-            if let session, isRevoked(session.credential) { shard.close(connection) }
+        }
+        if shard.commandServer?.recheckLogin(of: connection, on: &shard) == false {
+            shard.close(connection)
         }
     }
 }

@@ -86,12 +86,14 @@ public enum Streams {
 
     // MARK: Opening
 
-    /// Opens a stream on a connection. False: there are too many.
+    /// Opens a stream on a connection. False: there are too many, or the credential was revoked
+    /// while the request waited.
     public static func openStream(
         _ connection: Connection, format: Subscriber.Format, topics: [RequestedTopic],
         options: SubscriberOptions, mayGrow: Bool = false, on shard: inout Shard
     ) -> Bool {
         let caller = options.credential.caller(atMs: shard.turn.wallMs)
+        if shard.store.isRevoked(caller) { return false }
         guard shard.admitSubscriber(connection, as: Tenant(caller, network: options.network)) else {
             return false
         }

@@ -68,10 +68,7 @@ public struct Subscriber {
     private(set) var skipped: UInt32 = 0
     /// The lower half of the time of the next heartbeat.
     private var heartbeatMs: UInt32 = 0
-    /// The parts of `credential`, which as a whole would leave gaps.
-    private var caller = Caller.nobody
-    private var endsAtMs = Int64.max
-    private var login: UInt64 = 0
+    private(set) var credential = Credential()
     /// Whose share of the subscriptions is charged.
     let tenant: Tenant
     /// The last change that the stream has received, if all its topics are on one shard. Otherwise
@@ -317,7 +314,7 @@ public struct Subscriber {
 
     // MARK: The token
 
-    var credential: Credential { Credential(caller: caller, endsAtMs: endsAtMs, login: login) }
+    private var endsAtMs: Int64 { credential.endsAtMs }
 
     /// When the client must be asked for a new token, or when the token expires. nil: the stream is
     /// public, or its token lasts for ever.
@@ -334,9 +331,14 @@ public struct Subscriber {
 
     /// From now on the stream gets only events that this credential may read.
     public mutating func renewCredential(_ credential: Credential) {
-        caller = credential.caller(atMs: .min)
-        endsAtMs = credential.endsAtMs
-        login = credential.login
+        self.credential = credential
         flags.remove(.isExpiring)
+    }
+
+    /// False: its credential was revoked.
+    mutating func recheckCredential(in store: inout Store) -> Bool {
+        guard let caller = store.recheck(credential.caller(atMs: .min)) else { return false }
+        credential = Credential(caller: caller, endsAtMs: endsAtMs)
+        return true
     }
 }

@@ -25,6 +25,8 @@ extension Message {
 
         mutating func denyWrites() { context.caller = context.caller.adding(.writesNothing) }
 
+        mutating func makeIrrevocable() { context.caller = context.caller.irrevocable }
+
         mutating func makeWhole() { context.step = .whole }
     }
 

@@ -366,6 +366,8 @@ enum LongCommands {
                 shard.transactions.locks.lock(lockSet, for: lock)
             }
         }
+        var head = head
+        if !shard.store.isRevoked(context.caller) { head.makeIrrevocable() }
         let long = unsafe LongCommand(
             head, memory: memory, caller: sender, lock: lock, nowMs: shard.turn.nowMs,
             countedIn: shard.clientMemory)

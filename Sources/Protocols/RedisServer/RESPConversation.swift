@@ -77,6 +77,11 @@ enum RESPConversation: CommandServer {
         connection.resp.map { states[.redis].sessions[$0].summary }
     }
 
+    static func recheckLogin(of connection: Connection, on shard: inout Shard) -> Bool {
+        guard let session = connection.resp else { return true }
+        return shard.states[.redis].sessions[session].recheckLogin(in: &shard.storage.store)
+    }
+
     static func loginDidComplete(
         _ reply: LoginReply, for connection: Connection, on shard: inout Shard
     ) {

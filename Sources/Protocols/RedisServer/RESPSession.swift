@@ -4,6 +4,7 @@ import Keyspace
 import RedisCommands
 import Safety
 import ShardRuntime
+import Storage
 import Wire
 
 /// Names a session until its connection's slot is released, which never happens during a command. The
@@ -72,7 +73,7 @@ struct RESPSession: ~Copyable {
 
     var summary: CommandSession {
         CommandSession(
-            credential: Credential(caller: context.caller, login: login.apiKey),
+            credential: Credential(caller: context.caller),
             subscriptionCount: subscriptions.count, bodyBytes: arriving?.capacity ?? 0,
             waitsToPublish: delay.waitsToPublish,
             tenants: (subscriptions.tenant, multi.watchedBytes?.tenant))
@@ -93,6 +94,13 @@ struct RESPSession: ~Copyable {
         self.login = login
         context.caller = caller
         context.table = table
+    }
+
+    /// False: its credential was revoked.
+    mutating func recheckLogin(in store: inout Store) -> Bool {
+        guard let caller = store.recheck(context.caller) else { return false }
+        context.caller = caller
+        return true
     }
 
     /// A proxied session takes over what its client has set on the other node.

@@ -330,7 +330,7 @@ private struct StrongProposal {
                 CommandMail.postReply(
                     reply.bytes, revealing: 0, to: caller, ticket: ticket, on: &shard)
             })
-        request.author = shard.author(of: context.caller)
+        request.author = context.caller
         return request
     }
 
@@ -389,7 +389,7 @@ extension StrongRequest.Failure {
         case .unconfirmed: "-UNCONFIRMED \(Shard.unconfirmed)\r\n"
         case .notHere: Shard.notHereReply
         case .missingHead: "-TRYAGAIN A part of the stream has not reached this node yet\r\n"
-        case .revoked: "-TRYAGAIN \(Shard.revokedMeanwhile)\r\n"
+        case .revoked: "-TRYAGAIN \(Outcome.revokedMessage)\r\n"
         case .refused(let refusal):
             "-\(refusal.status == .serviceUnavailable ? "TRYAGAIN" : "ERR") \(refusal.message.string)\r\n"
         case .outOfMemory: RedisError.encodedOutOfMemory(advice: nil)

@@ -1,5 +1,6 @@
+import Keyspace
 import Safety
-import Storage
+public import Storage
 import Synchronization
 public import Identity
 public import Machine
@@ -130,6 +131,8 @@ public enum LoginRoute: UInt8 {
     var ready: [(caller: UInt64, reply: LoginResult)] = []
     /// The route of each pending login that did not come through `/auth`.
     private var routes: [UInt64: LoginRoute] = [:]
+    /// The author of each pending login that has one.
+    private var authors: [UInt64: Caller] = [:]
     @usableFromInline var failures = FailedLogins()
     private var pool: WorkerPool?
     /// The hash that the worker is making.
@@ -194,6 +197,7 @@ public enum LoginRoute: UInt8 {
         startNextHash(nowMs: nowMs, nowNs: monotonicNs)
         guard let verdict else {
             if route != .token { routes[caller] = route }
+            if request.author.isSignedIn { authors[caller] = request.author }
             return nil
         }
         logIfFailed(verdict, of: name, from: request.address, nowMs: monotonicNs / 1_000_000)
@@ -212,6 +216,7 @@ public enum LoginRoute: UInt8 {
             if reply.caller != LoginResult.nobody { return reply }
         }
         while let reply = logins.nextResult() {
+            authors[reply.caller] = nil
             logIfFailed(
                 reply.verdict, of: reply.name, from: reply.address,
                 nowMs: monotonicNs / 1_000_000)
@@ -263,10 +268,18 @@ public enum LoginRoute: UInt8 {
         settings.shared.keys.setKeys(of: account.id, enabled: account.state == .active)
     }
 
+    /// Refuses the logins that wait for a password hash, if their author has been revoked meanwhile.
+    public mutating func refuseLoginsOfRevokedAuthors(in store: inout Store) {
+        for (caller, author) in authors where store.isRevoked(author) {
+            logins.refuse(caller: caller)
+        }
+    }
+
     /// Cancels the request of a client that has disconnected. Its number may be reused at once.
     public mutating func cancelRequest(caller: UInt64) {
         logins.cancel(caller: caller)
         routes[caller] = nil
+        authors[caller] = nil
         ready.removeAll { $0.caller == caller }
         for (serial, step) in steps {
             // Work that has begun is finished, but its reply is dropped.

@@ -7,14 +7,11 @@ public struct Credential: BitwiseCopyable, Sendable {
     @usableFromInline var caller: Caller
     /// In milliseconds since 1970.
     public var endsAtMs: Int64
-    /// The lower half of the login's identifier, which is random.
-    public var login: UInt64
 
     @inlinable
-    public init(caller: Caller = .nobody, endsAtMs: Int64 = .max, login: UInt64 = 0) {
+    public init(caller: Caller = .nobody, endsAtMs: Int64 = .max) {
         self.caller = caller
         self.endsAtMs = endsAtMs
-        self.login = login
     }
 
     /// How long before the credential expires the client is asked to renew it.
@@ -39,13 +36,10 @@ public struct Credential: BitwiseCopyable, Sendable {
         if isLocal { addLocalRights() }
     }
 
-    /// Nobody can tell whose a forgotten number was, so any revocation ends it.
-    public func isRevoked(by revocations: RevocationSet, owners: OwnerNumbers) -> Bool {
-        guard owners.keep(caller.principal) else { return true }
-        return caller.isSignedIn
-            && revocations.covers(
-                login: login, of: owners.identifier(of: caller.principal.rawValue),
-                opensTopics: caller.rights.contains(.opensTopics), isPrivileged: caller.isPrivileged
-            )
+    public func isRevoked(in store: inout Store) -> Bool { store.isRevoked(caller) }
+
+    /// Whether it has expired, or was revoked.
+    public func hasEnded(in store: inout Store) -> Bool {
+        store.wallMs >= endsAtMs || store.isRevoked(caller)
     }
 }

@@ -1,4 +1,5 @@
 public import Identity
+public import Keyspace
 
 /// What a client sent to log in, to sign up or to change its secret. It borrows the name and the
 /// secrets, so it leaves no copy of them.
@@ -15,6 +16,8 @@ public struct LoginRequest: ~Escapable {
     public let isLocal: Bool
     public let email: EMailAddress?
     public let route: LoginRoute
+    /// Whose token came with it: the user who changes their secret, or the admin who adds an account.
+    public var author = Caller.nobody
 
     @_lifetime(copy name, copy secret, copy newSecret)
     public init(

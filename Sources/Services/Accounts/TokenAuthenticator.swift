@@ -28,7 +28,9 @@ public enum Authentication: Equatable {
         }
         if principal.scopes.contains(.backend) { rights.insert(.backend) }
         if principal.opensTopics { rights.insert(.opensTopics) }
-        return Caller(RecordOwner(rawValue: principal.owner), rights, grants: principal.topics)
+        return Caller(
+            RecordOwner(rawValue: principal.owner), rights, grants: principal.topics,
+            login: LoginTag(id: principal.login.low), checkedAt: principal.checkedAt)
     }
 }
 
@@ -85,7 +87,6 @@ public struct TokenAuthenticator: ~Copyable {
     private var cache: TokenCache
     private var longTokens: TokenCache
     private var revocationsSeen = 0
-    @usableFromInline var revocationsTaken = 0
     /// The API key whose use was recorded last, and when to record its use again.
     private var usedKey = OwnerNumbers.nobody
     private var usedAgainS: UInt64 = 0
@@ -150,7 +151,17 @@ public struct TokenAuthenticator: ~Copyable {
         -> Authentication
     {
         if shared.revocations.changes != revocationsSeen { evictRevokedTokens() }
-        let nowS = UInt64(clamping: nowS)
+        let found = identify(token, nowS: UInt64(clamping: nowS), owners: owners)
+        guard case .user(var principal) = found else { return found }
+        // This count is from before the check, so no revocation falls between the two.
+        principal.checkedAt = revocationsSeen
+        return .user(principal)
+    }
+
+    @inline(always)
+    private mutating func identify(_ token: RawSpan, nowS: UInt64, owners: OwnerNumbers)
+        -> Authentication
+    {
         if token.byteCount <= cache.tokenBytesMax {
             if let principal = cache.principal(for: token, nowS: nowS),
                 owners.keep(RecordOwner(rawValue: principal.owner))
@@ -183,29 +194,14 @@ public struct TokenAuthenticator: ~Copyable {
         shared.revocations.mergedWithExisting(new)
     }
 
-    /// Whether there are revocations that `takeRevocations` has not returned yet. Their streams are
-    /// still open.
-    @inlinable public var hasNewRevocations: Bool { shared.revocations.changes != revocationsTaken }
-
-    /// The revocations since the last call.
-    public mutating func takeRevocations() -> RevocationSet {
-        shared.revocations.readRevocations(since: &revocationsTaken)
-    }
-
-    /// Where long work that has no connection begins to follow the revocations.
-    public var revocationCursor: Int { shared.revocations.changes }
-
-    /// The revocations since `seen`, if there are any. Advances `seen`.
-    public func revocations(since seen: inout Int) -> RevocationSet? {
-        shared.revocations.changes == seen ? nil : shared.revocations.readRevocations(since: &seen)
-    }
-
     @inline(never)
     private mutating func evictRevokedTokens() {
-        let revocations = shared.revocations.readRevocations(since: &revocationsSeen)
+        let history = shared.revocations.history
+        let checkedAt = revocationsSeen
+        revocationsSeen = history.count
         func isRevoked(_ token: Identity.Principal) -> Bool {
-            revocations.covers(
-                login: token.login.low, of: token.user, opensTopics: token.opensTopics)
+            let caller = Authentication.user(token).caller.with(checkedAt: checkedAt)
+            return history.covers(caller, of: token.user)
         }
         cache.revoke(where: isRevoked)
         longTokens.revoke(where: isRevoked)
@@ -338,7 +334,9 @@ public struct TokenAuthenticator: ~Copyable {
     }
 
     /// Revokes a deleted API key. Every shard refuses it from the next request on.
-    public func revoke(key: StoredKey) { shared.revocations.revoke(key: key) }
+    public func revoke(key: StoredKey) {
+        shared.revocations.history.record(.init(deleting: key))
+    }
 
     /// Verifies one of our refresh tokens. `AccountService` checks whether it was used before.
     public func verifyRefreshToken(_ token: RawSpan, nowS: Int64) -> TokenVerdict {

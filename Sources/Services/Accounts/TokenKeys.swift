@@ -4,6 +4,7 @@ import Keyspace
 public import Machine
 import Options
 import Synchronization
+import Storage
 
 /// The public keys of `--token-keys`, for all shards.
 ///
@@ -97,7 +98,7 @@ public final class TokenKeys: Sendable {
                 count.add(1, ordering: .releasing)
                 // Revoke only after the new keys are installed, so that no token is verified again
                 // with the old ones.
-                if !former.isSubset(of: read) { revocations.revokeApplicationTokens() }
+                if !former.isSubset(of: read) { revocations.history.recordWithdrawnKey() }
             } catch {
                 log.warn(
                     "token keys not read", ("source", Redaction.argument(source)),

@@ -3,7 +3,8 @@ import Safety
 
 /// Tells which records of one table a client may read or change right now. `Keyspace/Access.swift`
 /// decides; this type supplies the table's rules and the credential's topics. It is valid for one
-/// turn at most, because it points into the shard's memory and rules can change.
+/// turn at most, because it points into the shard's memory and rules can change. A caller whose
+/// credential was revoked has the access of a client without one.
 ///
 /// It is safe because each member that reads the borrowed bytes is marked.
 @safe public struct Access {
@@ -120,20 +121,22 @@ extension Store {
 
     @inlinable @inline(__always)
     public mutating func readAccess(to table: TableNumber, for caller: Caller) -> Access {
-        makeAccess(rules(of: table).readableOwners(for: caller), to: table, for: caller, use: .read)
+        let caller = isRevoked(caller) ? .nobody : caller
+        let reach = rules(of: table).readableOwners(for: caller)
+        return makeAccess(reach, to: table, for: caller, use: .read)
     }
 
     /// A forgotten user may change nothing: they would not find their record again.
     @inlinable @inline(__always)
     public mutating func writeAccess(to table: TableNumber, for caller: Caller) -> Access {
-        let reach =
-            owners.keep(caller.principal) ? rules(of: table).writableOwners(for: caller) : .nothing
+        let isValid = owners.keep(caller.principal) && !isRevoked(caller)
+        let reach = isValid ? rules(of: table).writableOwners(for: caller) : .nothing
         return makeAccess(reach, to: table, for: caller, use: .write)
     }
 
     /// Whether the token's claim `mark` lets the caller mark the entries at this key.
     public mutating func mayMark(_ key: RawSpan, in table: TableNumber, as caller: Caller) -> Bool {
-        let reach = rules(of: table).markableOwners(for: caller)
+        let reach = isRevoked(caller) ? .nothing : rules(of: table).markableOwners(for: caller)
         return unsafe makeAccess(reach, to: table, for: caller, use: .mark).mayDiscover(key)
     }
 
@@ -212,7 +215,7 @@ extension Store {
     /// Whether the client could write any key of a table that does not exist yet.
     @inline(never)
     public mutating func mayWrite(inMissingTable name: RawSpan, as caller: Caller) -> Bool {
-        let reach = registry.inherited.writableOwners(for: caller)
+        let reach = isRevoked(caller) ? .nothing : registry.inherited.writableOwners(for: caller)
         guard reach.contains(.onlyNamed) else { return reach != .nothing }
         return unsafe Grants.overlapsPrefix(
             grants.topics(of: caller.grants).bytes, for: .write, table: name, prefix: RawSpan())

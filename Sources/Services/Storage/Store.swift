@@ -30,6 +30,7 @@ public struct Store: ~Copyable {
     public internal(set) var isDrafting = false
     public var catalog: TableCatalog
     var grants: GrantCopies
+    @usableFromInline var revocations: ShardRevocations
     /// nil: this node holds every record.
     public private(set) var mapView: MapView? = nil
 
@@ -56,7 +57,8 @@ public struct Store: ~Copyable {
         _ keyspace: consuming Keyspace, seed: UInt64, shard: Int, wakers: [Waker],
         shared: Immortal<SharedStoreState>, limits: StoreLimits,
         registry: TableRegistry, owners: OwnerNumbers, contentTypes: ContentTypes,
-        grants: GrantRegistry, durability: Durability, pendingChanges: PendingChanges,
+        grants: GrantRegistry, revocations: RevocationHistory, durability: Durability,
+        pendingChanges: PendingChanges,
         clientMemory: ClientMemory, log: Logger
     ) {
         invariant(wakers.indices.contains(shard), "shard \(shard) of \(wakers.count)")
@@ -69,6 +71,7 @@ public struct Store: ~Copyable {
         ownKeyspace = keyspace
         catalog = TableCatalog(registry, seed: seed)
         self.grants = GrantCopies(grants)
+        self.revocations = ShardRevocations(history: revocations)
         transactions = JournalTransactions(shard: shard)
         self.pendingChanges = pendingChanges
         // Topics without subscribers are in nobody's share, so they get only a small part.

@@ -74,7 +74,8 @@ struct APIKeyCall {
         }
         guard let connection = call.takeOver(on: &shard),
             shard.trySubmitToDatabase(
-                database, work: .addKey(key, secret: secret), user: key.user, for: connection,
+                database, work: .addKey(key, secret: secret), user: key.user, by: call.author,
+                for: connection,
                 format: call.format)
         else { return shard.accounts.keyRing.releaseKeySlot(for: key.user) }
     }
@@ -87,7 +88,7 @@ struct APIKeyCall {
         }
         guard let connection = call.takeOver(on: &shard) else { return }
         shard.trySubmitToDatabase(
-            database, work: .deleteKey(id), user: principal.user, for: connection,
+            database, work: .deleteKey(id), user: principal.user, by: call.author, for: connection,
             format: call.format)
     }
 
@@ -98,8 +99,7 @@ struct APIKeyCall {
         _ key: StoredKey, secret: [UInt8],
         on shard: inout Shard
     ) {
-        let author = shard.author(of: Authentication.user(principal).caller)
-        shard.changeGuard(recordName(of: key.id), by: author, usesReserve: false) { _, _ in
+        shard.changeGuard(recordName(of: key.id), by: call.author, usesReserve: false) { _, _ in
             (.put(key.encoded), ())
         } then: { shard, result in
             shard.accounts.keyRing.releaseKeySlot(for: key.user)
@@ -113,8 +113,7 @@ struct APIKeyCall {
     private func delete(
         _ id: Identifier, on shard: inout Shard
     ) {
-        let author = shard.author(of: Authentication.user(principal).caller)
-        shard.changeGuard(recordName(of: id), by: author, usesReserve: true) { _, stored in
+        shard.changeGuard(recordName(of: id), by: call.author, usesReserve: true) { _, stored in
             let isOwn = stored.value.flatMap { StoredKey(encoded: $0) }?.user == principal.user
             return (isOwn ? .delete : .keep, isOwn)
         } then: { shard, result in

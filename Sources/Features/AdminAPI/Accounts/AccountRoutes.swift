@@ -141,7 +141,6 @@ enum AccountRoutes {
     private static func logOut(_ call: Call, request: borrowing Request, on shard: inout Shard)
         throws
     {
-        let revocationsSeen = shard.accounts.authenticator.revocationCount
         let principal = try requirePrincipal(of: request, on: &shard).requireOwnLogin()
         var everywhere = false
         // Clients that always send JSON send an empty object.
@@ -154,7 +153,7 @@ enum AccountRoutes {
         }
         let logOut = LogOut(
             login: principal.login, user: principal.user, expiresAtS: principal.expiresAtS,
-            everywhere: everywhere, revocationsSeen: revocationsSeen)
+            everywhere: everywhere, revocationsSeen: principal.checkedAt)
         call.submit(.logOut(logOut), on: &shard)
     }
 
@@ -256,7 +255,7 @@ extension Call {
     /// The account service answers the call.
     func submit(_ command: AccountCommand, on shard: inout Shard) {
         guard let connection = takeOver(on: &shard) else { return }
-        shard.submitAccountOperation(command, for: connection, format: format)
+        shard.submitAccountOperation(command, by: author, for: connection, format: format)
     }
 
     /// The account service answers the call.
@@ -264,6 +263,8 @@ extension Call {
         guard let connection = takeOver(on: &shard),
             let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format)
         else { return }
+        var login = login
+        login.author = author
         if shard.sendLogin(login, ticket: ticket) { return }
         shard.sendReply(
             status: .serviceUnavailable, extras: .none,

@@ -161,7 +161,6 @@ private struct HookOwner {
 private struct HookCall {
     private let call: Call
     private let operation: HookOperation
-    private let author: Author
     private let clientShard: Int
 
     init(_ operation: HookOperation, for call: Call, on shard: inout Shard) throws {
@@ -170,7 +169,6 @@ private struct HookCall {
         }
         self.call = call
         self.operation = operation
-        author = shard.author(of: operation.caller)
         clientShard = shard.shardIndex
     }
 
@@ -181,6 +179,10 @@ private struct HookCall {
         if shard.isLoading {
             return send(
                 HookOperation.errorReply(.serviceUnavailable, ErrorText.loadingMessage), on: &shard)
+        }
+        if shard.store.isRevoked(operation.caller) {
+            return send(
+                HookOperation.errorReply(.serviceUnavailable, Outcome.revokedMessage), on: &shard)
         }
         if operation.needsMissingPushKey(in: &shard.store) {
             let decide: Shard.GuardDecision<Void> = { _, stored in
@@ -206,7 +208,7 @@ private struct HookCall {
 
     private func changeHook(_ name: RecordName, on shard: inout Shard) {
         let usesReserve = operation.caller.principal == .system
-        shard.changeGuard(name, by: author, usesReserve: usesReserve) { shard, stored in
+        shard.changeGuard(name, by: operation.caller, usesReserve: usesReserve) { shard, stored in
             operation.decideChange(
                 of: stored.value, drafted: stored.drafted, with: shard.hooks.service,
                 in: &shard.store)

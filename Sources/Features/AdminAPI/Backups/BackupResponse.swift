@@ -2,6 +2,7 @@ import Accounts
 import HTTPAPI
 import HTTPServer
 import Identity
+import Keyspace
 import Machine
 import Safety
 import ShardRuntime
@@ -13,16 +14,18 @@ final class BackupResponse: ResponseProducer {
     let backup: LiveBackup
     /// Set under a map.
     let gathered: GatheredBackup?
+    private let reader: Caller
     /// Set until the reply has begun.
     private var pendingHead: ReplyFormat?
     private let didEnd: () -> Void
 
     init(
-        _ backup: LiveBackup, gathered: GatheredBackup?, format: ReplyFormat,
+        _ backup: LiveBackup, gathered: GatheredBackup?, for reader: Caller, format: ReplyFormat,
         didEnd: @escaping () -> Void
     ) {
         self.backup = backup
         self.gathered = gathered
+        self.reader = reader
         pendingHead = format
         self.didEnd = didEnd
     }
@@ -32,7 +35,11 @@ final class BackupResponse: ResponseProducer {
         guard pendingHead == nil || shard.hasReplyCapacity(connection) else {
             return shard.makeRunnable(connection)
         }
-        switch gathered?.nextBlock(on: &shard) ?? backup.takeNextBlock() {
+        let next =
+            shard.store.isRevoked(reader)
+            ? .failed("its token or key was revoked")
+            : gathered?.nextBlock(on: &shard) ?? backup.takeNextBlock()
+        switch next {
         case .waiting: return
         case .failed(let reason):
             shard.log.error("backup failed", ("error", reason))

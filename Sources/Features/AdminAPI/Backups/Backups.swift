@@ -68,7 +68,8 @@ final class Backups {
             throw Refusal(.serviceUnavailable, "\(GatherFailure.noReplica.message)")
         }
         _ = call.takeOver(on: &shard)
-        let response = BackupResponse(backup, gathered: gathered, format: format) {
+        let response = BackupResponse(backup, gathered: gathered, for: call.author, format: format)
+        {
             self.responses[connection.number] = nil
         }
         responses[connection.number] = response

@@ -30,7 +30,7 @@ enum RestoreRoute {
             return try replyMissingLogs(call, among: Array(request.bodySpan), on: &shard)
         }
         let restore = try shard.validateRestore(of: Array(request.bodySpan))
-        shard.runRestore(restore) { shard, refusal in
+        shard.runRestore(restore, by: call.author) { shard, refusal in
             call.resume(on: &shard) { _ in
                 if let refusal { throw refusal }
                 call.reply(json: ["restored": true])
@@ -42,7 +42,7 @@ enum RestoreRoute {
         guard ["unfinished", "finished"].contains(mark) else {
             throw Refusal(.badRequest, "mark must be unfinished or finished")
         }
-        shard.markRestore(isFinished: mark == "finished") { shard, refusal in
+        shard.markRestore(isFinished: mark == "finished", by: call.author) { shard, refusal in
             call.resume(on: &shard) { _ in
                 if let refusal { throw refusal }
                 call.reply(json: ["restored": mark == "finished"])

@@ -30,7 +30,7 @@ extension FTPSession {
         guard let path = self.resolvePath(name, for: command.verb, on: &shard) else {
             return endTransfer(refusing: .badPath, on: &shard)
         }
-        let client = TransferClient(user, tenant, on: &shard)
+        let client = TransferClient(credential: user, tenant: tenant)
         switch command.verb {
         case .stor, .appe:
             var options = UploadOptions()

@@ -24,7 +24,7 @@ final class Download {
     private var hasFailed = false
 
     private let path: FilePath
-    private var client: TransferClient
+    private let client: TransferClient
     private let memory: TransferMemory
 
     private init(
@@ -93,7 +93,6 @@ final class Download {
 
     /// A login may end, or a rule change, during a download. A public file needs no login.
     private func isStillAuthorized(on shard: inout Shard) -> Bool {
-        client.endCredentialIfRevoked(on: &shard)
         guard let table = FileTable.openTable(on: &shard) else { return false }
         let caller = client.credential.caller(atMs: shard.turn.wallMs)
         let key = path.bytes

@@ -49,25 +49,8 @@ extension Credential {
 
 /// The client of a transfer, whose login may end while the bytes move.
 struct TransferClient {
-    var credential: Credential
+    let credential: Credential
     let tenant: Tenant
-    /// How many revocations are known not to concern `credential`.
-    private var revocationsSeen: Int
-
-    init(_ credential: Credential, _ tenant: Tenant, on shard: inout Shard) {
-        self.credential = credential
-        self.tenant = tenant
-        revocationsSeen = shard.accounts.authenticator.revocationCursor
-    }
-
-    /// Ends the credential if it has been revoked.
-    mutating func endCredentialIfRevoked(on shard: inout Shard) {
-        if let ends = shard.accounts.authenticator.revocations(since: &revocationsSeen),
-            credential.isRevoked(by: ends, owners: shard.store.owners)
-        {
-            credential.endsAtMs = 0
-        }
-    }
 }
 
 /// A write or, without an entry, a deletion in the table `files`.
@@ -89,7 +72,7 @@ extension FileCall {
         -> FileCall<Value>?
     {
         let reply = shard.inbox.makeCallback(then)
-        if shard.turn.wallMs >= credential.endsAtMs {
+        if credential.hasEnded(in: &shard.store) {
             reply(.failure(.signedOut))
         } else if shard.isLoading {
             reply(.failure(.unavailable("The node is still loading")))

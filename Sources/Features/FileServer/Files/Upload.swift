@@ -16,7 +16,7 @@ final class Upload {
     private let file: UploadFile
     private let path: FilePath
     private let options: UploadOptions
-    private var client: TransferClient
+    private let client: TransferClient
     private let files: FileStore
     private let inbox: ShardInbox
     private let memory: TransferMemory
@@ -171,7 +171,6 @@ final class Upload {
     /// Writes what is left, and then the record of the file.
     func finish(then: @escaping FileCompletion<FileRecord>) {
         flush { shard in
-            self.client.endCredentialIfRevoked(on: &shard)
             guard let call = FileCall.begin(as: self.client.credential, then: then, on: &shard)
             else {
                 return self.closePartialFile()

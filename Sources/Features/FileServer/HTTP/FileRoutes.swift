@@ -40,7 +40,7 @@ enum FileRoutes {
         let credential = call.credential
         let network = shard.clientNetwork(of: request, on: connection)
         let tenant = Tenant(credential.caller(atMs: shard.turn.wallMs), network: network)
-        let client = TransferClient(credential, tenant, on: &shard)
+        let client = TransferClient(credential: credential, tenant: tenant)
         let deleted: FileCompletion<Void> = call.onSuccess { shard, _ in
             call.replyToWrite(.ok, json: #"{"deleted":1}"#.utf8, on: shard)
         }

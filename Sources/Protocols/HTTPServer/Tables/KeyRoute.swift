@@ -32,8 +32,7 @@ public enum KeyRoute {
                 throw shard.accounts.unauthorized(request, in: shard.turn)
             }
             if shard.shardCount > 1 {
-                let count = shard.accounts.authenticator.revocationCount
-                Authorization.cacheCaller(.nobody, of: request, revocationCount: count, on: &shard)
+                Authorization.cacheCaller(.nobody, of: request, on: &shard)
             }
         }
         if shard.store.isInCluster, work.kind != .get { format.insert(.withToken) }

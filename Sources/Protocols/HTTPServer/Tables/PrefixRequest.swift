@@ -15,8 +15,6 @@ struct PrefixRequest {
     private let prefix: [UInt8]
     private let credential: Credential
     private let caller: Caller
-    private let author: Author
-    private let revocationsSeen: Int
     private let freshness: Freshness
     private let needsSync: Bool
     private let tenant: Tenant
@@ -28,8 +26,6 @@ struct PrefixRequest {
         format: ReplyFormat, on shard: inout Shard
     ) throws(RequestRefusal) {
         let deletes = request.method == .delete
-        // Read before the token is checked, so that no revocation falls between the two.
-        let revocationsSeen = shard.accounts.authenticator.revocationCursor
         let credential = Authorization.credential(connection, request, accessToken: nil, on: &shard)
         let caller = credential.caller(atMs: shard.turn.wallMs)
         if deletes, !caller.isSignedIn {
@@ -90,7 +86,6 @@ struct PrefixRequest {
             hasToken: request.value(of: .xNeedletailToken) != nil, on: &shard)
         let pending = PrefixRequest(
             deletes: deletes, prefix: Array(query.prefix), credential: credential, caller: caller,
-            author: shard.author(of: caller), revocationsSeen: revocationsSeen,
             freshness: freshness,
             needsSync: consistency == .strong, tenant: tenant, ticket: ticket)
         if let table { return pending.run(in: table, on: &shard) }
@@ -103,24 +98,12 @@ struct PrefixRequest {
         guard deletes else {
             let client = (shard: shard.shardIndex, ticket: ticket, checkedMs: shard.turn.nowMs)
             let job = PrefixCount(walk: walk, credential: credential, client: client)
-            return shard.gather(job, in: table, having: freshness) { shard, result in
-                let isRevoked = wasRevokedMeanwhile(on: &shard)
-                finish(with: isRevoked ? .revokedMeanwhile : PrefixResult(result), on: &shard)
+            return shard.gather(job, in: table, having: freshness) {
+                finish(with: PrefixResult($1), on: &$0)
             }
         }
-        let job = PrefixDeletion(
-            walk, credential, by: author, endsSeen: revocationsSeen, needsSync: needsSync)
+        let job = PrefixDeletion(walk, credential, by: caller, needsSync: needsSync)
         shard.gather(job, in: table, having: freshness) { finish(with: PrefixResult($1), on: &$0) }
-    }
-
-    /// A count may include records that came after the revocation. This node has that by now,
-    /// because a replica's reply waits for the replica's guards.
-    private func wasRevokedMeanwhile(on shard: inout Shard) -> Bool {
-        var seen = revocationsSeen
-        guard let ends = shard.accounts.authenticator.revocations(since: &seen) else {
-            return false
-        }
-        return credential.isRevoked(by: ends, owners: shard.store.owners)
     }
 
     /// Asks the replicas for a table that this node does not know, and runs the request if they have it.
@@ -139,6 +122,9 @@ struct PrefixRequest {
 
     private func finish(with result: PrefixResult, on shard: inout Shard) {
         shard.mail.prefixRequests.release(1, from: tenant)
+        // A walk sees nothing once its caller is revoked, and a replica may count later records. This
+        // node has the revocation by now, because a replica's reply waits for the replica's guards.
+        let result = shard.store.isRevoked(caller) ? .revoked : result
         let (name, count) = (deletes ? "deleted" : "count", result.count)
         let refusal = deletes && count == 0 ? shard.refusalOfBlindDeletion : nil
         let failure = result.failure ?? refusal.flatMap { unsafe PrefixResult($0).failure }

@@ -23,7 +23,7 @@ public enum PrivateSpaceRoutes {
             let owner = caller.principal.rawValue
             shard.trySubmitToDatabase(
                 database, work: .showUsage(Shard.usageView(for: form), owner: owner), user: user,
-                for: connection, format: format)
+                by: caller, for: connection, format: format)
             return
         }
         let id = Array(user.text.utf8)

@@ -11,13 +11,13 @@ import Wire
 final class RuleChange {
     private var settings: TableSettings
     private let table: TableNumber
-    private let author: Author
+    private let author: Caller
     private var ticket: UInt64 = 0
     /// A member that does not know the new rule yet would go on with eventual writes.
     private var needsAllMembers = false
     private var hasPinnedLease = false
 
-    init(_ settings: TableSettings, of table: TableNumber, by author: Author) {
+    init(_ settings: TableSettings, of table: TableNumber, by author: Caller) {
         self.settings = settings
         self.table = table
         self.author = author

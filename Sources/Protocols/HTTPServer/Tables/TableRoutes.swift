@@ -81,7 +81,7 @@ enum TableRoutes {
         guard let table = shard.store.table(path.table, adding: true) else { throw .tooManyTables }
         if shard.store.rules(of: table).write == .folder { try checkSettingsOfFiles(settings) }
         let caller = Authorization.signedInCaller(of: request, on: &shard) ?? .nobody
-        RuleChange(settings, of: table, by: shard.author(of: caller)).begin(
+        RuleChange(settings, of: table, by: caller).begin(
             for: connection, format: format, on: &shard)
     }
 

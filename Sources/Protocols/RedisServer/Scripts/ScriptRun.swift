@@ -134,6 +134,9 @@ final class ScriptRun {
         return .success(run)
     }
 
+    /// The script has begun, and goes on in later turns. A revocation must not cut it in half.
+    func makeIrrevocable() { context.caller = context.caller.irrevocable }
+
     /// The context of the command that the script has called.
     var callContext: RESPContext {
         var called = context

@@ -68,7 +68,7 @@ struct OptionChange {
         shard.metrics.countCommand(metadata)
         let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
         let name = RecordName(table: ReservedTable.settings, key: option.storedName)
-        shard.changeGuard(name, by: shard.author(of: caller), usesReserve: true) { _, _ in
+        shard.changeGuard(name, by: caller, usesReserve: true) { _, _ in
             (.put(StoredSetting.encode(value)), ())
         } then: { shard, result in
             Blocking.sendReply(ticket: ticket, Self.reply(for: result), on: &shard)

@@ -21,7 +21,8 @@ struct ProxiedSessionSettings: Equatable {
 
     init(of session: borrowing RESPSession) {
         table = session.context.table
-        caller = session.context.caller
+        // A revocation closes the client's connection, and with it this session.
+        caller = session.context.caller.irrevocable
         apiKey = session.login.apiKey
         version = session.context.version
         readsLocally = session.readsLocally
@@ -34,7 +35,6 @@ struct ProxiedSessionSettings: Equatable {
 
     func encodeHandshake(for connection: Connection, on shard: inout Shard) -> [UInt8] {
         var packer = Packer()
-        // A revocation closes the connection, so its login is as good as one of this step.
         shard.packAuthor(caller, into: &packer)
         shard.store.packTable(table, into: &packer)
         packer.put(apiKey)
@@ -61,8 +61,8 @@ enum ProxiedSessions {
         let session = Sessions.makeSession(connection, allowsInline: false, on: &shard)
         connection.session = .resp(session.rawValue)
         shard[.redis].sessions[session].proxy.acceptAllGroups()
-        var client = RESPContext(table: table, caller: caller)
         let apiKey = from.read(UInt64.self)
+        var client = RESPContext(table: table, caller: caller.forwarded(login: apiKey))
         client.version = from.read(UInt8.self)
         let readsLocally = from.readFlag()
         if from.readFlag() { shard[.redis].shared.recordSelectionByName() }

@@ -213,9 +213,7 @@ enum WholeTables {
             let job = PrefixCount(walk: walk, credential: node, groups: groups)
             shard.runOnAllShards(job, for: Tenant(context.caller), then: finish)
         } else {
-            let ends = shard.accounts.authenticator.revocationCursor
-            var job = PrefixDeletion(
-                walk, node, by: shard.author(of: context.caller), endsSeen: ends, needsSync: false)
+            var job = PrefixDeletion(walk, node, by: context.caller, needsSync: false)
             job.groups = groups
             shard.runOnAllShards(job, for: Tenant(context.caller), then: finish)
         }

@@ -135,6 +135,13 @@ struct CommandQueue {
         }
     }
 
+    /// Once a transaction has begun, a revocation must not cut it in half.
+    mutating func makeIrrevocable() {
+        for index in entries.indices {
+            entries[index].context.caller = entries[index].context.caller.irrevocable
+        }
+    }
+
     /// Makes a command run for `user`, but without the right to write.
     mutating func denyWrites(at index: Int, to user: Caller) {
         entries[index].context.caller = user.adding(.writesNothing)

@@ -124,6 +124,7 @@ final class RESPTransaction {
     ) {
         stage = .running
         script = run
+        run.makeIrrevocable()
         locks = TransactionLocks(holding: lockSet, of: shard.shardIndex, since: shard.turn.nowMs)
         if run.hasWritten { writes.begin() }
         writes.recordLastPosition(last, of: shard.shardIndex)
@@ -353,6 +354,7 @@ final class RESPTransaction {
                 self, of: caller.principal, isLong: writes.isLong, during: pause)
         else {
             stage = .running
+            queue.makeIrrevocable()
             estimate = CostEstimate()
             registerWriter(on: &shard)
             return true
@@ -364,6 +366,7 @@ final class RESPTransaction {
     }
 
     private func refusal(in store: inout Store) -> StaticString? {
+        if store.isRevoked(caller) { return "NOAUTH The login has ended" }
         if store.isThrottled(caller), queue.entries.contains(where: { $0.metadata.mayJournalMuch })
         {
             return Store.throttledError

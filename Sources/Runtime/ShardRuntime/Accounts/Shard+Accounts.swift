@@ -2,7 +2,7 @@ public import Accounts
 import Glibc
 public import HTTPAPI
 public import Identity
-import Keyspace
+public import Keyspace
 import Machine
 import Safety
 import Storage
@@ -14,6 +14,7 @@ extension Message {
         static var kind: Kind { .login }
         let kind = Self.kind
         var ticket: UInt64
+        var author: Caller
         var address: IPAddress
         var nameCount: UInt32
         var secretCount: UInt32
@@ -39,6 +40,7 @@ extension Message {
         static var kind: Kind { .accountOperation }
         let kind = Self.kind
         var ticket: UInt64
+        var author: Caller
         var operation: AccountCommand
     }
 }
@@ -152,36 +154,41 @@ extension Shard {
     /// Has the account service execute an operation, and replies to the HTTP request with its
     /// result.
     public mutating func submitAccountOperation(
-        _ order: AccountCommand, for connection: Connection, format: ReplyFormat
+        _ order: AccountCommand, by author: Caller, for connection: Connection, format: ReplyFormat
     ) {
         guard let ticket = enqueuePendingReplyOrRefuse(connection, format: format) else { return }
         if accounts.service != nil {
-            return runAccountOperation(order, for: LoginCaller(shard: shardIndex, ticket: ticket))
+            return runAccountOperation(
+                order, by: author, for: LoginCaller(shard: shardIndex, ticket: ticket))
         }
-        let message = Message.AccountOperation(ticket: ticket, operation: order)
+        let message = Message.AccountOperation(ticket: ticket, author: author, operation: order)
         postMessage(message, to: 0)
     }
 
     mutating func receiveAccountOperation(_ message: MessageView, from shard: Int) {
         let head = message.head(as: Message.AccountOperation.self)
-        runAccountOperation(head.operation, for: LoginCaller(shard: shard, ticket: head.ticket))
+        runAccountOperation(
+            head.operation, by: head.author, for: LoginCaller(shard: shard, ticket: head.ticket))
     }
 
-    private mutating func runAccountOperation(_ order: AccountCommand, for caller: LoginCaller) {
+    private mutating func runAccountOperation(
+        _ order: AccountCommand, by author: Caller, for caller: LoginCaller
+    ) {
         guard case .change = order, store.isInCluster, accounts.database == nil else {
-            return executeAccountOperation(order, for: caller)
+            return executeAccountOperation(order, by: author, for: caller)
         }
         // A node that is behind might find nothing to change, and say that all is done.
         let step = { (shard: inout Shard, isCurrent: Bool) in
-            if isCurrent { return shard.executeAccountOperation(order, for: caller) }
+            if isCurrent { return shard.executeAccountOperation(order, by: author, for: caller) }
             shard.sendLoginReply(LoginReply(unavailable: Self.noMajority), to: caller)
         }
         if !afterReadBarrier(step) { step(&self, false) }
     }
 
-    private mutating func executeAccountOperation(_ order: AccountCommand, for caller: LoginCaller)
-    {
-        guard let service = accounts.service else { return }
+    private mutating func executeAccountOperation(
+        _ order: AccountCommand, by author: Caller, for caller: LoginCaller
+    ) {
+        guard let service = accounts.service, admit(author, of: caller) else { return }
         let result = unsafe service.unsafeValue.execute(
             order, caller: caller.number, nowMs: UInt64(turn.wallMs))
         if let result { completeLogin(with: result, for: caller) }
@@ -191,12 +198,26 @@ extension Shard {
     // MARK: The service's side
 
     private mutating func processLogin(_ request: LoginRequest, for caller: LoginCaller) {
-        guard let service = accounts.service else { return }
+        guard let service = accounts.service, admit(request.author, of: caller) else { return }
         let result = unsafe service.unsafeValue.login(
             request, caller: caller.number, nowMs: UInt64(turn.wallMs),
             monotonicNs: Clock.monotonicNs())
         if let result { completeLogin(with: result, for: caller) }
         storePendingAccounts()
+    }
+
+    /// False: the request's credential was revoked on its way here, and the client has its reply.
+    private mutating func admit(_ author: Caller, of caller: LoginCaller) -> Bool {
+        guard store.isRevoked(author) else { return true }
+        sendLoginReply(LoginReply(unavailable: Outcome.revokedMessage), to: caller)
+        return false
+    }
+
+    /// Call after each revocation.
+    mutating func refuseLoginsOfRevokedAuthors() {
+        guard let service = accounts.service else { return }
+        unsafe service.unsafeValue.refuseLoginsOfRevokedAuthors(in: &store)
+        if service.value.hasWork { waker.wake() }
     }
 
     /// Sends the replies that are ready. Their number is bounded, because each costs a signature
@@ -271,7 +292,7 @@ extension Shard {
     /// written, and the streams that were opened with a former password end.
     mutating func announceAccount(_ account: Account) {
         store.owners.registerName(of: account)
-        if accounts.authenticator.hasNewRevocations { nodeState.wakeAllShards() }
+        if store.hasNewRevocations { nodeState.wakeAllShards() }
     }
 
     /// Applies an end that `AccountService` has not decided. The records that it replaces are
@@ -298,11 +319,12 @@ extension Shard {
         let secrets = body.read(count: head.secretCount + head.newSecretCount)
         let newSecret = secrets.extracting(last: Int(head.newSecretCount))
         let email = Array(body.read(count: head.emailCount))
-        let request = LoginRequest(
+        var request = LoginRequest(
             name: name, secret: secrets.extracting(first: Int(head.secretCount)),
             newSecret: newSecret.isEmpty ? nil : newSecret, from: head.address,
             onlyKnown: head.onlyKnown, isLocal: head.isLocal, email: EMailAddress(email),
             route: head.route)
+        request.author = head.author
         processLogin(request, for: LoginCaller(shard: shard, ticket: head.ticket))
         // Erases the secret now: the mailbox is a ring, which overwrites this memory only much
         // later.
@@ -313,7 +335,8 @@ extension Shard {
         let newCount = request.newSecret?.count ?? 0
         let emailText = request.email?.text ?? []
         let head = Message.Login(
-            ticket: ticket, address: request.address, nameCount: UInt32(request.name.count),
+            ticket: ticket, author: request.author, address: request.address,
+            nameCount: UInt32(request.name.count),
             secretCount: UInt32(request.secret.count), newSecretCount: UInt32(newCount),
             emailCount: UInt32(emailText.count), route: request.route, onlyKnown: request.onlyKnown,
             isLocal: request.isLocal)

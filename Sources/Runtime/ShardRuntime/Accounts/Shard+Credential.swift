@@ -25,7 +25,6 @@ extension Shard {
         let endsAtS = Int64(clamping: principal.expiresAtS)
         return Credential(
             caller: authentication.caller,
-            endsAtMs: endsAtS > Int64.max / 1000 ? Int64.max : endsAtS * 1000,
-            login: principal.login.low)
+            endsAtMs: endsAtS > Int64.max / 1000 ? Int64.max : endsAtS * 1000)
     }
 }

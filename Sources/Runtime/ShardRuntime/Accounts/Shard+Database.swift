@@ -1,6 +1,7 @@
 public import Accounts
 public import HTTPAPI
 public import Identity
+public import Keyspace
 import Safety
 import Storage
 import Wire
@@ -12,14 +13,14 @@ extension Shard {
     @discardableResult
     public mutating func trySubmitToDatabase(
         _ database: DatabaseExchange, work: DatabaseExchange.Work, user: Identifier,
-        for connection: Connection, format: ReplyFormat
+        by author: Caller, for connection: Connection, format: ReplyFormat
     ) -> Bool {
         guard let ticket = enqueuePendingReplyOrRefuse(connection, format: format) else {
             return false
         }
-        if database.submit(.init(work: work, user: user, shard: shardIndex, ticket: ticket)) {
-            return true
-        }
+        let request = DatabaseExchange.Request(
+            work: work, user: user, shard: shardIndex, ticket: ticket, author: author)
+        if database.submit(request) { return true }
         let message = database.isUnavailable ? ErrorText.databaseUnavailable : .tooBusy
         sendReply(
             status: .serviceUnavailable, extras: ReplyExtras(retryAfterS: 1), body: .error(message),
@@ -64,6 +65,9 @@ extension Shard {
     ) {
         let (status, body): (HTTPStatus, ReplyBody) =
             switch reply {
+            // A new key is of no use without its secret, which only this reply has.
+            case _ where store.isRevoked(request.author):
+                (.serviceUnavailable, .error(ErrorText(Outcome.revokedMessage)))
             case .keyAdded(let key): (.created, .json(key))
             case .keyRefused: (.badRequest, .error(.keyNotStorable))
             case .keyDeleted: (.noContent, .json([]))

@@ -1,6 +1,6 @@
 import Cluster
 public import HTTPAPI
-import Keyspace
+public import Keyspace
 import Pools
 public import Storage
 import Wire
@@ -62,14 +62,14 @@ extension Shard {
     /// in effect on this node. Only with `usesReserve` may it take the memory that is kept for the
     /// admin.
     public mutating func changeGuard<Value>(
-        _ name: RecordName, by author: Author?, usesReserve: Bool,
+        _ name: RecordName, by author: Caller?, usesReserve: Bool,
         decide: @escaping GuardDecision<Value>,
         then: @escaping (inout Shard, Result<Value, GuardFailure>) -> Void
     ) {
         let finish = {
             [home = shardIndex] (shard: inout Shard, result: Result<Value, GuardFailure>) in
             shard.runLater(onShard: home) { shard in
-                shard.applyNewTableRules()
+                shard.applyNewGuards()
                 then(&shard, result)
             }
         }
@@ -78,9 +78,12 @@ extension Shard {
                 return shard.proposeGuard(
                     name, by: author, usesReserve: usesReserve, decide: decide, then: finish)
             }
+            if let author, shard.store.isRevoked(author) {
+                return finish(&shard, .failure(GuardFailure(Outcome.revoked)))
+            }
             let stored = StoredGuard(value: shard.store.value(of: name), drafted: [])
             let (update, value) = decide(&shard, stored)
-            shard.store.beginWrites(by: author?.caller ?? .admin)
+            shard.store.beginWrites(by: author ?? .admin)
             // A hook is as safe as `--fsync` says. Browsers are tied to the key of Web Push.
             let needsSync = name.table != ReservedTable.hooks || name.key == HookRecord.pushKey.key
             shard.storeGuardHere(name, update, usesReserve: usesReserve, needsSync: needsSync) {
@@ -178,14 +181,14 @@ extension Shard {
     // MARK: In a cluster
 
     private mutating func proposeGuard<Value>(
-        _ name: RecordName, by author: Author?, usesReserve: Bool,
+        _ name: RecordName, by author: Caller?, usesReserve: Bool,
         decide: @escaping GuardDecision<Value>,
         then: @escaping (inout Shard, Result<Value, GuardFailure>) -> Void
     ) {
         if let refusal = guardRefusal { return then(&self, .failure(refusal)) }
         var decision = Result<(update: GuardUpdate, value: Value), GuardFailure>.failure(.busy)
         let request = StrongRequest([name], writes: true) { shard in
-            shard.store.beginWrites(by: author?.caller ?? .admin)
+            shard.store.beginWrites(by: author ?? .admin)
             let result = decision.flatMap { update, value -> Result<Value, GuardFailure> in
                 let failure = shard.write(update, to: name, usesReserve: usesReserve)
                 return failure.map { .failure($0) } ?? .success(value)
@@ -207,7 +210,7 @@ extension Shard {
             decision = .failure(GuardFailure(Outcome.outOfMemory))
         }
         request.author = author
-        let tenant = author.map { Tenant($0.caller) } ?? .backend
+        let tenant = author.map { Tenant($0) } ?? .backend
         proposeStrongRequest(request, bytes: name.key.count, for: tenant, on: shardIndex)
     }
 

@@ -1,7 +1,7 @@
 import Cluster
 public import HTTPAPI
 import Journal
-import Keyspace
+public import Keyspace
 import Machine
 import Pools
 import Safety
@@ -30,6 +30,7 @@ struct RestoreJob: GatherJob {
     let table: TableNumber
     let hasLogs: Bool
     var groups: GroupSet?
+    var author = Caller.admin
     private var items: ArraySlice<Item>
     private var result = PrefixResult(count: 0)
     /// Set while a strong write waits for the cluster.
@@ -97,6 +98,7 @@ struct RestoreJob: GatherJob {
             return unsafe shard.store.diskProblem == nil
                 ? .waits : .done(PrefixResult(shard.store.journalRefusal))
         }
+        if shard.store.isRevoked(author) { return .done(.revoked) }
         if let refusal = shard.writeRefusal { return unsafe .done(PrefixResult(refusal)) }
         if hasLogs { shard.store.markOrdered(table) }
         let areGuards = shard.store.isInCluster && ReservedTable.hasGuards(table)
@@ -104,7 +106,7 @@ struct RestoreJob: GatherJob {
         let next = isStrong ? items.filter { isMine($0) && !shard.hasRestoredLog($0) } : [item]
         if let refusal = shard.refusalOfHalfLog(among: next) { return .done(refusal) }
         if isStrong {
-            verdict = shard.proposeRestore(of: next)
+            verdict = shard.proposeRestore(of: next, by: author)
             return .waits
         }
         if shard.hasLocks, shard.mustWaitForLock(shard.store.hash(of: item.name)) { return .waits }
@@ -146,9 +148,11 @@ extension Shard {
 
     /// Writes the records wherever their keys live. `then` gets the failure, if there is one.
     public mutating func runRestore(
-        _ restore: PendingRestore, then: @escaping (inout Shard, RequestRefusal?) -> Void
+        _ restore: PendingRestore, by author: Caller,
+        then: @escaping (inout Shard, RequestRefusal?) -> Void
     ) {
-        let job = restore.job
+        var job = restore.job
+        job.author = author
         let finish = { (shard: inout Shard, result: Result<PrefixResult, GatherFailure>) in
             let failure = PrefixResult(result).failure
             then(
@@ -168,10 +172,10 @@ extension Shard {
     /// Stores whether a restore has sent all its records. If the command is killed, only this shows
     /// that some are missing, also in later backups.
     public mutating func markRestore(
-        isFinished: Bool, then: @escaping (inout Shard, RequestRefusal?) -> Void
+        isFinished: Bool, by author: Caller, then: @escaping (inout Shard, RequestRefusal?) -> Void
     ) {
         let value = isFinished ? StoredSetting.finishedRestore : StoredSetting.unfinishedRestore
-        changeGuard(Self.restoreRecordName, by: nil, usesReserve: true) { _, _ in
+        changeGuard(Self.restoreRecordName, by: author, usesReserve: true) { _, _ in
             (.put(value), ())
         } then: { shard, result in
             guard case .failure(let failure) = result else { return then(&shard, nil) }
@@ -236,7 +240,8 @@ extension Shard {
         }
     }
 
-    fileprivate mutating func proposeRestore(of items: [RestoreJob.Item]) -> Guarded<PrefixResult?>
+    fileprivate mutating func proposeRestore(of items: [RestoreJob.Item], by author: Caller)
+        -> Guarded<PrefixResult?>
     {
         let verdict = Guarded<PrefixResult?>(nil)
         let bytes = items.reduce(0) { $0 + $1.bytes.count }
@@ -255,6 +260,7 @@ extension Shard {
                 verdict.withLock { $0 = result }
             }
         )
+        request.author = author
         proposeStrongRequest(request, bytes: bytes, for: .backend, on: shardIndex)
         return verdict
     }

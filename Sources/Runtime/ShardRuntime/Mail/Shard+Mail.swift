@@ -323,7 +323,7 @@ extension Shard {
             let reader = nodeState.mailboxes[from &* shardCount &+ shardIndex].reader
             guard !reader.isEmpty else { continue }
             turn.isIdle = false
-            applyNewTableRules()
+            applyNewGuards()
             readMailbox(reader, from: from)
         }
     }
@@ -398,7 +398,7 @@ extension Shard {
 
     /// Runs a message that has waited for its tenant's turn.
     mutating func receivePostponedMessage(_ message: MessageView, from shard: Int) {
-        applyNewTableRules()
+        applyNewGuards()
         guard message.kind != .read else {
             var queuedReads = requestServer.queueReads(
                 of: message, after: 0, from: shard, on: &self)

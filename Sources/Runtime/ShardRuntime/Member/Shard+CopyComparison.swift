@@ -81,7 +81,7 @@ extension Shard {
         -> Bool
     {
         guard dropRecords(missingFrom: copy, asGuardsAt: stamp, until: endNs) else { return false }
-        putGuardsIntoEffect(signedOut: [])
+        putGuardsIntoEffect()
         return true
     }
 

@@ -118,7 +118,7 @@ extension Shard {
     /// Runs the oldest requests and sends their records to the cluster thread. This replaces the
     /// previous draft.
     mutating func draftStrongRequests(round: UInt64, after stamp: Stamp, atMs timeMs: Int64) {
-        applyNewTableRules()
+        applyNewGuards()
         peers.guardStamp = stamp
         discardDraftedReplies()
         holdRequestsOfWaitingTables()
@@ -194,7 +194,7 @@ extension Shard {
     {
         let fail = request.fail
         guard let draft else { return { fail(&$0, .outOfMemory) } }
-        if let author = request.author, mayBeRevoked(author) { return { fail(&$0, .revoked) } }
+        if let author = request.author, store.isRevoked(author) { return { fail(&$0, .revoked) } }
         // The map is in the strong log, so the shard has the one that is in force at this sequence.
         if let group = request.names.first.flatMap({ leaseGroup(of: $0) }),
             !hasAllRecords(ofGroup: group)

@@ -139,7 +139,7 @@ extension Shard {
     mutating func didAcquireLeases(of groups: GroupSet) {
         peers.groupWaiters.open.formUnion(groups)
         peers.leaseWaiters.openedTurn = turn.number
-        applyNewTableRules()
+        applyNewGuards()
         commandServer?.serveBlockedClients(on: &self)
         resumeLeaseWaiters(of: groups)
     }

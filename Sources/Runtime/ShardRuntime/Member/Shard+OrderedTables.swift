@@ -36,7 +36,7 @@ extension Shard {
     /// Changes a table's stored rules by what `decide` returns for the present ones. See
     /// `changeGuard`.
     package mutating func changeRules(
-        of table: TableNumber, by author: Author?,
+        of table: TableNumber, by author: Caller?,
         decide: @escaping (TableInfo) -> Result<TableSettings, RequestRefusal>,
         then: @escaping (inout Shard, GuardFailure?) -> Void
     ) {
@@ -149,13 +149,13 @@ extension Shard {
             unsafe request.mayDeleteFirst || store.isStrong(table)
                 || store.record(named: name) == nil
         else { return nil }
-        return { $0.orderTable(table, for: author.caller, untilMs: request.deadlineMs) }
+        return { $0.orderTable(table, for: author, untilMs: request.deadlineMs) }
     }
 
-    private mutating func mayWrite(_ name: RecordName, as author: Author) -> Bool {
+    private mutating func mayWrite(_ name: RecordName, as author: Caller) -> Bool {
         let key = name.key
-        let access = store.writeAccess(to: name.table, for: author.caller)
-        return unsafe access.writableOwners(at: key.bytes) != .nothing && !mayBeRevoked(author)
+        let access = store.writeAccess(to: name.table, for: author)
+        return unsafe access.writableOwners(at: key.bytes) != .nothing
     }
 
     /// A draft that lacks a plain write from the table's eventual time would replace it on all nodes.
@@ -187,7 +187,7 @@ extension Shard {
         let finish = { (shard: inout Shard, failure: GuardFailure?) in
             shard.releaseRequests(of: table) { request in
                 guard let failure, request.newLog != nil,
-                    request.author?.caller.principal == caller.principal
+                    request.author?.principal == caller.principal
                 else { return nil }
                 if case .refused(let refusal) = failure { return .refused(refusal) }
                 return .noMajority

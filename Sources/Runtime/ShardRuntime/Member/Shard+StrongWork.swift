@@ -97,7 +97,7 @@ extension Shard {
             work.hash = unsafe shard.store.keyspace.hasher.hash(table, work.key.bytes)
             unsafe shard.proposeWork(work, ticket: ticket)
         })
-        request.author = author(of: work.caller)
+        request.author = work.caller
         proposeStrongRequest(
             request, bytes: owned.byteCount, for: Tenant(work.caller), on: shardIndex)
         return true
@@ -126,7 +126,7 @@ extension Shard {
                 let outcome = repeated ?? shard.outcome(of: failure, for: reader)
                 unsafe shard.completeStrongWork(owned, with: outcome, to: caller, ticket: ticket)
             })
-        request.author = author(of: work.caller)
+        request.author = work.caller
         if unsafe work.mayMakeLog { request.newLog = request.names.first }
         proposeStrongRequest(
             request, bytes: owned.byteCount, for: Tenant(work.caller),
@@ -199,7 +199,7 @@ extension Shard {
         case .unconfirmed: .error(.serviceUnavailable, Self.unconfirmed)
         case .notHere: .refused(.moved)
         case .missingHead: Self.incompleteLog
-        case .revoked: .error(.serviceUnavailable, Self.revokedMeanwhile)
+        case .revoked: .revoked
         case .outOfMemory: memoryRefusal(for: caller)
         case .tooSlow: .error(.serviceUnavailable, "The request took too long: nothing was changed")
         case .tooLarge: .error(.contentTooLarge, "A value in a cluster must be at most 14 MiB")

@@ -171,7 +171,7 @@ extension Shard {
     mutating func didBecomeWriteLeader(hasMajority: Bool) {
         peers.leaseWaiters.isOpen = true
         peers.leaseWaiters.openedTurn = turn.number
-        applyNewTableRules()
+        applyNewGuards()
         commandServer?.serveBlockedClients(on: &self)
         runLeaseWaiters(hasMajority: hasMajority)
         wakeConnectionsAwaitingLease()

@@ -1,7 +1,7 @@
 import Buffers
 import Cluster
 package import HTTPAPI
-import Keyspace
+package import Keyspace
 import Pools
 import Replication
 package import Storage
@@ -20,7 +20,7 @@ package final class StrongRequest {
         case missingHead
         /// Its table has not become ready for it; see `HeldRequests`. The request has no effect.
         case refused(RequestRefusal)
-        /// Its user has lost a credential since it was authenticated. The request has no effect.
+        /// Its credential was revoked while it waited. The request has no effect.
         case revoked
         case outOfMemory
         /// The request's records do not fit in one proposal.
@@ -45,7 +45,7 @@ package final class StrongRequest {
     /// Runs before `run`, on the shard's own records. The draft has the request's keys by then.
     var prepare: ((inout Shard, Draft) -> Void)?
     /// nil: the node has made the request by itself.
-    package var author: Author?
+    package var author: Caller?
     /// The key at which it may make a log.
     package var newLog: RecordName?
     /// It may delete what that key holds before it makes the log.

@@ -14,6 +14,8 @@ package protocol CommandServer: ConnectionServer, KeyFinder {
     /// nil: the connection has another protocol.
     static func session(of connection: Connection, in states: borrowing ModuleStates)
         -> CommandSession?
+    /// Called after each revocation. False: it has ended the login of the connection's session.
+    static func recheckLogin(of connection: Connection, on shard: inout Shard) -> Bool
     static func loginDidComplete(
         _ reply: LoginReply, for connection: Connection, on shard: inout Shard)
     /// A blocked client has sent more than the shard keeps for it.

@@ -62,8 +62,7 @@ package import Synchronization
     package let presentKeys = PresentKeys()
     package let quota = SharedQuota()
     package let options = LiveOptions()
-    /// In a cluster: who has lost a credential lately, and how often shard 0 has got agreed accounts.
-    let revokedUsers = Guarded(RevokedUsers<Identifier>())
+    /// In a cluster: how often shard 0 has got agreed accounts.
     let accountChanges = Atomic<UInt64>(0)
     /// Set before the shards start.
     package var hooks: HookExchange! = nil

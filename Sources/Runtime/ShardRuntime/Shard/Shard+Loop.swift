@@ -156,21 +156,26 @@ extension Shard {
         }
     }
 
-    /// Ends the streams and sessions that new rules or revocations exclude.
+    /// Puts new rules and revocations into effect, and ends the streams and sessions that they exclude.
+    /// Also called before the messages of another shard or node are read, so that a request which was
+    /// sent after such a change is judged by it.
     @inline(__always)
     mutating func applyNewGuards() {
         applyNewTableRules()
-        guard accounts.authenticator.hasNewRevocations else { return }
+        if store.hasNewRevocations { applyNewRevocations() }
+    }
+
+    @inline(never)
+    private mutating func applyNewRevocations() {
+        store.applyNewRevocations()
         streamServer.handle(.loginsRevoked, on: &self)
+        refuseLoginsOfRevokedAuthors()
         deleteObsoleteRevocations()
         if shardIndex == 0, hooks.isInUse { hooks.wakeService() }
     }
 
-    /// Applies table settings that an admin has changed. Also called before messages of another
-    /// shard are read, so that a request that was sent after the change is answered by the new
-    /// rule.
     @inline(__always)
-    mutating func applyNewTableRules() {
+    private mutating func applyNewTableRules() {
         guard store.catalog.hasNewSettings else { return }
         let formerGeneration = store.catalog.applyNewSettings()
         streamServer.handle(.rulesChanged(afterGeneration: formerGeneration), on: &self)

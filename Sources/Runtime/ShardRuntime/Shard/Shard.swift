@@ -140,7 +140,9 @@ public import Wire
                 wakers: (0..<state.value.shardCount).map { state.value.wakers[$0] },
                 shared: state.value.stores, limits: start.limits, registry: start.registry,
                 owners: start.owners, contentTypes: start.contentTypes,
-                grants: start.accounts.shared.grants, durability: start.durability,
+                grants: start.accounts.shared.grants,
+                revocations: start.accounts.shared.revocations.history,
+                durability: start.durability,
                 pendingChanges: PendingChanges(
                     origin: start.exchange.startsAs, newestStamp: start.exchange.newestStamp),
                 clientMemory: state.value.clientMemory, log: start.log))

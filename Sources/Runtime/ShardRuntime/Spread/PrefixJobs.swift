@@ -54,13 +54,7 @@ package struct PrefixResult: GatherResult {
         unsafe PrefixResult(.error(.unauthorized, "The token expired during the request"))
     }
 
-    package static var revokedMeanwhile: PrefixResult {
-        var result = PrefixResult(count: 0)
-        result.failure = (
-            .serviceUnavailable, "A token or key of this user was revoked meanwhile: try again"
-        )
-        return result
-    }
+    package static var revoked: PrefixResult { unsafe PrefixResult(.revoked) }
 }
 
 /// Counts one shard's records that a client may read. Each step asks the rules anew.
@@ -145,10 +139,8 @@ package struct PrefixDeletion: GatherJob {
     package var groups: GroupSet?
     private var walk: PrefixWalk
     private let credential: Credential
-    /// How many revocations are known not to concern the credential.
-    private var endsSeen: Int
-    /// Covers the revocations that a replica had before it got the job.
-    private let author: Author
+    /// The job stops when this caller is revoked. FLUSHDB deletes with the admin's `credential`.
+    private let author: Caller
     private let needsSync: Bool
     /// Keys that were found and are not deleted yet.
     private var keys: ArraySlice<[UInt8]> = []
@@ -163,13 +155,11 @@ package struct PrefixDeletion: GatherJob {
     private var proposalResults: Guarded<[PrefixResult]>?
 
     package init(
-        _ walk: PrefixWalk, _ credential: Credential, by author: Author, endsSeen: Int,
-        needsSync: Bool
+        _ walk: PrefixWalk, _ credential: Credential, by author: Caller, needsSync: Bool
     ) {
         self.walk = walk
         self.credential = credential
         self.author = author
-        self.endsSeen = endsSeen
         self.needsSync = needsSync
     }
 
@@ -177,20 +167,17 @@ package struct PrefixDeletion: GatherJob {
 
     package func pack(into packer: inout Packer, on shard: inout Shard) {
         shard.packWalk(walk, credential: credential, into: &packer)
-        packer.put(author.guardStamp)
+        packer.put(shard.peers.guardStamp)
     }
 
     /// No strong request deletes by prefix in a cluster, so it needs no sync.
     package static func unpack(from unpacker: inout Unpacker, flow: Flow, on shard: inout Shard)
         -> Self?
     {
-        let endsSeen = shard.accounts.authenticator.revocationCursor
-        guard let (walk, credential) = shard.unpackWalk(from: &unpacker, flow: flow) else {
-            return nil
-        }
-        let author = Author(
-            caller: credential.caller(atMs: shard.turn.wallMs), guardStamp: unpacker.readStamp())
-        return Self(walk, credential, by: author, endsSeen: endsSeen, needsSync: false)
+        guard let (walk, sent) = shard.unpackWalk(from: &unpacker, flow: flow),
+            let author = shard.admitAuthor(sent.caller(atMs: .min), validAt: unpacker.readStamp())
+        else { return nil }
+        return Self(walk, sent, by: author, needsSync: false)
     }
 
     package mutating func step(on shard: inout Shard) -> JobStep<PrefixResult> {
@@ -224,13 +211,7 @@ package struct PrefixDeletion: GatherJob {
             return .more
         }
         guard shard.turn.wallMs < credential.endsAtMs else { return .done(.expired) }
-        if let ends = shard.accounts.authenticator.revocations(since: &endsSeen),
-            credential.isRevoked(by: ends, owners: shard.store.owners)
-        {
-            return unsafe .done(
-                PrefixResult(.error(.unauthorized, "The login ended during the request")))
-        }
-        if shard.mayBeRevoked(author) { return .done(.revokedMeanwhile) }
+        if shard.store.isRevoked(author) { return .done(.revoked) }
         if let refusal = shard.store.isStrong(walk.table)
             ? Self.notInStrongTable : shard.writeRefusal
         {
@@ -325,7 +306,8 @@ extension Shard {
         packCaller(credential.caller(atMs: turn.wallMs), into: &packer)
         packer.put(walk.prefix)
         packer.put(credential.endsAtMs)
-        packer.put(credential.login)
+        // Version 2.0.0 reads a login here.
+        packer.put(UInt64(0))
     }
 
     fileprivate mutating func unpackWalk(from unpacker: inout Unpacker, flow: Flow) -> (
@@ -334,11 +316,9 @@ extension Shard {
         guard let table = store.unpackTable(from: &unpacker, adding: true),
             let caller = unpackCaller(from: &unpacker, for: flow)
         else { return nil }
-        return (
-            PrefixWalk(table, prefix: unpacker.readBytes()),
-            Credential(
-                caller: caller, endsAtMs: unpacker.read(Int64.self),
-                login: unpacker.read(UInt64.self))
-        )
+        let walk = PrefixWalk(table, prefix: unpacker.readBytes())
+        let credential = Credential(caller: caller, endsAtMs: unpacker.read(Int64.self))
+        _ = unpacker.read(UInt64.self)
+        return (walk, credential)
     }
 }

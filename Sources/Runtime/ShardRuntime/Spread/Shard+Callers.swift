@@ -7,8 +7,10 @@ extension Shard {
     /// How long a topic list outlives its flow, for the work that is still under way.
     private static var grantsSparedS: UInt64 { 60 }
 
-    /// Adds a caller in a form that another node reads with `unpackCaller`.
+    /// Adds a caller in a form that another node reads with `unpackCaller`. A revoked one travels as
+    /// a client without a credential.
     package mutating func packCaller(_ caller: Caller, into packer: inout Packer) {
+        let caller = store.isRevoked(caller) ? .nobody : caller
         store.packOwner(caller.principal, into: &packer)
         packer.put(caller.rights.rawValue)
         packer.put(caller.grants != 0)
@@ -18,6 +20,7 @@ extension Shard {
         }
     }
 
+    /// For a read, whose result the client's node holds back if the credential is revoked.
     /// nil: the bytes are malformed, or this node has too many users or topic lists.
     package mutating func unpackCaller(from unpacker: inout Unpacker, for flow: Flow) -> Caller? {
         let principal = store.unpackOwner(from: &unpacker)
@@ -33,7 +36,8 @@ extension Shard {
         return Caller(principal, rights, grants: grants)
     }
 
-    /// Like `packCaller`, for a request that was authenticated in this step.
+    /// Like `packCaller`, for a request that has an effect on the other node. It says up to which guard
+    /// this node has found the credential valid.
     public mutating func packAuthor(_ caller: Caller, into packer: inout Packer) {
         packCaller(caller, into: &packer)
         packer.put(peers.guardStamp)
@@ -42,7 +46,17 @@ extension Shard {
     /// Also nil if the other node may have accepted a revoked credential.
     public mutating func unpackAuthor(from unpacker: inout Unpacker, for flow: Flow) -> Caller? {
         guard let caller = unpackCaller(from: &unpacker, for: flow) else { return nil }
-        return mayBeRevoked(Author(caller: caller, guardStamp: unpacker.readStamp())) ? nil : caller
+        return admitAuthor(caller, validAt: unpacker.readStamp())
+    }
+
+    /// Takes a caller that another node has found valid at `stamp` of the strong log. From here on,
+    /// this node's revocations end it. nil: its user has lost a credential since.
+    mutating func admitAuthor(_ caller: Caller, validAt stamp: Stamp) -> Caller? {
+        guard caller.isSignedIn else { return caller }
+        let history = store.revocationHistory
+        let admitted = caller.with(login: .unknown, checkedAt: history.count)
+        let user = store.owners.identifier(of: caller.principal.rawValue)
+        return history.hasAgreedRevocation(of: user, after: stamp) ? nil : admitted
     }
 
     package mutating func releaseGrants(of flow: Flow) {

@@ -116,7 +116,7 @@ extension Shard {
         let table = peers.flows
         let endNs = Clock.monotonicNs() + Self.flowsNsMax
         // A forwarded request must meet the rules that were in force when it was sent.
-        applyNewTableRules()
+        applyNewGuards()
         while let news = table.incoming.first {
             switch news {
             case .packets(let packets, let peer):

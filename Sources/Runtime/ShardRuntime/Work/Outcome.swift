@@ -142,6 +142,14 @@ public import Wire
     /// The outcome for a key without a record.
     package static var keyNotFound: Outcome { .error(.notFound, "Key not found") }
 
+    /// The client's next try is authenticated anew. It may pass: a revocation ends every request of its
+    /// user that it can't tell from the revoked ones.
+    public static var revoked: Outcome { .error(.serviceUnavailable, revokedMessage) }
+
+    public static var revokedMessage: StaticString {
+        "A token or key of this user was revoked while the request waited: try again"
+    }
+
     /// What a user gets from a full node. See `Shard.memoryRefusal(for:)`.
     package static var outOfMemory: Outcome {
         .error(.insufficientStorage, "The server is full: try again later")

@@ -16,6 +16,7 @@ extension Shard {
     )
         -> Outcome
     {
+        if store.isRevoked(work.caller) { return .revoked }
         if unsafe followsWaitingWrite(work) { return .later }
         let tenant = payer ?? Tenant(work.caller)
         var outcome = unsafe executeWork(work, for: tenant, hasWaited: hasWaited)

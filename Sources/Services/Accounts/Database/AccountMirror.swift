@@ -86,7 +86,7 @@ public struct AccountMirror {
             known.lastUsedAtMs = key?.lastUsedAtMs ?? 0
             if known == key { return credentials.keys.recordUse(of: id, atMs: known.lastUsedAtMs) }
             credentials.keys.remove(id)
-            credentials.revocations.revoke(key: known)
+            credentials.revocations.history.record(.init(deleting: known))
             // Event streams that use a revoked API key must end at once, even on a sleeping shard.
             for waker in shardWakers { waker.wake() }
         }

@@ -1,5 +1,6 @@
 import Glibc
 public import Identity
+public import Keyspace
 import Machine
 import Safety
 
@@ -20,8 +21,13 @@ public final class DatabaseExchange: Sendable {
         public let shard: Int
         /// The ticket of the pending reply. For an account, its serial in `AccountService`.
         public let ticket: UInt64
+        /// Who waits for the reply.
+        public let author: Caller
 
-        public init(work: Work, user: Identifier, shard: Int, ticket: UInt64) {
+        public init(
+            work: Work, user: Identifier, shard: Int, ticket: UInt64, author: Caller = .admin
+        ) {
+            self.author = author
             self.work = work
             self.user = user
             self.shard = shard
