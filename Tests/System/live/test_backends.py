@@ -354,7 +354,7 @@ def test_no_hook_that_is_put_during_a_revocation_outlives_it(scene):
         with closing(Connection(node)) as http:
             http.send(encode_request("PUT", "/hooks/h", body, user(name)) * 40)
             backends[-1].send(encode_request("POST", "/token/revoke", {"sub": name}, BACKEND))
-            assert {http.read().status for _ in range(40)} <= {200, 201, 401}
+            assert {http.read().status for _ in range(40)} <= {200, 201, 401, 503}
     assert {backend.read().status for backend in backends} == {200}
     assert hooks(node) == []
 

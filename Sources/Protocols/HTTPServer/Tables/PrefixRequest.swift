@@ -124,7 +124,8 @@ struct PrefixRequest {
         shard.mail.prefixRequests.release(1, from: tenant)
         // A walk sees nothing once its caller is revoked, and a replica may count later records. This
         // node has the revocation by now, because a replica's reply waits for the replica's guards.
-        let result = shard.store.isRevoked(caller) ? .revoked : result
+        var result = result
+        if shard.store.isRevoked(caller) { result = deletes ? .loginEnded : .revoked }
         let (name, count) = (deletes ? "deleted" : "count", result.count)
         let refusal = deletes && count == 0 ? shard.refusalOfBlindDeletion : nil
         let failure = result.failure ?? refusal.flatMap { unsafe PrefixResult($0).failure }

@@ -14,6 +14,8 @@ package struct PrefixResult: GatherResult {
 
     package init(count: Int) { self.count = count }
 
+    private init(failing status: HTTPStatus, _ message: String) { failure = (status, message) }
+
     @unsafe package init(_ refusal: Outcome) {
         failure = unsafe (
             refusal.status, refusal.error?.string ?? "The node could not finish the request"
@@ -51,10 +53,16 @@ package struct PrefixResult: GatherResult {
 
     /// The number of an expired token's topic list may soon stand for another list.
     fileprivate static var expired: PrefixResult {
-        unsafe PrefixResult(.error(.unauthorized, "The token expired during the request"))
+        PrefixResult(failing: .unauthorized, "The token expired during the request")
     }
 
-    package static var revoked: PrefixResult { unsafe PrefixResult(.revoked) }
+    package static var revoked: PrefixResult {
+        PrefixResult(failing: .serviceUnavailable, "\(Outcome.revokedMessage)")
+    }
+
+    package static var loginEnded: PrefixResult {
+        PrefixResult(failing: .unauthorized, "The login ended during the request")
+    }
 }
 
 /// Counts one shard's records that a client may read. Each step asks the rules anew.
