@@ -10,8 +10,12 @@ private let (mallory, office, alice) = (Tenant.address(1), Tenant.address(2), Te
     private var shedding = LoadShedding(limitBytes: 512 * mib, shardCount: 2)
 
     @discardableResult
-    private mutating func sample(freeMiB: Int, at nowMs: UInt64) -> UInt64 {
-        shedding.sample(freeBytes: freeMiB * mib, nowMs: nowMs) - nowMs
+    private mutating func sample(freeMiB: Int, at nowMs: UInt64, leaks: Bool = true) -> UInt64 {
+        shedding.sample(freeBytes: freeMiB * mib, suspectsLeak: leaks, nowMs: nowMs) - nowMs
+    }
+
+    private mutating func report(_ counts: [Tenant: Int], ofShard shard: Int) {
+        shedding.reportConnections(counts.mapValues { .init(connections: $0) }, ofShard: shard)
     }
 
     private mutating func admitted(of count: Int, from address: Tenant) -> Int {
@@ -31,15 +35,34 @@ private let (mallory, office, alice) = (Tenant.address(1), Tenant.address(2), Te
         #expect(periods == [500, 50, 2, 1])
     }
 
-    @Test mutating func `only the addresses that hold the most are refused`() {
+    @Test mutating func `in a leak, only the addresses with the most connections are refused`() {
         sample(freeMiB: 20, at: 1000)
-        shedding.reportConnections([mallory: 1000, office: 200], ofShard: 0)
-        shedding.reportConnections([mallory: 1000, office: 200, alice: 1], ofShard: 1)
+        report([mallory: 1000, office: 200], ofShard: 0)
+        report([mallory: 1000, office: 200, alice: 1], ofShard: 1)
         let counts = [mallory, office, alice].map { admitted(of: 10, from: $0) }
         #expect(counts == [0, 10, 10])
-        shedding.reportConnections([office: 200], ofShard: 0)
-        shedding.reportConnections([office: 200, alice: 1], ofShard: 1)
+        report([office: 200], ofShard: 0)
+        report([office: 200, alice: 1], ofShard: 1)
         #expect([mallory, office, alice].map(shedding.isAboveShare) == [false, true, false])
+    }
+
+    @Test mutating func `an office with many light connections outlasts a few heavy ones`() {
+        sample(freeMiB: 12, at: 1000, leaks: false)
+        let honest = LoadShedding.Usage(connections: 500, bytes: 15 * mib)
+        let heavy = LoadShedding.Usage(connections: 30, bytes: 40 * mib)
+        shedding.reportConnections([office: honest, mallory: heavy], ofShard: 0)
+        let counts = [mallory, office].map { admitted(of: 1000, from: $0) }
+        #expect(counts == [0, 1000])
+        shedding.reportConnections([office: honest], ofShard: 0)
+        #expect(!shedding.isAboveShare(office))
+    }
+
+    @Test mutating func `when memory is all but gone, no account is trusted`() {
+        sample(freeMiB: 20, at: 1000, leaks: false)
+        report([mallory: 1000], ofShard: 0)
+        #expect(!shedding.isAboveShare(mallory))
+        sample(freeMiB: 7, at: 1001, leaks: false)
+        #expect(shedding.isAboveShare(mallory))
     }
 
     @Test mutating func `an address that opens and closes is refused until it slows down`() {
@@ -54,7 +77,7 @@ private let (mallory, office, alice) = (Tenant.address(1), Tenant.address(2), Te
 
     @Test mutating func `it ends a second after memory has returned`() {
         sample(freeMiB: 20, at: 1000)
-        shedding.reportConnections([mallory: 1000], ofShard: 0)
+        report([mallory: 1000], ofShard: 0)
         sample(freeMiB: 200, at: 1999)
         #expect(shedding.level == .refusing && shedding.isAboveShare(mallory))
         sample(freeMiB: 200, at: 2000)

@@ -1,11 +1,23 @@
 public import Pools
 
-/// The last defence against running out of memory. It trusts none of the node's accounts: it knows
-/// only how much the kernel has left, and how many connections each address has.
+/// The last defence against running out of memory. It acts on what the kernel has left.
 ///
-/// An address also answers for the connections that it has just opened, because a leak outlives its
-/// connection.
+/// While the node's accounts explain its memory, the addresses that hold most of it lose. When they
+/// don't, or memory is all but gone, it trusts no account, and those with the most connections lose.
+/// An address then also answers for the connections that it has just opened, because a leak outlives
+/// its connection.
 public struct LoadShedding: Sendable {
+    /// The open connections of an address, and the memory that they are charged.
+    public struct Usage: Sendable {
+        public var connections: Int
+        public var bytes: Int
+
+        public init(connections: Int = 0, bytes: Int = 0) {
+            self.connections = connections
+            self.bytes = bytes
+        }
+    }
+
     /// Each level does what the lower ones do.
     public enum Level: Comparable, Sendable {
         case none
@@ -38,13 +50,15 @@ public struct LoadShedding: Sendable {
     public private(set) var missingBytes = 0
     private var heldUntilMs: UInt64 = 0
     /// What each shard has last counted, and the sums.
-    private var openByShard: [Int: [Tenant: Int]] = [:]
-    private var open: [Tenant: Int] = [:]
+    private var openByShard: [Int: [Tenant: Usage]] = [:]
+    private var open: [Tenant: Usage] = [:]
     /// New connections, also refused ones.
     private var recent: [Tenant: Int] = [:]
     private var halvedMs: UInt64 = 0
     /// The largest load when the counts last changed.
     private var largestLoad = 0
+    private var largestBytes = 0
+    private var trustsAccounts = true
 
     /// `limitBytes` is the memory of the machine or the cgroup.
     public init(limitBytes: Int, shardCount: Int) {
@@ -55,7 +69,7 @@ public struct LoadShedding: Sendable {
     public func isLow(freeBytes: Int) -> Bool { freeBytes < reserveBytes }
 
     /// Returns when the next sample is due: before the shards can have taken what is free.
-    public mutating func sample(freeBytes: Int, nowMs: UInt64) -> UInt64 {
+    public mutating func sample(freeBytes: Int, suspectsLeak: Bool, nowMs: UInt64) -> UInt64 {
         if isLow(freeBytes: freeBytes) { heldUntilMs = nowMs + Self.holdMs }
         missingBytes = max(0, reserveBytes - freeBytes)
         level =
@@ -64,6 +78,7 @@ public struct LoadShedding: Sendable {
             case ..<(reserveBytes / 2): .closing
             default: nowMs < heldUntilMs ? .refusing : .none
             }
+        trustsAccounts = !suspectsLeak && level < .critical
         forgetOldCounts(nowMs: nowMs)
         let spareBytes = max(0, freeBytes - reserveBytes * 3 / 4)
         let periodMs = UInt64(spareBytes / (Self.growthBytesPerMs * shardCount))
@@ -71,13 +86,17 @@ public struct LoadShedding: Sendable {
     }
 
     /// Replaces what a shard last reported for its connections.
-    public mutating func reportConnections(_ counts: [Tenant: Int], ofShard shard: Int) {
+    public mutating func reportConnections(_ usages: [Tenant: Usage], ofShard shard: Int) {
         guard level != .none else { return }
-        for (address, count) in openByShard.updateValue(counts, forKey: shard) ?? [:] {
-            let rest = open[address, default: 0] - count
-            open[address] = rest > 0 ? rest : nil
+        for (address, former) in openByShard.updateValue(usages, forKey: shard) ?? [:] {
+            var rest = open[address] ?? Usage()
+            rest.connections -= former.connections
+            rest.bytes -= former.bytes
+            open[address] = rest.connections > 0 ? rest : nil
         }
-        open.merge(counts, uniquingKeysWith: +)
+        open.merge(usages) {
+            Usage(connections: $0.connections + $1.connections, bytes: $0.bytes + $1.bytes)
+        }
         findLargestLoad()
     }
 
@@ -91,9 +110,13 @@ public struct LoadShedding: Sendable {
         return !isAboveShare(address)
     }
 
-    /// As in a pool, nobody is above the share while another has four times as much.
     public func isAboveShare(_ address: Tenant) -> Bool {
-        load(of: address) > max(Self.shareMin, largestLoad / 4)
+        guard trustsAccounts else {
+            // Connections are a rough measure, so the cause may have far fewer than the largest.
+            return load(of: address) > max(Self.shareMin, largestLoad / 4)
+        }
+        // An address that holds under half of the reserve could not end the shortage.
+        return open[address]?.bytes ?? 0 > max(reserveBytes, largestBytes) / 2
     }
 
     /// How many of its open connections an address above its share loses now.
@@ -105,11 +128,14 @@ public struct LoadShedding: Sendable {
         }
     }
 
-    private func load(of address: Tenant) -> Int { max(open[address] ?? 0, recent[address] ?? 0) }
+    private func load(of address: Tenant) -> Int {
+        max(open[address]?.connections ?? 0, recent[address] ?? 0)
+    }
 
     private mutating func forgetOldCounts(nowMs: UInt64) {
         if level == .none {
-            (openByShard, open, recent, largestLoad) = ([:], [:], [:], 0)
+            (openByShard, open, recent) = ([:], [:], [:])
+            (largestLoad, largestBytes) = (0, 0)
             halvedMs = nowMs
         } else if nowMs >= halvedMs + Self.halfLifeMs {
             let halvings = (nowMs - halvedMs) / Self.halfLifeMs
@@ -120,6 +146,7 @@ public struct LoadShedding: Sendable {
     }
 
     private mutating func findLargestLoad() {
-        largestLoad = max(open.values.max() ?? 0, recent.values.max() ?? 0)
+        largestLoad = max(open.values.lazy.map(\.connections).max() ?? 0, recent.values.max() ?? 0)
+        largestBytes = open.values.lazy.map(\.bytes).max() ?? 0
     }
 }

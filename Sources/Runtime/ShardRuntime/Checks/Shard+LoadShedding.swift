@@ -13,7 +13,7 @@ extension Shard {
     /// So many clients may leave at once by themselves.
     private static var usualClosingMax: Int { 32 }
     private static var sheddingReason: String {
-        "The node is low on memory, and this address has more connections than its share"
+        "The node is low on memory, and this address holds more than its share"
     }
 
     private mutating func readGaugeIfDue(nowMs: UInt64) {
@@ -81,11 +81,12 @@ extension Shard {
             nodeState.checks.nextTrimMs.store(nowMs + pauseMs, ordering: .relaxed)
             freeBytes = nodeState.checks.gauge.freeBytes(socketCount: socketCount) ?? freeBytes
         }
+        let suspectsLeak = nodeState.checks.memory.withLock { $0.suspectsLeak }
         let (dueMs, level) = nodeState.checks.shedding.withLock { [freeBytes] in
-            ($0.sample(freeBytes: freeBytes, nowMs: nowMs), $0.level)
+            ($0.sample(freeBytes: freeBytes, suspectsLeak: suspectsLeak, nowMs: nowMs), $0.level)
         }
         // If the accounts explain the memory, then requests don't leak it.
-        let refuses = level == .critical && nodeState.checks.memory.withLock { $0.suspectsLeak }
+        let refuses = level == .critical && suspectsLeak
         nodeState.checks.refusesForMemory.store(refuses, ordering: .relaxed)
         if refuses { nodeState.checks.restrictRequests(untilMs: nowMs + MemoryCheck.gracePeriodMs) }
         nodeState.checks.isNearlyGone.store(level >= .closing, ordering: .relaxed)
@@ -123,6 +124,7 @@ extension Shard {
     /// False: there was more to close than fits a turn.
     private mutating func countAndCloseConnections(at level: LoadShedding.Level) -> Bool {
         var connections: [Tenant: [Connection]] = [:]
+        var usages: [Tenant: LoadShedding.Usage] = [:]
         var addresses: [Int32: Tenant] = [:]
         for number in transport.connectionNumbers {
             let connection = transport.connection(number)
@@ -130,14 +132,16 @@ extension Shard {
                 let address = address(of: connection, known: &addresses)
             else { continue }
             connections[address, default: []].append(connection)
+            let bytes = chargedBytes(of: connection)
+            usages[address, default: .init()].connections += 1
+            usages[address, default: .init()].bytes += bytes
         }
-        let counts = connections.mapValues(\.count)
-        let losers = nodeState.checks.shedding.withLock { [shardIndex] shedding in
-            shedding.reportConnections(counts, ofShard: shardIndex)
-            return counts.keys.filter(shedding.isAboveShare)
+        let losers = nodeState.checks.shedding.withLock { [shardIndex, usages] shedding in
+            shedding.reportConnections(usages, ofShard: shardIndex)
+            return usages.keys.filter(shedding.isAboveShare)
         }
         var budget = Self.closedAtOnceMax
-        for address in losers.sorted(by: { counts[$0]! > counts[$1]! }) {
+        for address in losers.sorted(by: { usages[$0]!.connections > usages[$1]!.connections }) {
             let own = connections[address]!
             // Those that still wait for their first request count as new. Thousands may have been
             // accepted, and have yet to take their memory.
@@ -152,6 +156,11 @@ extension Shard {
             }
         }
         return true
+    }
+
+    private mutating func chargedBytes(of connection: Connection) -> Int {
+        guard transport.hasSocket(connection) else { return ConnectionLimit.streamBytes }
+        return transport.charges[Int(connection.number)].socketAndSessionBytes
     }
 
     /// Whose load a connection is; nil: that of a backend, an operator or a proxy. Behind a proxy or
