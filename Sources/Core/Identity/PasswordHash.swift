@@ -31,6 +31,9 @@ public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
         public static let memoryBytesMax = 32 << 20
         public static let pMax = 4
 
+        /// What one derivation takes, with OpenSSL's other buffers.
+        public var memoryBytes: Int { 128 * Int(r) * (1 << Int(logN)) + (1 << 20) }
+
         /// Returns nil if the cost exceeds `memoryBytesMax`, or if N is below 2^10, which is too
         /// weak.
         public init?(logN: UInt8, r: UInt8, p: UInt8) {

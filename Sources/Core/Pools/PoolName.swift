@@ -7,6 +7,8 @@ public enum PoolName: String, CaseIterable, Sendable {
     case http2Streams = "http2_streams"
     /// The memory of sockets, and of their TLS and HTTP/2.
     case sessions
+    /// What clients have sent, and the kernel keeps until the node reads it.
+    case unreadInput = "unread_input"
     case clientMemory = "client_memory"
     case requestBodies = "request_bodies"
     /// A shard's blocks for short replies, and its slots for replies that wait for their turn.

@@ -15,10 +15,13 @@ public enum SocketOption {
     }
 
     /// The outcome of a connect that did not block: 0 or an `errno`.
-    public static func takeError(of fd: Int32) -> Int32 {
-        var code: Int32 = 0
+    public static func takeError(of fd: Int32) -> Int32 { read(SO_ERROR, of: fd) ?? 0 }
+
+    /// The first 32 bits of an option of `SOL_SOCKET`; nil: the kernel does not have it.
+    public static func read(_ name: Int32, of fd: Int32) -> Int32? {
+        var value: Int32 = 0
         var size = socklen_t(MemoryLayout<Int32>.size)
-        unsafe getsockopt(fd, SOL_SOCKET, SO_ERROR, &code, &size)
-        return code
+        let result = unsafe getsockopt(fd, SOL_SOCKET, name, &value, &size)
+        return result == 0 ? value : nil
     }
 }

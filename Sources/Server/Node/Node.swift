@@ -93,7 +93,8 @@ public struct Node {
             mailboxBytes: settings.capacities.mailboxBytes,
             bodyBytesMax: settings.bodyBudgetBytes, valueBytesMax: limits.valueBytesMax,
             info: setup.info, files: files,
-            limitBytes: limits.memoryBytesMax + setup.clientBytes)
+            limitBytes: limits.memoryBytesMax + setup.clientBytes,
+            hashBytes: AccountSettings.hashBytes(configuration))
         setup.logStartupSettings()
 
         let registry = TableRegistry(

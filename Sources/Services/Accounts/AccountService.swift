@@ -26,6 +26,15 @@ public struct AccountSettings: Sendable {
 
     public init(jwtKey: [UInt8]) { self.jwtKey = jwtKey }
 
+    /// The memory that a login takes while its password is hashed.
+    public static func hashBytes(_ configuration: Configuration) -> Int {
+        hashCost(configuration).memoryBytes
+    }
+
+    private static func hashCost(_ configuration: Configuration) -> PasswordHash.Cost {
+        configuration.testCheapHash ? .weakest : .standard
+    }
+
     public init(_ configuration: Configuration, jwtKey: [UInt8]) {
         self.jwtKey = jwtKey
         jwtExpirationMs = UInt64(max(0, configuration.jwtExpirationMs))
@@ -36,7 +45,7 @@ public struct AccountSettings: Sendable {
             return block!
         }
         trustedProxies = TrustedProxies(blocks)!
-        if configuration.testCheapHash { logins.cost = .weakest }
+        logins.cost = Self.hashCost(configuration)
         formerKey = configuration.formerJWTSecret.map { Array($0.exposed.utf8) }
         expectations.issuer = configuration.tokenIssuer.map { Array($0.utf8) }
         expectations.audience = configuration.tokenAudience.map { Array($0.utf8) }
@@ -163,7 +172,9 @@ public enum LoginRoute: UInt8 {
     }
 
     /// The memory that password hashes use now. Any thread may ask.
-    public static var hashBytes: Int { LoginJob.running.load(ordering: .relaxed) * (33 << 20) }
+    public static var hashBytes: Int {
+        LoginJob.running.load(ordering: .relaxed) * PasswordHash.Cost.standard.memoryBytes
+    }
 
     /// For the metrics.
     var accountCount: Int { logins.accountCount }

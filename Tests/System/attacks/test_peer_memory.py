@@ -52,6 +52,11 @@ HEALTH = b"\x82\x86\x01\x01x\x04\x07/health"
 SMALL_FIELDS = b"".join(b"\x40\x01" + bytes([97 + number % 26]) + b"\x01a" for number in range(60))
 FULL_TABLE = b"".join(frame(HEADERS, END_HEADERS | END_STREAM, stream, HEALTH + SMALL_FIELDS) for stream in (1, 3))
 UNFINISHED_GOAWAY = frame(GOAWAY, 0, 0, bytes(16384))[:-1]
+UNFINISHED_FIELD = HEALTH + b"\0" + literal(b"n" * 60_000) + literal(b"v" * 30_000)[:-1]
+UNFINISHED_HEAD = preface() + b"".join(
+    frame(CONTINUATION if at else HEADERS, 0, 1, UNFINISHED_FIELD[at : at + 16384])
+    for at in range(0, len(UNFINISHED_FIELD), 16384)
+)
 WITH_PRIORITY = 0x20
 
 
@@ -346,11 +351,6 @@ def test_a_leak_that_outlives_each_connection_keeps_the_busiest_address_out(home
 @pytest.mark.root
 def test_sessions_give_their_memory_back_as_fast_as_records_and_replies_take_it(home):
     options = ("--max-memory", "150MiB", "--client-memory", "53MiB", "--max-value", "256KiB")
-    unfinished = HEALTH + b"\0" + literal(b"n" * 60_000) + literal(b"v" * 30_000)[:-1]
-    hoard = preface() + b"".join(
-        frame(CONTINUATION if at else HEADERS, 0, 1, unfinished[at : at + 16384])
-        for at in range(0, len(unfinished), 16384)
-    )
     with limited("burst", 2, 256 * MIB) as (launcher, _), start(home, None, *options, launcher=launcher) as scene:
         writers, hoarders = [Client(scene) for _ in range(5)], [Client(scene) for _ in range(4)]
         batches = []
@@ -365,7 +365,7 @@ def test_sessions_give_their_memory_back_as_fast_as_records_and_replies_take_it(
 
         def fills_pool(count):
             for number in range(count):
-                refusal_of(lambda: hoarders[number % 4].say(hoard))
+                refusal_of(lambda: hoarders[number % 4].say(UNFINISHED_HEAD))
             return scene.refusals()["sessions"]
 
         fills_pool(2600)

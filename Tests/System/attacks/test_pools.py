@@ -11,7 +11,9 @@ import itertools
 import os
 import re
 import resource
+import selectors
 import signal
+import socket
 import ssl
 import threading
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -285,7 +287,11 @@ def test_the_streams_of_one_address(scene):
     listen_in_http2(scene.alice, 3)
 
 
-SMALL_MACHINE = 'echo "MemTotal: 49152 kB" >meminfo && mount --bind meminfo /proc/meminfo'
+def machine_of(mebibytes):
+    return f'echo "MemTotal: {mebibytes << 10} kB" >meminfo && mount --bind meminfo /proc/meminfo'
+
+
+SMALL_MACHINE = machine_of(48)
 FEW_SESSIONS = {"has_tls": True, "shards": 1, "mounts": SMALL_MACHINE}
 
 
@@ -306,6 +312,35 @@ def test_unfinished_handshakes(scene):
     scene.fill(lambda: scene.mallory.say(hello).read_exactly(1), 4000, batch=50)
     for _ in range(100):
         listen_in_http2(Client(scene))
+
+
+def send_until_stuck(floods):
+    """Each link repeats its bytes and reads nothing, until all are closed or take no more."""
+    texts, sent = {}, {}
+    for link, unit in floods:
+        link.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 17)
+        link.socket.setblocking(False)
+        texts[link.socket], sent[link.socket] = unit * (1 + 16384 // len(unit)), 0
+    with selectors.DefaultSelector() as selector:
+        for line in texts:
+            selector.register(line, selectors.EVENT_WRITE)
+        while ready := selector.select(0.2):
+            for line in [key.fileobj for key, _ in ready]:
+                try:
+                    sent[line] = (sent[line] + line.send(texts[line][sent[line] :])) % len(texts[line])
+                except (BlockingIOError, ssl.SSLWantWriteError):
+                    pass
+                except OSError:
+                    selector.unregister(line)
+
+
+@fills("unread_input", "--client-memory", "32MiB", "--max-memory", "8MiB", shards=1, mounts=machine_of(64))
+def test_requests_behind_replies_that_nobody_reads(scene):
+    scene.put("/t/key/long", LONG_VALUE)
+    request = encode_request("GET", "/t/key/long")
+    scene.fill(lambda: send_until_stuck([(scene.mallory.say(b""), request) for _ in range(10)]), 10, further=0)
+    patient = scene.alice.say(request * 20 + encode_request("GET", "/health") * 2000)
+    assert {patient.read().status for _ in range(2020)} == {200}
 
 
 # Memory.

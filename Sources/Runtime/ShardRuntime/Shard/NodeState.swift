@@ -44,6 +44,8 @@ package import Synchronization
     package let http2StreamsMax: Int
     let sessions: Guarded<ConnectionLimit>
     let sessionMemory: SessionMemory
+    /// The part of the sessions' memory that is input in the kernel.
+    let unreadInput: Guarded<Pool>
     package let clientMemory: ClientMemory
     /// The client memory that is used by request bodies which are still arriving.
     let bodies: Guarded<Pool>
@@ -93,7 +95,8 @@ package import Synchronization
 
     package static func make(
         shardCount: Int, socketsMax: Int, clientBytesMax: Int, mailboxBytes: Int,
-        bodyBytesMax: Int, valueBytesMax: Int, info: NodeInfo, files: FileStore, limitBytes: Int
+        bodyBytesMax: Int, valueBytesMax: Int, info: NodeInfo, files: FileStore, limitBytes: Int,
+        hashBytes: Int
     ) throws(SystemError) -> Immortal<NodeState> {
         let counts = ImmortalArray(count: shardCount) { _ in Atomic(0) }
         let doorbells = ImmortalArray(count: shardCount) { _ in Doorbell() }
@@ -110,8 +113,7 @@ package import Synchronization
                 files: files,
                 socketsMax: socketsMax, clientBytesMax: clientBytesMax, bodyBytesMax: bodyBytesMax,
                 valueBytesMax: valueBytesMax,
-                limitBytes: limitBytes))
-
+                limitBytes: limitBytes, hashBytes: hashBytes))
     }
 
     private init(
@@ -119,7 +121,7 @@ package import Synchronization
         mailboxes: ImmortalArray<Mailbox>, doorbells: ImmortalArray<Doorbell>,
         wakers: ImmortalArray<Waker>,
         info: NodeInfo, files: FileStore, socketsMax: Int, clientBytesMax: Int,
-        bodyBytesMax: Int, valueBytesMax: Int, limitBytes: Int
+        bodyBytesMax: Int, valueBytesMax: Int, limitBytes: Int, hashBytes: Int
     ) {
         self.shardConnections = shardConnections
         self.shardCount = shardCount
@@ -142,10 +144,11 @@ package import Synchronization
         )
         let sessionMemory = SessionMemory(
             machineBytes: Memory.availableBytes(),
-            shardBytes: ShardMemory.overheadBytes(shards: shardCount))
+            shardBytes: ShardMemory.overheadBytes(shards: shardCount), hashBytes: hashBytes)
         self.sessionMemory = sessionMemory
         sessions = Guarded(
-            ConnectionLimit(.sessions, reserve: sessionMemory.reserveBytes))
+            ConnectionLimit(.sessions, reserve: sessionMemory.reserveBytes, hashBytes: hashBytes))
+        unreadInput = Guarded(Pool(.unreadInput, capacity: sessionMemory.unreadInputBytesMax))
         sockets = Guarded(ConnectionLimit(.connections, capacity: socketsMax))
         let streamsMax = min(
             (clientBytesMax - clientMemory.reserveBytes) / ConnectionLimit.streamBytes,

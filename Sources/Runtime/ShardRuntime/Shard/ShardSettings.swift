@@ -77,6 +77,8 @@ public import Wire
     static let refusedMs: UInt64 = 1_000
     /// `refusalsMax` for all shards together. This many descriptors are reserved for them.
     package static let refusalsOfNodeMax = 128
+    /// A receive of this size has filled the driver's buffer, so more input may wait in the kernel.
+    static let backlogReceiveBytes = 8 * 1024
     /// When a connection has more unprocessed input than this, further bytes stay in the kernel.
     static let inputPauseBytes = 32 * 1024
     /// The same for a client that is blocked, as in BLPOP. Its end arrives only after all that it

@@ -20,6 +20,8 @@ package struct ConnectionLimit {
     private(set) var all: Pool
     package private(set) var subscribers: Pool
     private let reserve: Int
+    /// What a tenant above its fair share must leave free for a password hash.
+    private var hashBytes = 0
 
     init(_ name: PoolName, capacity: Int) {
         let reserve = capacity / Self.reserveDivisor
@@ -28,8 +30,9 @@ package struct ConnectionLimit {
 
     /// For a limit that `resize` sets. Subscribers may keep half of its reserve when it shrinks, so
     /// the margin must fit into the other half.
-    init(_ name: PoolName, reserve: Int) {
+    init(_ name: PoolName, reserve: Int, hashBytes: Int) {
         self.init(name, capacity: 0, reserve: reserve, marginMax: reserve * 2 / 5)
+        self.hashBytes = hashBytes
     }
 
     private init(_ name: PoolName, capacity: Int, reserve: Int, marginMax: Int) {
@@ -39,8 +42,13 @@ package struct ConnectionLimit {
     }
 
     /// How much must be closed because the limit has shrunk. Subscribers get half of the reserve.
-    var overdraft: Int {
-        max(0, all.count - all.capacity, subscribers.count - subscribers.capacity - reserve / 2)
+    var overdraft: Int { max(0, balance) }
+
+    /// The same for a tenant above its fair share.
+    var overdraftWithHash: Int { max(0, balance + hashBytes) }
+
+    private var balance: Int {
+        max(all.count - all.capacity, subscribers.count - subscribers.capacity - reserve / 2)
     }
 
     mutating func resize(to capacity: Int) {
@@ -50,9 +58,19 @@ package struct ConnectionLimit {
     }
 
     mutating func acquire(_ amount: Int, for tenant: Tenant, asSubscriber: Bool) -> Bool {
-        asSubscriber
+        guard leavesRoomForHash(amount, for: tenant, in: asSubscriber ? subscribers : all) else {
+            all.name.counters.countRefusal(isUnfair: false)
+            return false
+        }
+        return asSubscriber
             ? Self.acquire(amount, for: tenant, from: &subscribers)
             : Self.acquire(amount, for: tenant, from: &all)
+    }
+
+    /// The room lies beside the pool's margin, so that the next small tenants don't take it.
+    private func leavesRoomForHash(_ amount: Int, for tenant: Tenant, in pool: Pool) -> Bool {
+        hashBytes == 0 || pool.hasCapacity(amount + hashBytes, for: tenant)
+            || pool.isWithinShare(amount, for: tenant)
     }
 
     /// The limit of sessions can shrink faster than one shard evicts. A tenant within its share then
@@ -101,18 +119,26 @@ struct ConnectionCharge {
     /// The number of the user whose request may still be waiting. A connection can carry the
     /// requests of many users, and keep its tenant.
     var requestUser: UInt32 = 0
+    /// The input that the kernel held at the last check.
+    var unreadBytes: Int32 = 0
     /// False: it was refused, or its charges were released.
     var isCounted = false
     var isSubscriber = false
     /// The peer is a trusted proxy, so each request names its own client.
     var isProxied = false
+    var isReceiveBufferLimited = false
 
     /// A session is charged this much more than it holds. So a usual request or event leaves the
     /// charge alone, and takes no lock. After a longer one, the charge falls back to where it was.
     private static let headroomBytes = 1024
 
     /// What a socket holds of the pool `sessions`.
-    var socketAndSessionBytes: Int { ConnectionLimit.socketBytes + Int(sessionBytes) }
+    var socketAndSessionBytes: Int {
+        ConnectionLimit.socketBytes + Int(sessionBytes) + Int(unreadBytes)
+    }
+
+    /// The client has not signed in, and is no proxy whose next request may be a user's.
+    var isAnonymous: Bool { tenant.isAddress && !isProxied }
 
     /// How `sessionBytes` must change if the sessions hold so much.
     func growth(toCover heldBytes: Int) -> Int {

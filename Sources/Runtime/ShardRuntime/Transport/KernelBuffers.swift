@@ -4,6 +4,14 @@ import Machine
 /// What the kernel holds for clients. All sockets of the machine share `net.ipv4.tcp_mem`, and near
 /// that limit the kernel drops incoming segments for all of them.
 package enum KernelBuffers {
+    /// `SO_MEMINFO`. Its first field is the memory of the packets that wait to be read.
+    private static let memoryInfoOption: Int32 = 55
+    /// `SO_BUF_LOCK`, of Linux 5.14, and its flag for a receive buffer that the kernel must not grow.
+    private static let bufferLockOption: Int32 = 72
+    private static let receiveLockFlag: Int32 = 2
+    /// The kernel doubles this, which gives the 128 KiB that a new socket has.
+    private static let limitedReceiveBytes: Int32 = 64 * 1024
+
     /// The kernel's own verdict. A container can read it, but not `tcp_mem`.
     static var isUnderPressure: Bool {
         let rows = FileBytes.readText("/proc/net/protocols")?.utf8.split(
@@ -29,6 +37,25 @@ package enum KernelBuffers {
     /// exceed the limit by one packet of 64 KiB.
     package static func limitUnsentBytes(of fd: Int32, to bytes: Int32) {
         setOption(of: fd, level: Int32(IPPROTO_TCP), name: TCP_NOTSENT_LOWAT, value: bytes)
+    }
+
+    /// The memory of the input that the node has not read yet, with the packets' overhead.
+    static func unreadBytes(of fd: Int32) -> Int {
+        Int(SocketOption.read(memoryInfoOption, of: fd) ?? 0)
+    }
+
+    /// Keeps the receive buffer as small as a new socket's. What it holds beyond that stays until it
+    /// is read. An older kernel could not lift the limit again, so there it is not set.
+    static func limitReceiveBuffer(of fd: Int32) {
+        guard SocketOption.read(bufferLockOption, of: fd) != nil else { return }
+        setOption(of: fd, level: SOL_SOCKET, name: SO_RCVBUF, value: limitedReceiveBytes)
+    }
+
+    /// Lets the kernel fit the receive buffer to the link again.
+    static func liftReceiveBufferLimit(of fd: Int32) {
+        guard let locks = SocketOption.read(bufferLockOption, of: fd) else { return }
+        setOption(
+            of: fd, level: SOL_SOCKET, name: bufferLockOption, value: locks & ~receiveLockFlag)
     }
 
     /// The kernel drops the connection when its peer has taken nothing for so long.

@@ -173,6 +173,7 @@ extension Shard {
             if !flags.contains(.receivePaused) {
                 connection.flags.insert(.receivePaused)
                 transport.pauseReceiving(connection)
+                watchUnreadInput(of: connection)
             }
         } else if flags.contains(.receivePaused),
             isBlocked || unread < ShardSettings.inputPauseBytes / 2
@@ -371,6 +372,7 @@ extension Shard {
         if transport.hasSocket(connection) {
             transport.openCount -= 1
             transport.closingCount -= 1
+            transport.unreadInput.forget(connection.number)
             let charge = transport.charges[Int(connection.number)]
             metrics.counters.sessionBytes &-= UInt64(charge.sessionBytes)
         }

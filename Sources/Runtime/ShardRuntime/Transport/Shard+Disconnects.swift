@@ -110,6 +110,8 @@ extension Shard {
                 shard.commandServer?.session(of: connection, in: shard.states)?.subscriptionCount
                     ?? 0
             }
+        // A timer checks this one: see `Shard+UnreadInput`.
+        case .unreadInput: break
         // Features have these.
         case .ftpPorts: break
         // The shard counts these when they run short: see `evictStalledReplyHolders`.
@@ -189,7 +191,7 @@ extension Shard {
         }
     }
 
-    private mutating func disconnect(_ connection: Connection, in name: PoolName, isUnfair: Bool) {
+    mutating func disconnect(_ connection: Connection, in name: PoolName, isUnfair: Bool) {
         name.counters.countRefusal(isUnfair: isUnfair)
         reportDisconnection(of: connection, in: name)
         abortConnection(connection)
@@ -246,7 +248,7 @@ extension Shard {
         transport.claims.hasClosedSessions = false
         guard transport.openCount > 0 else { return }
         let limit = withConnectionLimit(.sessions) {
-            $0.overdraft > 0 || missingBytes > 0 ? $0 : nil
+            $0.overdraftWithHash > 0 || missingBytes > 0 ? $0 : nil
         }
         guard let limit else { return }
         // Only if nobody is above the fair share do all users lose.
@@ -254,7 +256,9 @@ extension Shard {
             limit.all.isWithinShare(0, for: $0) ? nil : $0
         }
         // Whatever the accounts have missed, a large holder can give it back.
-        let overdraft = max(limit.overdraft, largest != nil && !awaitsShedMemory ? missingBytes : 0)
+        let overdraft =
+            largest == nil
+            ? limit.overdraft : max(limit.overdraftWithHash, awaitsShedMemory ? 0 : missingBytes)
         let sparesBackends = limit.all.count - limit.all.amountHeld(by: .backend) >= limit.overdraft
         var wanted = overdraft / store.shardCount
         guard wanted > 0 else { return }

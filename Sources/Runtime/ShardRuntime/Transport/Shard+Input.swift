@@ -19,6 +19,7 @@ extension Shard {
             handleInput(connection, bytes)
         }
         transport.driver.recycleBuffer(buffer)
+        if count >= ShardSettings.backlogReceiveBytes { limitInputIfAnonymous(connection) }
     }
 
     /// Passes bytes from the socket, TLS or HTTP/2 to the protocol.

@@ -68,6 +68,7 @@ extension Shard {
     mutating func releaseConnectionCharge(_ connection: Connection) {
         let charge = transport.charges[Int(connection.number)]
         guard charge.isCounted else { return }
+        chargeUnreadInput(0, to: connection)
         transport.charges[Int(connection.number)].isCounted = false
         forEachConnectionLimit(of: connection) { limit, amount in limit.release(amount, of: charge)
         }
@@ -86,6 +87,9 @@ extension Shard {
         {
             nodeState.backendAddresses.insert(.address(charge.peerNetwork))
         }
+        // The next check charges the unread input to the new tenant.
+        chargeUnreadInput(0, to: connection)
+        if charge.isAnonymous { setReceiveBuffer(of: connection, isLimited: false) }
         forEachConnectionLimit(of: connection) { limit, amount in
             limit.transfer(amount, of: charge, to: tenant)
         }

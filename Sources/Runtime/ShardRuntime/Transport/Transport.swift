@@ -2,6 +2,7 @@ package import Buffers
 import Compression
 package import HTTP2
 public import Machine
+import Monitoring
 package import Pools
 public import Safety
 import Synchronization
@@ -35,6 +36,7 @@ package import Wire
     /// One for each slot that was ever taken.
     var charges: [ConnectionCharge] = []
     var claims = PoolClaims()
+    var unreadInput = UnreadInput()
 
     @usableFromInline package internal(set) var pool: BlockPool
     /// Memory for long replies.
