@@ -37,7 +37,8 @@ struct Front: ~Copyable {
         let request = LoginRequest(
             name: name.bytes, secret: secret.bytes, from: address, onlyKnown: false)
         return service.login(
-            request, caller: caller, nowMs: noonMs, monotonicNs: elapsedS * 1_000_000_000)
+            request, caller: caller, peers: .none, nowMs: noonMs,
+            monotonicNs: elapsedS * 1_000_000_000)
     }
 
     /// The answers to `count` callers, waited for as a shard does: by its eventfd.
@@ -45,7 +46,7 @@ struct Front: ~Copyable {
         var replies: [UInt64: LoginResult] = [:]
         while true {
             while let (caller, reply) = service.nextReply(
-                nowMs: noonMs, monotonicNs: elapsedS * 1_000_000_000)
+                peers: .none, nowMs: noonMs, monotonicNs: elapsedS * 1_000_000_000)
             {
                 #expect(replies[caller] == nil, "asker \(caller) was answered twice")
                 replies[caller] = reply
@@ -153,14 +154,14 @@ extension LoginResult {
         var front = Front()
         #expect(front.login("alice", "horse") == nil)
         while true {
-            _ = front.service.nextReply(nowMs: noonMs, monotonicNs: 1)
+            _ = front.service.nextReply(peers: .none, nowMs: noonMs, monotonicNs: 1)
             if let record = front.service.nextRecordToStore() {
                 #expect(Account(encoded: record.value.span.bytes)?.name.text == "alice")
                 #expect(record.onlyNew && record.key == Array("alice".utf8))
                 front.service.cancelRequest(caller: 1)
                 front.service.didFinishStoring(
                     record.serial, isStored: true, nowMs: noonMs, monotonicNs: 1)
-                #expect(front.service.nextReply(nowMs: noonMs, monotonicNs: 1) == nil)
+                #expect(front.service.nextReply(peers: .none, nowMs: noonMs, monotonicNs: 1) == nil)
                 break
             }
             var wait = pollfd(fd: front.waker.descriptor, events: Int16(POLLIN), revents: 0)

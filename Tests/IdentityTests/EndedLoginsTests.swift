@@ -23,7 +23,7 @@ import Testing
         }
 
         func logsOutEverywhere(_ claims: Claims, nowS: UInt64 = noonS) {
-            store(ended.makeRevocation(login: nil, of: claims.subject, nowS: nowS, lifetimeS: 100))
+            store(ended.makeRevocation(ofAll: claims.subject, nowS: nowS))
         }
 
         func judges(_ claims: Claims) -> EndedLogins.Renewal {
@@ -43,17 +43,20 @@ import Testing
         var count: Int { ended.count }
 
         /// Gives the user of `claims()` a password. True: logins have ended.
-        func learnsPassword(salt: UInt8) -> Bool {
+        func learnsPassword(salt: UInt8, state: Account.State = .active) -> Bool {
             let random = [UInt8](repeating: salt, count: 32)
             let password = PasswordHash(unmatchable: random.span.bytes, cost: .standard)
             return ended.updatePassword(
                 of: Account(
-                    id: claims().subject, name: claims().name, password: password, createdAtMs: 0))
+                    id: claims().subject, name: claims().name, password: password, state: state,
+                    createdAtMs: 0))
         }
 
-        func logsIn(atS: UInt64) -> Claims {
+        func logsIn(atS: UInt64, peers: LoginPeers = .database) -> Claims {
             var new = claims(issuedAtS: atS)
-            new.login = ended.makeLoginID(of: new.subject, random: identifier(atS), nowS: atS)
+            new.login = ended.makeLoginID(
+                of: new.subject, random: identifier(atS),
+                earliestStartS: peers.earliestStartS(nowS: atS))
             return new
         }
 
@@ -82,6 +85,53 @@ import Testing
         #expect(door.lets(door.logsIn(atS: noonS + 10)))
     }
 
+    @Test(arguments: [LoginPeers.none, .cluster(agreedS: noonS)], [1, 60, 7200] as [UInt64])
+    func `a slow clock ends the logins of a fast one, and the next login works`(
+        peers: LoginPeers, aheadS: UInt64
+    ) {
+        let door = Door()
+        for nowS in [noonS - 60, noonS + aheadS, noonS - 60] {
+            let logins = [noonS - 60, noonS + aheadS].map { door.logsIn(atS: $0, peers: peers) }
+            #expect(logins.allSatisfy(door.lets))
+            door.logsOutEverywhere(claims(), nowS: nowS)
+            #expect(!logins.contains(where: door.lets))
+        }
+    }
+
+    @Test func `a node that has missed an earlier logout still ends the login that asks`() {
+        let (fast, slow) = (Door(), Door())
+        fast.logsOutEverywhere(claims(), nowS: noonS + 20)
+        let mine = fast.logsIn(atS: noonS + 20, peers: .cluster(agreedS: noonS))
+        for everywhere in [false, true] {
+            let end = slow.ended.makeRevocation(
+                login: mine.login, of: mine.subject, everywhere: everywhere, nowS: noonS,
+                lifetimeS: 100)
+            let both = Door()
+            both.store(end)
+            both.store(fast.stored[0])
+            #expect(!both.lets(mine))
+        }
+    }
+
+    @Test func `a logout whose login has ended meanwhile spares newer logins`() {
+        let door = Door()
+        let old = door.logsIn(atS: noonS)
+        door.logsOutEverywhere(old)
+        let end = door.ended.makeRevocation(
+            login: old.login, of: old.subject, everywhere: true, nowS: noonS + 5, lifetimeS: 100)
+        #expect(end == door.stored[0])
+    }
+
+    @Test func `a disabled account ends its logins and push hooks without a revocation`() {
+        let door = Door()
+        _ = door.learnsPassword(salt: 1)
+        let (mine, era) = (door.logsIn(atS: noonS), door.ended.era(of: claims().subject))
+        #expect(door.learnsPassword(salt: 1, state: .inactive))
+        #expect(!door.learnsPassword(salt: 1, state: .inactive))
+        let hasEraEnded = era.hasEnded(by: door.ended.era(of: mine.subject))
+        #expect(!door.lets(mine) && hasEraEnded)
+    }
+
     @Test func `who logs out keeps the logins on other devices`() {
         let door = Door()
         let (phone, laptop) = (login(1), login(2))
@@ -96,8 +146,7 @@ import Testing
         for _ in 0..<3 {
             door.logsOutEverywhere(phone)
             #expect(!door.lets(phone))
-            let issuedAtS = door.ended.issueTimeS(for: phone.subject, nowS: noonS)
-            let next = login(4, issuedAtS: issuedAtS)
+            let next = door.logsIn(atS: noonS)
             #expect(door.lets(next))
             #expect(door.lets(other))
             door.logsOutEverywhere(phone)

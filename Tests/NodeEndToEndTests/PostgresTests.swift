@@ -107,6 +107,29 @@ import Testing
         #expect(!server.log.contains("database unreachable"), "\(server.log)")
     }
 
+    @Test func `a node whose copy is out of date does not confirm a ban that it has not stored`()
+        throws
+    {
+        let postgres = try ServiceConfig.postgres()
+        let url = try postgres.makeDatabase()
+        let server = try Self.start(url)
+        _ = try server.token("ada", "a secret")
+        let admin = Caller(try server.connect(), try server.token("admin", "root"))
+        let ban = { try admin.request("PATCH", "/admin/users/ada", #"{"is_active":false}"#) }
+        expect(200, try ban())
+        expect(200, try ban())
+        try postgres.query(
+            """
+            ALTER TABLE needletail.accounts DISABLE TRIGGER note_change;
+            UPDATE needletail.accounts SET state = 'active';
+            ALTER TABLE needletail.accounts ENABLE TRIGGER note_change
+            """, in: url)
+        expect(503, try ban())
+        try postgres.query("UPDATE needletail.accounts SET state = state", in: url)
+        try eventually { try ban().status == 200 }
+        #expect(try postgres.query("TABLE needletail.accounts", in: url).contains("inactive"))
+    }
+
     @Test func `keys can be revoked while the database rejects usage, which is saved later`() throws
     {
         let postgres = try ServiceConfig.postgres()

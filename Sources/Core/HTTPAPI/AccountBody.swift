@@ -117,23 +117,25 @@ public enum AccountBody {
     }
 
     /// The body of `POST /token/revoke`.
-    public static func parseRevocation(_ body: [UInt8], nowS: UInt64) throws(RequestRefusal)
-        -> Revocation
+    public static func parseRevocation(_ body: [UInt8]) throws(RequestRefusal) -> RevocationRequest
     {
         let object = JSONText(object: body, membersMax: 8)
-        if let other = object?.names.first(where: { !["sub", "sid", "iss", "keep"].contains($0) }) {
+        let fields = ["sub", "sid", "iss", "keep", "before"]
+        if let other = object?.names.first(where: { !fields.contains($0) }) {
             throw .badRequest(unknownFieldError(Array(other.utf8)))
         }
-        guard let object, let (user, session) = Revocation.parseTarget(of: object) else {
-            throw .badRequest(
-                "The body must be JSON like {'sub':'alice'}. sub and sid must not be empty")
-        }
-        let keep = object["keep"]?.text ?? Array("30d".utf8)
+        let keep = object?["keep"]?.text ?? Array("30d".utf8)
         guard let keepMs = TTL.parse(keep.bytes) else {
             throw .badRequest("keep must be a duration such as 90d")
         }
-        let untilS = nowS + 1 + UInt64(keepMs + 999) / 1000
-        return Revocation(user: user, session: session, issuedUpToS: nowS, untilS: untilS)
+        guard let object,
+            let request = RevocationRequest(object, keepS: UInt64(keepMs + 999) / 1000)
+        else {
+            throw .badRequest(
+                "The body must be JSON like {'sub':'alice'}. sub and sid must not be empty, and before must be in Unix seconds"
+            )
+        }
+        return request
     }
 
     /// JSON may escape each byte of a secret as six characters.

@@ -8,7 +8,12 @@ import Wire
 ///
 /// The upper half of a login's id names the password that it was made with. So a login ends with
 /// its password, even if a node that had not learned of the change issued it later. The lower half
-/// begins with the time of the login, so such a node can't renew it past the end of all logins.
+/// begins with the login's *start*, which a renewal keeps. The end of all logins covers the starts up
+/// to a certain second.
+///
+/// A start is not the time of the login, because a node with a slower clock could not end that. It
+/// is the second after the user's last end of all logins, or a time in the past if that is later.
+/// The next end is later than the last one on any clock, so it covers that start.
 public struct EndedLogins: ~Copyable {
     /// The most entries of one user, which take about 150 kB in the store. The admin has no limit.
     public static let ofUserMax = 1024
@@ -17,7 +22,7 @@ public struct EndedLogins: ~Copyable {
         /// The `sid`.
         public var id: Identifier
         public var user: Identifier
-        /// No token of the login was issued after this time.
+        /// The end of all logins up to this time covers every token of the login.
         var atS: UInt64
         /// The entry can be dropped after this time.
         public var untilS: UInt64
@@ -28,7 +33,7 @@ public struct EndedLogins: ~Copyable {
         case one(Login)
         /// The first `count` refresh tokens of a login were used.
         case renewed(Login, count: UInt64)
-        /// All of a user's tokens that were issued up to `issuedUpToS`.
+        /// All of a user's logins with a start up to `issuedUpToS`.
         case all(user: Identifier, issuedUpToS: UInt64)
         /// Tokens that the application has signed. `Revocations` keeps these.
         case application(Revocation)
@@ -44,8 +49,8 @@ public struct EndedLogins: ~Copyable {
     private var inactiveUsers: Set<Identifier> = []
     /// The tags of `ADMIN_PASSWORD`. New logins get the first.
     private var adminTags: [UInt32] = []
-    /// Begins the id of a login that has a tag and a time. The ids of 1.3.0 have only a tag.
-    /// An id is random throughout if the node did not know the password.
+    /// Begins the id of a login that has a tag and a start. The ids of 1.3.0 have only a tag, and
+    /// those of an admin without a password were random up to 2.0.0.
     private static let marker: UInt64 = 0x9d3a_51c8
     private static let undatedMarker: UInt64 = 0x9d3a_51c7
     /// How many entries may be written before the expired ones are removed.
@@ -64,9 +69,12 @@ public struct EndedLogins: ~Copyable {
             return false
         }
         if claims.subject == .admin, !hasPresentAdminPassword(claims) { return false }
-        let isDated = claims.login.high >> 32 == Self.marker
-        let beganS = isDated ? min(claims.login.low >> 32, claims.issuedAtS) : claims.issuedAtS
-        return issuedUpToS[claims.subject].map { beganS > $0 } ?? true
+        let startS = Self.startS(of: claims.login) ?? claims.issuedAtS
+        return issuedUpToS[claims.subject].map { startS > $0 } ?? true
+    }
+
+    private static func startS(of login: Identifier) -> UInt64? {
+        login.high >> 32 == marker ? login.low >> 32 : nil
     }
 
     private static func tag(of login: Identifier) -> UInt32? {
@@ -81,17 +89,18 @@ public struct EndedLogins: ~Copyable {
         return Self.tag(of: claims.login).map(adminTags.contains) ?? false
     }
 
-    /// The `iat` of a user's next token: now, but at least a second after all revoked tokens.
-    public func issueTimeS(for user: Identifier, nowS: UInt64) -> UInt64 {
-        max(nowS, (issuedUpToS[user] ?? 0) + 1)
-    }
+    /// The user's logins with a start up to this time have ended; 0 if none has.
+    public func loggedOutS(of user: Identifier) -> UInt64 { issuedUpToS[user] ?? 0 }
 
-    /// The id of a new login with the user's present password.
-    public func makeLoginID(of user: Identifier, random: Identifier, nowS: UInt64) -> Identifier {
-        guard let tag = user == .admin ? adminTags.first : passwordTags[user] else { return random }
-        let beganS = issueTimeS(for: user, nowS: nowS)
+    /// The id of a new login with the user's present password. It outlasts the ends of all logins
+    /// that this node knows, and also those before `earliestStartS`.
+    public func makeLoginID(of user: Identifier, random: Identifier, earliestStartS: UInt64)
+        -> Identifier
+    {
+        let tag = user == .admin ? adminTags.first : passwordTags[user]
+        let startS = max(earliestStartS, loggedOutS(of: user) + 1)
         return Identifier(
-            high: Self.marker << 32 | UInt64(tag), low: beganS << 32 | random.low >> 32)
+            high: Self.marker << 32 | UInt64(tag ?? 0), low: startS << 32 | random.low >> 32)
     }
 
     /// Changes with each new password of a user, and each end of all their logins.
@@ -109,21 +118,37 @@ public struct EndedLogins: ~Copyable {
         }
     }
 
+    /// A disabled account counts as logged out, also if the revocation of its ban is not stored yet.
     public func era(of user: Identifier) -> Era {
-        Era(password: passwordTags[user] ?? 0, loggedOutS: issuedUpToS[user] ?? 0)
+        let lastS = inactiveUsers.contains(user) ? .max : loggedOutS(of: user)
+        return Era(password: passwordTags[user] ?? 0, loggedOutS: lastS)
     }
 
     // MARK: Deciding
 
-    /// The revocation of a login, or of all logins of a user. `lifetimeS` is the longest lifetime
-    /// of the login's tokens. A user who has no capacity for another entry loses all logins.
+    /// The revocation of all logins of a user.
+    public func makeRevocation(ofAll user: Identifier, nowS: UInt64) -> End {
+        .all(user: user, issuedUpToS: max(nowS, loggedOutS(of: user) + 1))
+    }
+
+    /// The revocation that a login asks for: of itself, or of all logins of its user. `lifetimeS` is
+    /// the longest lifetime of the login's tokens. A user who has no capacity for another entry
+    /// loses all logins.
     public func makeRevocation(
-        login: Identifier?, of user: Identifier, nowS: UInt64, lifetimeS: UInt64
+        login: Identifier, of user: Identifier, everywhere: Bool = false, nowS: UInt64,
+        lifetimeS: UInt64
     ) -> End {
-        guard let login, hasCapacity(for: login, of: user, nowS: nowS) else {
-            return .all(user: user, issuedUpToS: issueTimeS(for: user, nowS: nowS))
+        let startS = Self.startS(of: login)
+        // The login has ended while its request was in flight, so it must not end newer ones. That
+        // end is stored again, because its own request may have failed.
+        if let startS, startS <= loggedOutS(of: user) {
+            return .all(user: user, issuedUpToS: loggedOutS(of: user))
         }
-        return .one(self.makeLogin(login, of: user, nowS: nowS, lifetimeS: lifetimeS))
+        guard !everywhere, hasCapacity(for: login, of: user, nowS: nowS) else {
+            // The login may follow an end that has not reached this node yet.
+            return makeRevocation(ofAll: user, nowS: max(nowS, startS ?? 0))
+        }
+        return .one(makeLogin(login, of: user, nowS: nowS, lifetimeS: lifetimeS))
     }
 
     public enum Renewal: Equatable, Sendable {
@@ -162,21 +187,26 @@ public struct EndedLogins: ~Copyable {
     private func makeLogin(_ id: Identifier, of user: Identifier, nowS: UInt64, lifetimeS: UInt64)
         -> Login
     {
-        let atS = issueTimeS(for: user, nowS: nowS)
-        return Login(id: id, user: user, atS: atS, untilS: atS + lifetimeS + Token.clockSkewMaxS)
+        let atS = Self.startS(of: id) ?? max(nowS, loggedOutS(of: user) + 1)
+        return Login(id: id, user: user, atS: atS, untilS: nowS + lifetimeS + Token.clockSkewMaxS)
     }
 
     // MARK: Applying
 
-    /// Records an account's present password and state. True: the logins with another one have ended.
+    /// Records an account's present password and state. True: logins have ended, because the
+    /// password has changed or the account was disabled.
     public mutating func updatePassword(of account: Account) -> Bool {
+        var isNewlyDisabled = false
         if account.state == .active {
             inactiveUsers.remove(account.id)
         } else {
-            inactiveUsers.insert(account.id)
+            isNewlyDisabled = inactiveUsers.insert(account.id).inserted
         }
         let tag = account.password.tag
-        return passwordTags.updateValue(tag, forKey: account.id).map { $0 != tag } ?? false
+        guard let formerTag = passwordTags.updateValue(tag, forKey: account.id) else {
+            return false
+        }
+        return formerTag != tag || isNewlyDisabled
     }
 
     public mutating func setAdminTags(_ tags: [AdminPasswordTag]) {
@@ -238,6 +268,9 @@ extension EndedLogins.End {
         case .application(let revocation): revocation.key
         }
     }
+
+    /// How long the record of `all` is kept: until the longest-lived token has expired.
+    public static let allKeptS = Token.lifetimeMaxS + Token.clockSkewMaxS
 
     public var encoded: [UInt8] {
         func json(for login: EndedLogins.Login, renewals: (any JSONWritable)?) -> JSONText {

@@ -241,7 +241,7 @@ public struct Logins: ~Copyable {
             changed.password = dummyHash
             changed.email = nil
         }
-        if changed != account { changing.insert(account.name) }
+        changing.insert(account.name)
         return changed
     }
 

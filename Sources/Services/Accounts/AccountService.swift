@@ -188,7 +188,8 @@ public enum LoginRoute: UInt8 {
     ///
     /// `caller` is the caller's number for the client, who has one login at a time.
     public mutating func login(
-        _ request: LoginRequest, caller: UInt64, nowMs: UInt64, monotonicNs: UInt64
+        _ request: LoginRequest, caller: UInt64, peers: LoginPeers, nowMs: UInt64,
+        monotonicNs: UInt64
     ) -> LoginResult? {
         var known = UserName(request.name)
         if request.name.isEmpty, let email = request.email { known = logins.name(of: email) }
@@ -212,7 +213,7 @@ public enum LoginRoute: UInt8 {
             return nil
         }
         logIfFailed(verdict, of: name, from: request.address, nowMs: monotonicNs / 1_000_000)
-        return makeReply(for: verdict, route: route, nowMs: nowMs)
+        return makeReply(for: verdict, route: route, peers: peers, nowMs: nowMs)
     }
 
     /// Whether `nextReply` has work. This costs a few loads, so a loop may ask each turn.
@@ -220,7 +221,7 @@ public enum LoginRoute: UInt8 {
 
     /// The next reply that is ready, or nil. Call this after each wake-up until it returns nil.
     public mutating func nextReply(
-        nowMs: UInt64, monotonicNs: UInt64
+        peers: LoginPeers, nowMs: UInt64, monotonicNs: UInt64
     ) -> (caller: UInt64, reply: LoginResult)? {
         if !inbox.isEmpty { collectFinishedHash(nowMs: nowMs, nowNs: monotonicNs) }
         while let reply = ready.popLast() {
@@ -234,14 +235,14 @@ public enum LoginRoute: UInt8 {
             guard case .changed(let id, let name) = reply.verdict else {
                 let route = routes.removeValue(forKey: reply.caller) ?? .token
                 return (
-                    reply.caller, self.makeReply(for: reply.verdict, route: route, nowMs: nowMs)
+                    reply.caller,
+                    self.makeReply(for: reply.verdict, route: route, peers: peers, nowMs: nowMs)
                 )
             }
             // Tokens that were obtained with the old secret must stop working too.
-            revokeLogins(nil, of: id, nowMs: nowMs, then: .loggedOut, caller: reply.caller)
-            steps[lastStep] = .reply(
-                .changed(token: issueToken(for: id, name: name, nowMs: nowMs)), caller: reply.caller
-            )
+            revokeAllLogins(of: id, nowMs: nowMs, then: .loggedOut, caller: reply.caller)
+            let token = issueTokenOfNewLogin(for: id, name: name, peers: peers, nowMs: nowMs)
+            steps[lastStep] = .reply(.changed(token: token), caller: reply.caller)
         }
         return nil
     }
@@ -275,8 +276,9 @@ public enum LoginRoute: UInt8 {
     /// Adds an account that is in the store already: at start, or after a change elsewhere.
     public mutating func addStoredAccount(_ account: Account) {
         logins.addStoredAccount(account)
-        settings.shared.revocations.updatePassword(of: account)
+        // The keys come first. Otherwise a shard could drop one from its cache, and accept it again.
         settings.shared.keys.setKeys(of: account.id, enabled: account.state == .active)
+        settings.shared.revocations.updatePassword(of: account)
     }
 
     /// Refuses the logins that wait for a password hash, if their author has been revoked meanwhile.
@@ -335,7 +337,7 @@ public enum LoginRoute: UInt8 {
     // MARK: Replies
 
     private func makeReply(
-        for verdict: Logins.Verdict, route: LoginRoute, nowMs: UInt64
+        for verdict: Logins.Verdict, route: LoginRoute, peers: LoginPeers, nowMs: UInt64
     ) -> LoginResult {
         switch verdict {
         case .created(_, let name) where route == .signup:
@@ -343,13 +345,14 @@ public enum LoginRoute: UInt8 {
         case .accepted(let id, let name) where route == .session:
             .opened(
                 issueTokenPair(
-                    for: id, name: name, login: makeLoginID(for: id, nowMs: nowMs), nowMs: nowMs))
+                    for: id, name: name, login: makeLoginID(for: id, peers: peers, nowMs: nowMs),
+                    nowMs: nowMs))
         case .created(let id, let name):
-            .created(token: issueToken(for: id, name: name, nowMs: nowMs))
+            .created(token: issueTokenOfNewLogin(for: id, name: name, peers: peers, nowMs: nowMs))
         case .accepted(let id, let name):
-            .accepted(token: issueToken(for: id, name: name, nowMs: nowMs))
+            .accepted(token: issueTokenOfNewLogin(for: id, name: name, peers: peers, nowMs: nowMs))
         case .changed(let id, let name):
-            .changed(token: issueToken(for: id, name: name, nowMs: nowMs))
+            .changed(token: issueTokenOfNewLogin(for: id, name: name, peers: peers, nowMs: nowMs))
         case .nameTaken: .nameTaken
         case .emailTaken: .emailTaken
         case .wrongSecret: .wrongSecret
@@ -367,25 +370,32 @@ public enum LoginRoute: UInt8 {
     /// How long a login stays renewable after its last renewal.
     static let refreshLifetimeS: UInt64 = 30 * 86_400
 
-    private func makeLoginID(for user: Identifier, nowMs: UInt64) -> Identifier {
+    private func makeLoginID(for user: Identifier, peers: LoginPeers, nowMs: UInt64) -> Identifier {
         let random = Randomness.identifier()
+        let earliestStartS = peers.earliestStartS(nowS: nowMs / 1000)
         return settings.shared.revocations.withEndedLogins(of: user) {
-            $0.makeLoginID(of: user, random: random, nowS: nowMs / 1000)
+            $0.makeLoginID(of: user, random: random, earliestStartS: earliestStartS)
         }
     }
 
-    func issueToken(
-        for id: Identifier, name: UserName, login: Identifier? = nil,
+    func issueTokenOfNewLogin(
+        for id: Identifier, name: UserName, token: Identifier = Randomness.identifier(),
+        peers: LoginPeers, nowMs: UInt64
+    ) -> [UInt8] {
+        let login = makeLoginID(for: id, peers: peers, nowMs: nowMs)
+        return issueToken(for: id, name: name, login: login, token: token, nowMs: nowMs)
+    }
+
+    private func issueToken(
+        for id: Identifier, name: UserName, login: Identifier,
         use: TokenUse = .access, token: Identifier = Randomness.identifier(), nowMs: UInt64
     ) -> [UInt8] {
-        let nowS = settings.shared.revocations.withEndedLogins(of: id) {
-            $0.issueTimeS(for: id, nowS: nowMs / 1000)
-        }
+        let nowS = nowMs / 1000
         let lifetimeS = use == .access ? tokenLifetimeS : Self.refreshLifetimeS
         return signer.sign(
             Claims(
                 subject: id, name: name, expiresAtS: nowS + lifetimeS, issuedAtS: nowS,
-                token: token, login: login ?? makeLoginID(for: id, nowMs: nowMs), use: use))
+                token: token, login: login, use: use))
     }
 
     /// Makes an access token, and a refresh token whose `jti` is `next`.

@@ -77,7 +77,7 @@ public final class AdminPassword: Sendable {
 
     /// The latest revocation of all logins of the admin, which may be another node's by now.
     public var revocation: EndedLogins.End {
-        .all(user: .admin, issuedUpToS: revocations.adminLoggedOutS)
+        .all(user: .admin, issuedUpToS: revocations.loggedOutS(of: .admin))
     }
 
     /// Gives the tags to the registry too. Empty: the hash has failed.
@@ -103,7 +103,7 @@ public final class AdminPassword: Sendable {
         guard let tag = tags.first else { return nil }
         let nowS = Clock.wallMs() / 1000
         let last = readLastStart()
-        let loggedOutS = revocations.adminLoggedOutS
+        let loggedOutS = revocations.loggedOutS(of: .admin)
         var start = LastStart(tag: tag, revokedUpToS: last?.revokedUpToS ?? 0)
         if let last, tags.contains(where: { $0.hasSameKeyButOtherPassword(as: last.tag) }) {
             log.info("ADMIN_PASSWORD has changed, so all logins of the admin end")

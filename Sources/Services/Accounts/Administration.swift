@@ -37,18 +37,12 @@ public struct LogOut: BitwiseCopyable {
     /// When the login's token expires.
     public let expiresAtS: UInt64
     let everywhere: Bool
-    /// The value of `RevocationRegistry.changes` when the token was accepted.
-    let revocationsSeen: Int
 
-    public init(
-        login: Identifier, user: Identifier, expiresAtS: UInt64, everywhere: Bool,
-        revocationsSeen: Int
-    ) {
+    public init(login: Identifier, user: Identifier, expiresAtS: UInt64, everywhere: Bool) {
         self.login = login
         self.user = user
         self.expiresAtS = expiresAtS
         self.everywhere = everywhere
-        self.revocationsSeen = revocationsSeen
     }
 }
 
@@ -66,28 +60,19 @@ extension AccountService {
     public static let usersPerPageMax = 1000
 
     /// nil: `nextReply` will have the reply.
-    public mutating func execute(_ command: AccountCommand, caller: UInt64, nowMs: UInt64)
+    public mutating func execute(
+        _ command: AccountCommand, caller: UInt64, peers: LoginPeers, nowMs: UInt64
+    )
         -> LoginResult?
     {
         switch command {
         case .logOut(let request):
             let nowS = nowMs / 1000
-            // All logins may have ended while this logout was in flight. Revoking them again would
-            // date the user's next token a second further into the future.
-            if let end = settings.shared.revocations.revocationOfAllLogins(
-                of: request.user, since: request.revocationsSeen)
-            {
-                storeRevocation(end, nowS: nowS, then: .loggedOut, caller: caller)
-            } else if request.everywhere {
-                revokeLogins(nil, of: request.user, nowMs: nowMs, then: .loggedOut, caller: caller)
-            } else {
-                // The token may have expired on its way here, and the login's refresh token lives longer.
-                let lifetimeS = max(request.expiresAtS, nowS) - nowS
-                revokeLogins(
-                    request.login, of: request.user, nowMs: nowMs,
-                    lifetimeS: max(lifetimeS, Self.refreshLifetimeS),
-                    then: .loggedOut, caller: caller)
-            }
+            // The token may have expired on its way here, and the login's refresh token lives longer.
+            let lifetimeS = max(request.expiresAtS, nowS) - nowS
+            revokeLogin(
+                request.login, of: request.user, everywhere: request.everywhere, nowS: nowS,
+                lifetimeS: max(lifetimeS, Self.refreshLifetimeS), then: .loggedOut, caller: caller)
             return nil
         case .renew(let claims):
             let nowS = nowMs / 1000
@@ -99,8 +84,8 @@ extension AccountService {
             case .ended: return .notRenewed
             case .tooMany: return .tooManyLogins
             case .reused:
-                revokeLogins(
-                    claims.login, of: claims.subject, nowMs: nowMs,
+                revokeLogin(
+                    claims.login, of: claims.subject, everywhere: false, nowS: nowS,
                     lifetimeS: max(tokenLifetimeS, lifetimeS), then: .notRenewed, caller: caller)
             case .renewed(let end, let next):
                 let tokens = issueTokenPair(
@@ -111,16 +96,23 @@ extension AccountService {
             return nil
         case .admitLocalAdmin:
             let id = Randomness.identifier().forLocalAdmin
-            return .accepted(token: issueToken(for: .admin, name: .admin, token: id, nowMs: nowMs))
+            let token = issueTokenOfNewLogin(
+                for: .admin, name: .admin, token: id, peers: peers, nowMs: nowMs)
+            return .accepted(token: token)
         case .list(let index, let limit):
             return .users(
                 usersPageJSON(from: index, limit: min(max(1, limit), Self.usersPerPageMax)))
         case .change(let name, let state):
-            guard let account = logins.account(named: name), account.state != .deleted else {
-                return .noSuchUser
+            // A ban is two writes, the account and a revocation, and an earlier try may have failed
+            // between them. So a request that seems to change nothing still writes both.
+            guard let account = logins.account(named: name) else { return .noSuchUser }
+            if account.state == .deleted {
+                if state == .active { return .noSuchUser }
+                revokeAllLogins(
+                    of: account.id, nowMs: nowMs, isBan: true, then: .noSuchUser, caller: caller)
+                return nil
             }
             guard let changed = logins.beginChange(of: account, to: state) else { return .busy }
-            if changed == account { return .user(account) }
             storeAccount(changed, then: .adopt(changed, caller: caller))
             return nil
         }
@@ -134,16 +126,27 @@ extension AccountService {
             then: step)
     }
 
-    /// Revokes one login, or all logins of a user. `lifetimeS` is the longest lifetime of their
-    /// tokens. The reply waits until the revocation is stored.
-    public mutating func revokeLogins(
-        _ login: Identifier?, of user: Identifier, nowMs: UInt64,
-        lifetimeS: UInt64 = Token.lifetimeMaxS, isBan: Bool = false, then reply: LoginResult,
+    /// Revokes a login, and with `everywhere` all others of its user. `lifetimeS` is the longest
+    /// lifetime of its tokens. The reply waits until the revocation is stored.
+    private mutating func revokeLogin(
+        _ login: Identifier, of user: Identifier, everywhere: Bool, nowS: UInt64, lifetimeS: UInt64,
+        then reply: LoginResult, caller: UInt64
+    ) {
+        let end = settings.shared.revocations.withEndedLogins(of: user) {
+            $0.makeRevocation(
+                login: login, of: user, everywhere: everywhere, nowS: nowS, lifetimeS: lifetimeS)
+        }
+        storeRevocation(end, nowS: nowS, then: reply, caller: caller)
+    }
+
+    /// Revokes all logins of a user. The reply waits until the revocation is stored.
+    public mutating func revokeAllLogins(
+        of user: Identifier, nowMs: UInt64, isBan: Bool = false, then reply: LoginResult,
         caller: UInt64
     ) {
         let nowS = nowMs / 1000
         let end = settings.shared.revocations.withEndedLogins(of: user) {
-            $0.makeRevocation(login: login, of: user, nowS: nowS, lifetimeS: lifetimeS)
+            $0.makeRevocation(ofAll: user, nowS: nowS)
         }
         storeRevocation(end, nowS: nowS, isBan: isBan, then: reply, caller: caller)
     }
@@ -157,8 +160,7 @@ extension AccountService {
             switch end {
             case .one(let login), .renewed(let login, _): login.untilS - nowS
             case .application(let revocation): revocation.untilS - nowS
-            // It must be kept until the longest-lived token has expired.
-            case .all: Token.lifetimeMaxS + Token.clockSkewMaxS
+            case .all: EndedLogins.End.allKeptS
             }
         let replaced = settings.shared.revocations.apply(end, nowS: nowS)
         enqueueRecord(
@@ -196,8 +198,8 @@ extension AccountService {
             if account.state == .active {
                 ready.append((caller, .user(account)))
             } else {
-                revokeLogins(
-                    nil, of: account.id, nowMs: nowMs, isBan: true, then: .user(account),
+                revokeAllLogins(
+                    of: account.id, nowMs: nowMs, isBan: true, then: .user(account),
                     caller: caller)
             }
         case .reply(let reply, let caller): ready.append((caller, isStored ? reply : .busy))

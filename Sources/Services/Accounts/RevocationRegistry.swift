@@ -10,6 +10,7 @@ public final class RevocationRegistry: Sendable {
     private struct State: ~Copyable {
         var ended = EndedLogins()
         var revocations = Revocations()
+        var futureIssueTimes = FutureIssueTimes()
         var checkAdminPassword: (@Sendable () -> Void)?
     }
 
@@ -45,11 +46,12 @@ public final class RevocationRegistry: Sendable {
         }
     }
 
-    /// Ends the logins that were made with another password than the account has now.
+    /// Ends the logins that were made with another password than the account has now, and all
+    /// credentials of an account that was disabled.
     public func updatePassword(of account: Account) {
         state.withLock { state in
             if state.ended.updatePassword(of: account) {
-                history.record(.init(of: account.id, .allImplicitly))
+                history.record(.init(of: account.id, .allLogins))
             }
         }
     }
@@ -78,15 +80,26 @@ public final class RevocationRegistry: Sendable {
         state.withLock { $0.revocations.mergedWithExisting(new) }
     }
 
-    /// The memory of the revocations of application tokens, and of the history.
-    var bytes: Int { state.withLock { $0.revocations.bytes } + history.bytes }
+    /// The user's logins with a start up to this time have ended.
+    func loggedOutS(of user: Identifier) -> UInt64 {
+        state.withLock { $0.ended.loggedOutS(of: user) }
+    }
 
-    /// The revocation of all the user's logins, if there was one since `seen`.
-    func revocationOfAllLogins(of user: Identifier, since seen: Int) -> EndedLogins.End? {
-        state.withLock { state in
-            guard history.hasEndedAllLogins(of: user, after: seen) else { return nil }
-            return .all(user: user, issuedUpToS: state.ended.issueTimeS(for: user, nowS: 0) - 1)
-        }
+    /// Remembers the `iat` of a verified token, if a revocation up to this node's time would miss it.
+    func recordIssueTime(of claims: ApplicationClaims) {
+        guard let issuedAtS = claims.issuedAtS, issuedAtS > Clock.wallMs() / 1000 else { return }
+        let user = claims.identifier
+        state.withLock { $0.futureIssueTimes.record(issuedAtS, of: user) }
+    }
+
+    /// No token of the user that this node has seen is later than both this time and the clock.
+    func newestIssueTimeS(of user: Identifier) -> UInt64 {
+        state.withLock { $0.futureIssueTimes.newestS(of: user) }
+    }
+
+    /// The memory of the revocations of application tokens, and of the history.
+    var bytes: Int {
+        state.withLock { $0.revocations.bytes + $0.futureIssueTimes.bytes } + history.bytes
     }
 }
 
@@ -101,9 +114,6 @@ extension RevocationRegistry {
     func setAdminTags(_ adminTags: [AdminPasswordTag]) {
         state.withLock { $0.ended.setAdminTags(adminTags) }
     }
-
-    /// The admin's tokens up to this time are revoked.
-    var adminLoggedOutS: UInt64 { state.withLock { $0.ended.era(of: .admin).loggedOutS } }
 
     /// Revokes without notifying the shards, which have not accepted a login of the admin yet. A
     /// notification would end the admin's new session.

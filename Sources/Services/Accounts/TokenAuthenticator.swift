@@ -194,6 +194,14 @@ public struct TokenAuthenticator: ~Copyable {
         shared.revocations.mergedWithExisting(new)
     }
 
+    public func loggedOutS(of user: Identifier) -> UInt64 {
+        shared.revocations.loggedOutS(of: user)
+    }
+
+    public func newestIssueTimeS(of user: Identifier) -> UInt64 {
+        shared.revocations.newestIssueTimeS(of: user)
+    }
+
     @inline(never)
     private mutating func evictRevokedTokens() {
         let history = shared.revocations.history
@@ -354,6 +362,7 @@ public struct TokenAuthenticator: ~Copyable {
         let verdict = application.verify(
             token, nowS: nowS, isSigned: signatures.cachedVerdict(for: token))
         if verdict == .unknownKey { keys?.requestReload() }
+        if case .valid(let claims) = verdict { shared.revocations.recordIssueTime(of: claims) }
         guard case .valid(let claims) = verdict, !shared.revocations.isRevoked(claims, nowS: nowS),
             let owner = ownerNumber(of: claims.identifier, name: claims.name, in: owners)
         else { return .invalid }

@@ -15,8 +15,6 @@ public final class RevocationHistory: Sendable {
         /// A login, a session of the application, or an API key.
         case login(LoginTag)
         case allLogins
-        /// Like `allLogins`, but no record says so. A new password ends the logins in this way.
-        case allImplicitly
     }
 
     public struct Event: Sendable {
@@ -130,7 +128,7 @@ public final class RevocationHistory: Sendable {
         if user.entries.count > Self.eventsOfUserMax {
             let (first, second) = (user.entries[0], user.entries[1])
             let merged = Entry(
-                scope: .allImplicitly,
+                scope: .allLogins,
                 sparesPrivileged: first.sparesPrivileged && second.sparesPrivileged,
                 isForForwarded: false, number: second.number)
             user.entries.replaceSubrange(0...1, with: [merged])
@@ -157,16 +155,6 @@ public final class RevocationHistory: Sendable {
     /// Whether the user has lost a credential that a node at `stamp` of the strong log still accepts.
     public func hasAgreedRevocation(of user: Identifier, after stamp: Stamp) -> Bool {
         state.withLock { $0.users[user].map { $0.agreed > stamp } ?? false }
-    }
-
-    /// Whether all of the user's logins were ended after the revocation `number`.
-    public func hasEndedAllLogins(of user: Identifier, after number: Int) -> Bool {
-        state.withLock { state in
-            let entries = state.users[user]?.entries ?? []
-            return entries.contains {
-                $0.scope == .allLogins && !$0.isForForwarded && $0.number > number
-            }
-        }
     }
 }
 

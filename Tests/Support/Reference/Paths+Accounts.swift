@@ -73,7 +73,8 @@ extension Paths {
         operations: [
             Operation(
                 method: "PATCH", name: "changeUser", title: "Disable or enable a user",
-                text: "Every login of a disabled user ends at once, on open streams too.",
+                text:
+                    "Every login of a disabled user ends at once, on open streams too. If the request fails, repeat it on any node until you get 200.",
                 access: .admin,
                 parameters: [user],
                 body: Body(
@@ -273,13 +274,13 @@ extension Paths {
             Operation(
                 method: "POST", name: "revokeTokens", title: "Revoke a user's tokens",
                 text:
-                    "The tokens that [your application](../guides/your-own-tokens.md#sign-a-user-out) has signed for this user until now are refused. Their streams end, and their push hooks are deleted. Only the admin's request ends tokens of backends and admins. The answer takes up to a second.",
+                    "The tokens that [your application](../guides/your-own-tokens.md#sign-a-user-out) has signed for this user until now are refused. Now is the latest of the node's clock, the newest `iat` that the node has seen from this user, and `before`. A time more than 60 seconds ahead counts as 60. The tokens' streams end, and their push hooks are deleted. Only the admin's request ends tokens of backends and admins. The answer takes about a second, so that a token which you sign afterwards works.",
                 access: .backend,
                 body: Body(
                     text:
-                        "The tokens' `sub`, and their `iss` if they have one. With `sid`, only the tokens with that claim. `keep` is how long they are refused: `30d` by default.",
+                        "The tokens' `sub`, and their `iss` if they have one. With `sid`, only the tokens with that claim. `keep` is how long they are refused: `30d` by default. `before` is the present time on the clock that signs your tokens, in Unix seconds.",
                     schema:
-                        #"{"type":"object","required":["sub"],"properties":{"sub":{"type":["string","integer"],"minLength":1,"maxLength":200,"minimum":0},"sid":{"type":["string","integer"],"minLength":1,"maxLength":200,"minimum":0},"iss":{"type":"string","maxLength":200},"keep":{"type":"string","pattern":"^[1-9][0-9]{0,3}[smhd]$"}},"additionalProperties":false}"#
+                        #"{"type":"object","required":["sub"],"properties":{"sub":{"type":["string","integer"],"minLength":1,"maxLength":200,"minimum":0},"sid":{"type":["string","integer"],"minLength":1,"maxLength":200,"minimum":0},"iss":{"type":"string","maxLength":200},"keep":{"type":"string","pattern":"^[1-9][0-9]{0,3}[smhd]$"},"before":{"type":"number","minimum":0}},"additionalProperties":false}"#
                 ),
                 replies: [
                     Reply(

@@ -406,6 +406,22 @@ class TestExcludedUsers:
             node.start().wait_ready()
             assert read_status(node, f"{table}/log", revoked) == 401
 
+    def test_a_stale_node_does_not_shorten_the_end_of_all_logins(self, cluster):
+        one, _, late = cluster.nodes
+        first = log_in(one, "restless")
+        cluster.await_stable()
+        with cluster.cut_off(late):
+            # Each logout reaches a second further than the last, so the stale node's reaches less far.
+            for _ in range(40):
+                last = log_in(one, "restless")
+                assert one.request("POST", "/logout", {"all": True}, last).status in (200, 503)
+            late.expect(503, "POST", "/logout", {"all": True}, first)
+        cluster.await_stable()
+        # A node that starts again has only what it has stored.
+        one.drain()
+        one.start().wait_ready()
+        assert one.request("GET", "/apikeys", None, last).status == 401
+
     @each_guard
     def test_a_stale_node_forwards_no_later_entry_of_a_spread_table(self, spread, exclude):
         one, _, late = spread.nodes

@@ -229,6 +229,8 @@ def test_only_a_backend_or_the_admin_revokes_and_only_the_tokens_that_it_names(s
         {"sub": "ann", "sid": None},
         {"sub": "ann", "iss": 1},
         {"sub": "ann", "keep": "soon"},
+        {"sub": "ann", "before": "now"},
+        {"sub": "ann", "before": -1},
         {"sub": "ann", "device": "a"},
     ]:
         ask(node, 400, "POST", "/token/revoke", body)
@@ -264,6 +266,46 @@ def test_only_a_backend_or_the_admin_revokes_and_only_the_tokens_that_it_names(s
     assert is_accepted(node, tokens["plain"]) is False
     assert revoke(node, "nobody")["known"] is False
     assert is_accepted(node, user("ann", iat=(int(time.time()) - 3600) * 1000)) is False
+
+
+def test_a_revocation_ends_the_tokens_of_a_clock_that_is_ahead(scene):
+    def signed(name, ahead_s):
+        return user(name, iat=int(time.time()) + ahead_s)
+
+    def revoke_then_sign(name, ahead_s, **more):
+        revoke(node, name, **more)
+        return signed(name, ahead_s)
+
+    node = scene.start()
+    seen, unseen, far = signed("seen", 20), signed("unseen", 20), signed("far", 3600)
+    assert [is_accepted(node, seen), is_accepted(node, far)] == [True, True]
+    with ThreadPoolExecutor(4) as pool:
+        fresh = [
+            pool.submit(revoke_then_sign, "seen", 20),
+            pool.submit(revoke_then_sign, "unseen", 20, before=int(time.time()) + 20),
+            # Both times count as a minute ahead.
+            pool.submit(revoke_then_sign, "far", 60),
+            pool.submit(revoke_then_sign, "milliseconds", 60, before=int(time.time() * 1000)),
+        ]
+    assert [is_accepted(node, token.result()) for token in fresh] == [True] * 4
+    ended = [seen, unseen, signed("far", 30), signed("milliseconds", 30)]
+    assert [is_accepted(node, token) for token in ended] == [False] * 4
+    restart(node)
+    assert [is_accepted(node, token) for token in ended] == [False] * 4
+
+
+def test_a_logout_ends_a_login_from_before_the_clock_was_set_back(scene):
+    def log_in():
+        return ask(node, 200, "POST", "/auth/ann", {"secret": "hers alone"}, None).json["token"]
+
+    node = scene.start("--test-clock", "30m")
+    early = log_in()
+    node.drain()
+    node = scene.start("--test-routes")
+    ask(node, 200, "POST", "/logout", {"all": True}, log_in())
+    later = log_in()
+    node.advance_clock(30 * 60)
+    assert [is_accepted(node, early), is_accepted(node, later)] == [False, True]
 
 
 def a_backend_revokes_only_users(scene, nodes):

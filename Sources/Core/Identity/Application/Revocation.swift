@@ -21,16 +21,52 @@ public struct Revocation: Equatable, Sendable, BitwiseCopyable {
         self.issuedUpToS = issuedUpToS
         self.untilS = untilS
     }
+}
 
-    /// Whose tokens the body of `POST /token/revoke` names. nil: `sub` is missing, or a field is
-    /// empty or of the wrong type. An empty `sid` must not sign out all devices.
-    public static func parseTarget(of body: JSONText) -> (user: Identifier, session: Identifier)? {
+/// What `POST /token/revoke` asks for.
+public struct RevocationRequest: Sendable {
+    /// The longest wait of a reply, which allows for a signer whose clock is a second slow.
+    public static let replyDelayMsMax: UInt64 = 2000
+
+    public let user: Identifier
+    private let session: Identifier
+    private let keepS: UInt64
+    /// The time on the clock that signs the tokens, if the request says it.
+    private let beforeS: UInt64?
+
+    /// nil: `sub` is missing, or a field is empty or of the wrong type. An empty `sid` must not sign
+    /// out all devices.
+    public init?(_ body: JSONText, keepS: UInt64) {
         guard let subject = body.nonEmptyName("sub"),
             !body.hasField("sid") || body.nonEmptyName("sid") != nil,
+            !body.hasField("before") || body.seconds("before") != nil,
             let issuer = body.hasField("iss") ? body.string(forField: "iss") : []
         else { return nil }
-        let user = ApplicationClaims.userIdentifier(issuer: issuer, subject: subject)
-        return (user, ApplicationClaims.sessionIdentifier(body.nonEmptyName("sid"), of: user))
+        user = ApplicationClaims.userIdentifier(issuer: issuer, subject: subject)
+        session = ApplicationClaims.sessionIdentifier(body.nonEmptyName("sid"), of: user)
+        beforeS = body.seconds("before")
+        self.keepS = keepS
+    }
+
+    /// `newestSeenS` is the newest `iat` that the node has seen from the user. The limit keeps a
+    /// wrong time, such as one in milliseconds, from locking the user out for long.
+    public func makeRevocation(nowS: UInt64, newestSeenS: UInt64) -> Revocation {
+        let latestS = max(nowS, newestSeenS, beforeS ?? 0)
+        let upToS = min(latestS, nowS + Token.clockSkewMaxS)
+        return Revocation(
+            user: user, session: session, issuedUpToS: upToS, untilS: upToS + 1 + keepS)
+    }
+
+    /// When to reply to a request that came at `nowMs`, so that a token which is signed afterwards
+    /// has a greater `iat` than `revocation` covers.
+    ///
+    /// A signer whose clock is ahead had reached that second before the request, and is past it one
+    /// second later. So the reply need not wait until the node's own clock gets there.
+    public func replyTimeMs(for revocation: Revocation, nowMs: UInt64) -> UInt64 {
+        let upToS = revocation.issuedUpToS
+        // Nothing says that the signer's clock differs from the node's.
+        if beforeS == nil, upToS == nowMs / 1000 { return (upToS + 1) * 1000 }
+        return nowMs + (beforeS == upToS - 1 ? Self.replyDelayMsMax : 1000)
     }
 }
 

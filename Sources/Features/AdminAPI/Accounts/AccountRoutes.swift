@@ -153,7 +153,7 @@ enum AccountRoutes {
         }
         let logOut = LogOut(
             login: principal.login, user: principal.user, expiresAtS: principal.expiresAtS,
-            everywhere: everywhere, revocationsSeen: principal.checkedAt)
+            everywhere: everywhere)
         call.submit(.logOut(logOut), on: &shard)
     }
 

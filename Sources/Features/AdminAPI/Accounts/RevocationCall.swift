@@ -14,6 +14,7 @@ import Wire
 struct RevocationCall {
     private let call: Call
     private let revocation: Revocation
+    private let replyTimeMs: UInt64
 
     static func declare(in server: inout Declarations) {
         server.route(
@@ -40,9 +41,11 @@ struct RevocationCall {
         {
             throw Refusal(.forbidden, "A backend that may write nothing may not revoke tokens")
         }
-        let body = try request.jsonBody(bytesMax: Token.bytesMax)
+        let wanted = try AccountBody.parseRevocation(request.jsonBody(bytesMax: Token.bytesMax))
         // The signer of the next token has the machine's clock, not the cluster's.
-        var revocation = try AccountBody.parseRevocation(body, nowS: Clock.wallMs() / 1000)
+        let nowMs = Clock.wallMs()
+        let newestSeenS = shard.accounts.authenticator.newestIssueTimeS(of: wanted.user)
+        var revocation = wanted.makeRevocation(nowS: nowMs / 1000, newestSeenS: newestSeenS)
         revocation.sparesPrivileged = !caller.mayAdminister
         let owners = shard.store.owners
         shard.log.info(
@@ -50,11 +53,12 @@ struct RevocationCall {
             ("devices", revocation.session == revocation.user ? "all" : "one"),
             ("by", owners.displayName(of: owners.identifier(of: caller.principal.rawValue))),
             ("as", caller.mayAdminister ? "admin" : "backend"))
-        Self(call: call, revocation: revocation).apply(on: &shard)
+        let replyTimeMs = wanted.replyTimeMs(for: revocation, nowMs: nowMs)
+        Self(call: call, revocation: revocation, replyTimeMs: replyTimeMs)
+            .apply(nowS: nowMs / 1000, on: &shard)
     }
 
-    private func apply(on shard: inout Shard) {
-        let nowS = revocation.issuedUpToS
+    private func apply(nowS: UInt64, on shard: inout Shard) {
         let end = EndedLogins.End.application(revocation)
         shard.applyRevocation(end)
         shard.storeRevocation(key: Array(end.identifier.text.utf8), usesReserve: true) { shard in
@@ -85,13 +89,11 @@ struct RevocationCall {
         }
     }
 
-    /// Answers in the next second, so that the `iat` of a token that is signed afterwards is greater.
-    private func reply(
-        on shard: inout Shard
-    ) {
-        let waitMs = Int64(revocation.issuedUpToS + 1) * 1000 - Int64(Clock.wallMs())
-        // More than a second means that the clock was set back.
-        if (1...1000).contains(waitMs) {
+    /// Waits, so that the `iat` of a token that is signed after the reply is greater.
+    private func reply(on shard: inout Shard) {
+        let waitMs = Int64(replyTimeMs) - Int64(Clock.wallMs())
+        // A longer wait means that the clock was set back.
+        if (1...Int64(RevocationRequest.replyDelayMsMax)).contains(waitMs) {
             return shard.after(ms: UInt64(waitMs)) { reply(on: &$0) }
         }
         // A wrong `sub` or a missing `iss` would otherwise go unnoticed.

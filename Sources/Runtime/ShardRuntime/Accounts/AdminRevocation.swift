@@ -24,7 +24,7 @@ package struct AdminRevocation: Sendable {
             return shard.after(ms: Self.readyPollMs) { persist(on: &$0) }
         }
         let end = password.revocation
-        let lifetimeMs = Int64(Token.lifetimeMaxS + Token.clockSkewMaxS) * 1000
+        let lifetimeMs = Int64(EndedLogins.End.allKeptS) * 1000
         shard.storeRevocation(key: Array(end.identifier.text.utf8), usesReserve: true) {
             .put(end.encoded, expiry: .at($0.turn.wallMs + lifetimeMs))
         } then: { shard, failure in

@@ -190,17 +190,24 @@ extension Shard {
     ) {
         guard let service = accounts.service, admit(author, of: caller) else { return }
         let result = unsafe service.unsafeValue.execute(
-            order, caller: caller.number, nowMs: UInt64(turn.wallMs))
+            order, caller: caller.number, peers: loginPeers, nowMs: UInt64(turn.wallMs))
         if let result { completeLogin(with: result, for: caller) }
         storePendingAccounts()
     }
 
     // MARK: The service's side
 
+    private var loginPeers: LoginPeers {
+        mutating get {
+            guard store.isInCluster else { return accounts.database == nil ? .none : .database }
+            return .cluster(agreedS: UInt64(clamping: store.keyspace.agreedTimeMs / 1000))
+        }
+    }
+
     private mutating func processLogin(_ request: LoginRequest, for caller: LoginCaller) {
         guard let service = accounts.service, admit(request.author, of: caller) else { return }
         let result = unsafe service.unsafeValue.login(
-            request, caller: caller.number, nowMs: UInt64(turn.wallMs),
+            request, caller: caller.number, peers: loginPeers, nowMs: UInt64(turn.wallMs),
             monotonicNs: Clock.monotonicNs())
         if let result { completeLogin(with: result, for: caller) }
         storePendingAccounts()
@@ -227,7 +234,7 @@ extension Shard {
         var left = Self.loginRepliesMax
         while left > 0,
             let (caller, result) = unsafe service.unsafeValue.nextReply(
-                nowMs: UInt64(turn.wallMs), monotonicNs: Clock.monotonicNs())
+                peers: loginPeers, nowMs: UInt64(turn.wallMs), monotonicNs: Clock.monotonicNs())
         {
             completeLogin(with: result, for: LoginCaller(number: caller))
             left -= 1

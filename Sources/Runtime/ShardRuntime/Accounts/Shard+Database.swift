@@ -89,8 +89,8 @@ extension Shard {
             unsafe service.unsafeValue.addStoredAccount(account)
             announceAccount(account)
             guard account.state != .active, account.state != former?.state else { continue }
-            unsafe service.unsafeValue.revokeLogins(
-                nil, of: account.id, nowMs: UInt64(turn.wallMs), isBan: true, then: .loggedOut,
+            unsafe service.unsafeValue.revokeAllLogins(
+                of: account.id, nowMs: UInt64(turn.wallMs), isBan: true, then: .loggedOut,
                 caller: LoginResult.nobody)
         }
         storePendingAccounts()

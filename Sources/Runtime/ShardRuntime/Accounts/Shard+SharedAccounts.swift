@@ -36,22 +36,43 @@ extension Shard {
         }
     }
 
-    /// Takes in another node's revocation of an application's tokens. Two nodes may revoke one user
-    /// without knowing of each other, and the later record may be kept for less time. So the record
-    /// is written again if it covers less than both.
+    /// Takes in another node's revocation of all logins, or of an application's tokens. Two nodes may
+    /// revoke one user without knowing of each other, and the later record may end fewer tokens or be
+    /// kept for less time. So the record is written again if it covers less than both.
     mutating func joinRevocation(_ encoded: [UInt8], into name: RecordName) {
         guard let id = Identifier(name.key.bytes),
-            case .application(let revocation) = EndedLogins.End(id, encoded: encoded.bytes)
+            let end = EndedLogins.End(id, encoded: encoded.bytes)
         else { return }
-        applyRevocation(.application(revocation))
+        switch end {
+        case .one, .renewed: break
+        case .all(let user, let lastS):
+            // Applying it twice would close the streams of newer logins.
+            if lastS > accounts.authenticator.loggedOutS(of: user) { applyRevocation(end) }
+            storeJoinedRevocation(name) { shard in
+                let bothS = shard.accounts.authenticator.loggedOutS(of: user)
+                return (.all(user: user, issuedUpToS: bothS), bothS + EndedLogins.End.allKeptS)
+            }
+        case .application(let revocation):
+            applyRevocation(end)
+            storeJoinedRevocation(name) { shard in
+                let both = shard.accounts.authenticator.mergedWithExisting(revocation)
+                return (.application(both), both.untilS)
+            }
+        }
+    }
+
+    /// `join` runs on the record's shard, in one step with the write.
+    private mutating func storeJoinedRevocation(
+        _ name: RecordName, join: @escaping (inout Shard) -> (EndedLogins.End, untilS: UInt64)
+    ) {
         runOnShard(of: name) { shard in
-            let both = shard.accounts.authenticator.mergedWithExisting(revocation)
-            let value = EndedLogins.End.application(both).encoded
-            let endMs = Int64(both.untilS) * 1000
+            let (both, untilS) = join(&shard)
+            let value = both.encoded
+            let endMs = Int64(untilS) * 1000
             guard endMs > shard.turn.wallMs, shard.store.value(of: name) != value else { return }
-            let status = shard.store.writeInternalRecord(
-                name, value, expiry: .at(endMs))
-            if !status.isStored { shard.after(ms: 1000) { $0.joinRevocation(encoded, into: name) } }
+            let status = shard.store.writeInternalRecord(name, value, expiry: .at(endMs))
+            if status.isStored { return }
+            shard.after(ms: 1000) { $0.storeJoinedRevocation(name, join: join) }
         }
     }
 
