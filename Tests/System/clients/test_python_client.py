@@ -424,6 +424,9 @@ def test_repeats_a_message_only_if_it_was_not_sent(kind):
     ]:
         assert len(publish(unknown)) == 1
         assert len(posts(lambda client: client.revoke(17), "/token/revoke", unknown)) == 2
+    began = int(time.time())
+    (revocation,) = posts(lambda client: client.revoke(17), "/token/revoke", lambda _: (204, {}))
+    assert began <= json.loads(revocation.body)["before"] <= time.time()
     assert len(publish(lambda _: (429, {"Retry-After": "3600"}))) == 1
     assert (
         len(

@@ -348,9 +348,9 @@ def _set_rules(table: str, read: Rule | None, write: Rule | None) -> _Call:
 
 
 def _revoke(sub: str | int, sid: str | None, iss: str | None, keep: str | None) -> _Call:
-    return _Call(
-        "POST", "/token/revoke", _given({"sub": str(sub), "sid": sid, "iss": iss, "keep": keep}), is_repeatable=True
-    )
+    # This clock signs the tokens, and the node's may be behind it.
+    body = {"sub": str(sub), "sid": sid, "iss": iss, "keep": keep, "before": int(time.time())}
+    return _Call("POST", "/token/revoke", _given(body), is_repeatable=True)
 
 
 def _upload(path: str, content: bytes | os.PathLike[str], content_type: str | None, ttl: str | None) -> _Call:
@@ -879,7 +879,7 @@ class Client:
     def revoke(
         self, sub: str | int, *, sid: str | None = None, iss: str | None = None, keep: str | None = None
     ) -> dict[str, Any]:
-        """Ends a user's tokens, streams and pushes, or only those of one sign-in. It takes up to a second.
+        """Ends a user's tokens, streams and pushes, or only those of one sign-in. It takes about a second.
 
         The reply's `known` is False if the node has not seen this user lately: check `sub` and `iss`.
         """

@@ -107,7 +107,8 @@ function revocation() {
 
   async function revoke() {
     const whose = sub.value + (sid.value && ` on ${sid.value}`)
-    const { known } = await request('POST', '/token/revoke', Object.fromEntries([...new FormData(form)].filter(([, value]) => value)))
+    const fields = Object.fromEntries([...new FormData(form)].filter(([, value]) => value))
+    const { known } = await request('POST', '/token/revoke', { ...fields, before: Math.floor(Date.now() / 1000) })
     setText(done, `The tokens of ${whose} are revoked.${known ? '' : ' But the node has not seen this user lately: check sub, without app:, and iss.'}`)
     if (known) form.reset()
   }
