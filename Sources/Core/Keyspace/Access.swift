@@ -110,6 +110,21 @@ public struct Caller: Hashable, Sendable, BitwiseCopyable {
         Caller(principal, rights.union(more), grants: grants, login: login, checkedAt: checkedAt)
     }
 
+    /// Such a caller can read only public records. The other fields stay, which saves instructions.
+    @inlinable @inline(__always)
+    public func withoutRights(if isVoid: Bool) -> Caller {
+        Caller(self, rights: isVoid ? [.readsNothing, .writesNothing] : rights)
+    }
+
+    @inlinable @inline(__always)
+    init(_ other: Caller, rights: Rights) {
+        principal = other.principal
+        grants = other.grants
+        self.rights = rights
+        login = other.login
+        checkedAt = other.checkedAt
+    }
+
     public func with(login: LoginTag? = nil, checkedAt: Int) -> Caller {
         Caller(principal, rights, grants: grants, login: login ?? self.login, checkedAt: checkedAt)
     }

@@ -88,7 +88,9 @@ enum Execution {
         shard.metrics.countCommand(metadata)
         let start = out.count
         LongReplies.limitReplySize(metadata, context: context, into: &out, in: shard.store)
-        withCall(metadata, arguments, context: context, into: &out, on: &shard) { $0.getString() }
+        withCall(metadata, arguments, context: context, mayWrite: false, into: &out, on: &shard) {
+            $0.getString()
+        }
         finishCommand(metadata, from: start, for: context.caller, into: &out, on: &shard)
     }
 
@@ -147,9 +149,10 @@ enum Execution {
     @inline(__always)
     static func withCall<Result>(
         _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
-        into out: inout RESPWriter, on shard: inout Shard, _ body: (Call) -> Result
+        mayWrite: Bool = true, into out: inout RESPWriter, on shard: inout Shard,
+        _ body: (Call) -> Result
     ) -> Result {
-        shard.store.beginWrites(by: context.caller)
+        if mayWrite { shard.store.beginWrites(by: context.caller) }
         return unsafe withUnsafeMutablePointer(to: &out) {
             body(
                 unsafe Call(

@@ -121,7 +121,7 @@ extension Store {
 
     @inlinable @inline(__always)
     public mutating func readAccess(to table: TableNumber, for caller: Caller) -> Access {
-        let caller = isRevoked(caller) ? .nobody : caller
+        let caller = caller.withoutRights(if: isRevoked(caller))
         let reach = rules(of: table).readableOwners(for: caller)
         return makeAccess(reach, to: table, for: caller, use: .read)
     }
