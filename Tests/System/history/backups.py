@@ -20,7 +20,9 @@ def history_of_backup(history, backup):
         View(view.topic, view.reader, view.source, [seen for seen in view.seen if seen.at < began])
         for view in history.views
     ]
-    copies = [replace(copy, settings=restored_settings(copy)) for copy in backup.copies]
+    # The backup need not know a credential that was made after it began.
+    strangers = [user for user, at in history.issued_at.items() if at > began]
+    copies = [replace(copy, settings=restored_settings(copy, strangers)) for copy in backup.copies]
     return replace(history, effects=effects, views=views, copies=copies, devices={}, backups=[])
 
 
@@ -32,8 +34,12 @@ def as_known_at(time, effect):
     return effect
 
 
-def restored_settings(copy):
-    return {(subject, name): value for (subject, name), value in copy.settings.items() if name not in OMITTED_SETTINGS}
+def restored_settings(copy, strangers=()):
+    return {
+        (subject, name): value
+        for (subject, name), value in copy.settings.items()
+        if name not in OMITTED_SETTINGS and subject not in strangers
+    }
 
 
 def disagreements(backup, keys):

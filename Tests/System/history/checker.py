@@ -6,7 +6,7 @@ It judges only what is certain: overlapping requests may have taken effect in an
 
 from bisect import bisect
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from history.backups import disagreements, history_of_backup
 from history.deliveries import due_deliveries, made_deliveries
@@ -14,6 +14,7 @@ from history.inboxes import Inbox
 from history.keys import keys_of
 from history.linearizable import NEVER, unexplained
 from history.records import A_LOG, A_VALUE, ADMIN_USER, ANONYMOUS, OPTIONS, Append, View, is_inbox
+from history.schedule import DEAF, SKEWED_CLOCK
 from history.settings import Settings
 from history.tables import tables_of
 
@@ -22,6 +23,7 @@ PROMISES = {
     "loss": "an acknowledged entry must stay until a deletion, a PUT or the retention in force removes it",
     "leak": "nobody may get an entry that was appended after the change that excludes them",
     "trespass": "nobody may append after the change that excludes them",
+    "admission": "a node that has acknowledged the end of a credential must open no stream for it",
     "rule": "an acknowledged rule must hold",
     "consistency": "only an ordered table may get a log, it must never go back, and a refusal must have its reason",
     "repetition": "an entry must come only once",
@@ -42,12 +44,12 @@ PROMISES = {
 }
 #: Whom each rule admits, besides the admin. Users who read own nothing.
 READERS = {"public": {ANONYMOUS, "account", "granted"}, "authenticated": {"account", "granted"}, "granted": {"granted"}}
-WRITERS = {"owner": {"granted"}, "authenticated": {"granted"}, "granted": {"granted"}}
+WRITERS = {"owner": {"granted"}, "authenticated": {"account", "granted"}, "granted": {"granted"}}
 #: A node may choose their value, as long as nobody has set them.
 CHOSEN_RULES = ["spread"]
 RULES_OF_LOGS = ["keep", "keep_for", "consistency"]
 #: No node loses a write in these, so even a plain one must stay.
-GENTLE_FAULTS = {"partition", "half-cut", "freeze", "stall", "busy", "restart", "backlog"}
+GENTLE_FAULTS = {"partition", "half-cut", "freeze", "stall", "busy", "restart", "backlog", DEAF, SKEWED_CLOCK}
 
 
 @dataclass
@@ -124,6 +126,7 @@ class Checker:
         for table in self.tables.values():
             yield from (Violation("consistency", table.name, *one) for one in table.contradictions())
         yield from self.check_writers()
+        yield from self.check_openings()
         yield from self.check_registers()
         for copy in self.history.copies:
             yield from self.check_settings(copy)
@@ -136,6 +139,7 @@ class Checker:
     def check_key(self, key):
         yield from self.check_stored(key)
         yield from self.check_shown(key)
+        yield from self.check_late_writers(key)
 
     def copies_of(self, key):
         return [copy for copy in self.history.copies if key.topic in copy.records]
@@ -320,7 +324,8 @@ class Checker:
         """What is still stored at the end can't have been dropped while the reader passed it."""
         log, numbers = copy.log(key.topic), {seen.number for seen in view.seen}
         if not view.is_complete:
-            places = [bisect(log, seen.offset, key=lambda one: one.offset) for seen in view.seen[:1] + view.seen[-1:]]
+            offsets = list(filter(None, map(key.offset_of, view.seen)))
+            places = [bisect(log, offset, key=lambda one: one.offset) for offset in offsets[:1] + offsets[-1:]]
             log = log[places[0] : places[1]] if places else []
         if missed := [seen.number for seen in log if seen.number not in numbers and seen.number in key.entries]:
             text = f"{name_of(view)} never got #{missed[0]}, which {copy.node} has. Later ones too: {len(missed) - 1}"
@@ -446,6 +451,37 @@ class Checker:
                 guards = self.guard_calls(call.user, "write", key.table, stored_by)
                 yield Violation("trespass", key.topic, f"{call.user} has appended #{append.number}", [*guards, call])
 
+    def check_late_writers(self, key):
+        """A request that was sent in time may still take effect too late, as the last keys of a batch do.
+
+        No client sees when that was. But it was after each entry that is ahead of it in its log had been sent.
+        """
+        for copy in [] if key.is_eventual else self.copies_of(key)[:1]:
+            newest = None
+            for entry in [key.entries[seen.number] for seen in copy.log(key.topic) if seen.number in key.entries]:
+                user = entry.calls[0].user
+                for sign_out in self.settings.sign_outs(user) if newest else []:
+                    if entry.began <= sign_out.ended < newest.began:
+                        text = f"{user} has appended #{entry.number} behind #{newest.number}, which was sent too late"
+                        yield Violation("trespass", key.topic, text, [*entry.calls, sign_out, *newest.calls])
+                        return
+                newest = entry if not newest or entry.began > newest.began else newest
+
+    def check_openings(self):
+        """Another node may hear of a sign-out later. It may open a stream until then, but shows no later entry."""
+        for opening in self.history.openings:
+            call = opening.call
+            for sign_out in self.settings.sign_outs(call.user):
+                is_public = "public" in self.settings.possible(opening.table, "read", sign_out.began, call.ended)
+                if self.is_remembered(sign_out, call) and not is_public:
+                    yield Violation("admission", call.user, f"{call.node} has opened a stream", [sign_out, call])
+
+    def is_remembered(self, guard, call):
+        """A member that has crashed or lost files may have to fetch a guard from the others again."""
+        strikes = [one for one in self.history.strikes if one.began < call.ended and guard.began < one.ended]
+        may_forget = self.history.size > 1 and any(one.kind not in GENTLE_FAULTS for one in strikes)
+        return guard.node == call.node and guard.precedes(call) and not may_forget
+
     def check_settings(self, copy):
         for (subject, name), value in copy.settings.items():
             possible = self.settings.possible(subject, name, copy.began, copy.at)
@@ -474,12 +510,13 @@ def first_disorder(known):
     """A phrase and the calls, for the first entry that is out of place among these pairs of Seen and Entry."""
     previous, newest, last_by_connection = None, None, {}
     for seen, entry in known:
-        if previous and seen.offset <= previous.offset:
+        seen = seen if seen.offset else replace(seen, offset=entry.offset)
+        if previous and seen.offset and seen.offset <= previous.offset:
             return f"#{entry.number} at {seen.offset} after #{previous.number} at {previous.offset}", entry.calls
         connection = entry.calls[0].connection
         for other in filter(None, [newest, last_by_connection.get(connection)]):
             if all(entry.precedes(call) for call in other.calls):
                 return f"the entry #{entry.number} after #{other.number}", [*entry.calls, *other.calls]
-        previous, last_by_connection[connection] = seen, entry
+        previous, last_by_connection[connection] = seen if seen.offset else previous, entry
         newest = entry if not newest or entry.began > newest.began else newest
     return None

@@ -9,7 +9,8 @@ from harness.http1 import Connection
 from harness.members import LONG_TIMEOUT_S
 from harness.strong import EVENTUAL
 from harness.subscribers import EventReader
-from history.readers import Observer, page_of, path_of, seen_in
+from history.plan import DURABLE_WAYS
+from history.readers import DurableReader, Observer, page_of, path_of, seen_in
 from history.records import ARCHIVED, READ, STATES, UNREAD, Page
 
 #: Only a page with all states can show a loss.
@@ -85,7 +86,7 @@ class Follower(InboxReader):
     def step(self):
         with suppress(OSError):
             if self.device or self.load():
-                with closing(Connection(next(self.nodes), LONG_TIMEOUT_S)) as self.connection:
+                with self.connected():
                     self.follow()
 
     def load(self):
@@ -116,4 +117,5 @@ class Follower(InboxReader):
 
 
 def observer_for(reader, workload):
-    return {"inbox": InboxReader, "follower": Follower}.get(reader.how, Observer)(reader, workload)
+    kinds = {"inbox": InboxReader, "follower": Follower} | dict.fromkeys(DURABLE_WAYS, DurableReader)
+    return kinds.get(reader.how, Observer)(reader, workload)

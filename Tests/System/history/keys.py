@@ -20,9 +20,6 @@ from history.records import (
     table_of,
 )
 
-#: A node's clock may be this far from the clients' clock, because it follows the stamps of the other nodes.
-CLOCK_SLACK_S = 1
-
 
 class Entry:
     """`appends` has its first attempt and its retries, without those that were refused. `sightings` are of type Seen."""
@@ -44,6 +41,7 @@ class Entry:
 class Key:
     def __init__(self, topic, effects, views, settings, history):
         self.topic, self.table, self.views, self._settings = topic, table_of(topic), views, settings
+        self._slack_s = history.clock_slack_s
         self.refused_calls = {one.number: one.call for one in effects if is_refused_value(one)}
         self.has_unknown_outcome = any(one.call.outcome is Outcome.UNKNOWN for one in effects)
         by_kind = defaultdict(list)
@@ -81,6 +79,10 @@ class Key:
             if entry.stored_by < until and entry.number not in self._deleted_numbers:
                 yield entry
 
+    def offset_of(self, seen):
+        """If the reader was not told, another one or the writer may have been."""
+        return seen.offset or seen.number in self.entries and self.entries[seen.number].offset
+
     def oldest_time(self, seen):
         """By then, one of these entries was in the log."""
         return min((self.entries[one.number].stored_by for one in seen if one.number in self.entries), default=NEVER)
@@ -99,12 +101,12 @@ class Key:
         return min(limits, default=len(self.entries) + 1)
 
     def may_expire(self, by):
-        return any(expiry.call.began + expiry.ttl_s - CLOCK_SLACK_S < by for expiry in self.expiries)
+        return any(expiry.call.began + expiry.ttl_s - self._slack_s < by for expiry in self.expiries)
 
     def may_age(self, since, until):
         """Whether a `ttl` or a `keep_for` may remove anything between these times."""
         # No entry is older than the run, so a longer `keep_for` removes none.
-        limits = [period for period in self._limits("keep_for") if period.value - CLOCK_SLACK_S < until]
+        limits = [period for period in self._limits("keep_for") if period.value - self._slack_s < until]
         return self.may_expire(until) or any(period.until > since for period in limits)
 
     def keep_in_force(self, since):
@@ -131,11 +133,11 @@ class Key:
 
     def _may_be_too_old(self, entry, at):
         for period in self._limits("keep_for"):
-            if entry.began + period.value - CLOCK_SLACK_S < min(period.until, at):
+            if entry.began + period.value - self._slack_s < min(period.until, at):
                 return True
         for expiry in self.expiries:
-            latest = NEVER if expiry.is_sliding else expiry.call.done_at + expiry.ttl_s + CLOCK_SLACK_S
-            if expiry.call.began + expiry.ttl_s - CLOCK_SLACK_S < at and entry.began < latest:
+            latest = NEVER if expiry.is_sliding else expiry.call.done_at + expiry.ttl_s + self._slack_s
+            if expiry.call.began + expiry.ttl_s - self._slack_s < at and entry.began < latest:
                 return True
         return False
 

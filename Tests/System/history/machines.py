@@ -37,6 +37,9 @@ class Machine:
         self.doubts_clock_since, self.undone_join_count = None, 0
         #: A node may end because of a full disk until then.
         self.full_until = 0
+        self.skew_s = run.history.skews.get(node.name, 0)
+        if self.skew_s:
+            self.set_clock(self.skew_s)
 
     @property
     def is_up(self):
@@ -121,24 +124,26 @@ class Machine:
     @contextmanager
     def wrong_clock(self, seconds):
         """It holds for the next start. The node sees the right time again within a second after the end."""
+        self.set_clock(seconds)
+        yield
+        self.set_clock(self.skew_s)
+        if not self.skew_s:
+            self.node.environment["LD_PRELOAD"] = None
+        self.may_need_empty_dir = True
+
+    def set_clock(self, ahead_s):
+        """NATS keeps the right time, because Go does not ask the C library."""
         path = self.node.log_path + ".clock"
-
-        def set_clock(ahead_s):
-            Path(path + ".new").write_text(f"{ahead_s:+d}\n")
-            os.replace(path + ".new", path)
-
-        set_clock(seconds)
+        Path(path + ".new").write_text(f"{ahead_s:+d}\n")
+        os.replace(path + ".new", path)
         self.node.environment |= {
             "LD_PRELOAD": glob.glob(FAKETIME)[0],
             "FAKETIME_TIMESTAMP_FILE": path,
             "FAKETIME_CACHE_DURATION": "1",
             "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+            "FAKETIME_FORCE_MONOTONIC_FIX": "0",
             "NO_FAKE_STAT": "1",
         }
-        yield
-        set_clock(0)
-        self.node.environment["LD_PRELOAD"] = None
-        self.may_need_empty_dir = True
 
     def supervise(self):
         with self.lock:
@@ -200,6 +205,18 @@ class Network:
         subprocess.run(["ip", "route", "add", "blackhole", node.host], check=True)
         yield
         subprocess.run(["ip", "route", "del", "blackhole", node.host], check=True)
+
+    @contextmanager
+    def deaf(self, node, others):
+        """The node's packets still reach the others. No link may be cut meanwhile."""
+
+        def change_routes(verb):
+            commands = [f"{other.inside} ip route {verb} blackhole {node.host}" for other in others]
+            subprocess.run(" && ".join(commands), shell=True, check=True)
+
+        change_routes("add")
+        yield
+        change_routes("del")
 
     def change(self, links, step):
         with self.lock:

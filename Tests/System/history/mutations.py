@@ -5,7 +5,7 @@ from dataclasses import replace
 from history.backups import history_of_backup
 from history.checker import protected_deliveries, protected_entries
 from history.linearizable import NEVER
-from history.plan import ARCHIVE
+from history.plan import ARCHIVE, WIDE_TOPICS
 from history.records import ANONYMOUS, ARCHIVED, READ, Change, Seen, View, is_redis_database, table_of
 
 #: The promise that each mutation breaks.
@@ -17,6 +17,8 @@ MUTATIONS = OF_LOGS | OF_HOOKS | OF_BACKUPS
 
 class Mutator:
     def __init__(self, history, dice):
+        # These logs are all alike, and would get most of the mutations.
+        history = history.without_topics(WIDE_TOPICS)
         # Each backup takes the checker about as long as the rest, so a history gets one only for its own mutations.
         self.history, self.dice = replace(history, backups=[]), dice
         self.saved = [(one, protected_entries(history_of_backup(history, one))) for one in history.completed_backups]
@@ -124,7 +126,7 @@ class Mutator:
         last_public = max((rule.call.done_at for rule in rules if rule.value == "public"), default=-NEVER)
         if any(last_public < rule.call.began and rule.call.done_at < since for rule in rules):
             yield ANONYMOUS, None
-            yield from ((change.subject, None) for change in done if change.name == "signed_in")
+            yield from ((change.subject, None) for change in done if change.name == "signed_in" and not change.value)
 
 
 def without_entry(copy, topic, number):

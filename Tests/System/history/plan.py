@@ -8,7 +8,18 @@ import random
 from dataclasses import dataclass, field, replace
 
 from history.records import ADMIN_USER, ANONYMOUS, OPTIONS, READ, STATES, table_of
-from history.schedule import FAULTS, LAG_AND_DAMAGE, RESHAPINGS, SCARCITY, Schedule
+from history.schedule import (
+    ADDED_FAULTS,
+    CRASH,
+    DEAF,
+    FAULTS,
+    LAG_AND_DAMAGE,
+    RESHAPINGS,
+    SCARCITY,
+    SKEW_S,
+    SKEWED_CLOCK,
+    Schedule,
+)
 
 #: Of each kind of operation, the share of the seeds that turn it on. Appends over HTTP are always on.
 OPERATIONS = {
@@ -62,8 +73,9 @@ ROUNDS = ["round1", "round2", "round3"]
 #: Without it, a cluster of two nodes gets a third.
 TWO_NODES = "two-nodes"
 #: Every seed has these. They have dice of their own, so the rest of a plan is the same with and without them.
-BACKUP, LASTING_HOOK = ADDITIONS = "backup", "lasting-hook"
-NAMES = [*OPERATIONS, *ADDITIONS, *FAULTS, TWO_NODES, *ROUNDS]
+ADDITIONS = "backup", "lasting-hook", "durable-reader", "wide-batch", "sign-outs"
+BACKUP, LASTING_HOOK, DURABLE_READER, WIDE_BATCH, SIGN_OUT_ROUND = ADDITIONS
+NAMES = [*OPERATIONS, *ADDITIONS, *FAULTS, *ADDED_FAULTS, TWO_NODES, *ROUNDS]
 
 #: With four nodes, a lagging and a damaged one are no majority.
 SPREAD_SIZE = 5
@@ -73,6 +85,12 @@ STEADY, PLAIN, STRONG = "steady", "default", "db9"
 ARCHIVE, ARCHIVE_LOGS = "archive", 4
 #: The entries of each such log. The first is so large that an upload seldom has two of them in one request.
 ARCHIVE_PADDINGS = [140_000, 0, 20_000, 0]
+#: Every user may read and write this table. Its rules never change, and nothing in it is removed.
+COMMON = "common"
+#: A node has at most 512 appends of a batch in flight, so it begins the others only after a wait.
+WIDE_TOPICS = [f"{COMMON}/k{number}" for number in range(530)]
+#: The ways to read a log with the protocol Durable Streams.
+DURABLE_WAYS = ["catch-up", "long-poll", "durable-stream"]
 #: The values of each setting. A table ends with the last one in most rounds, because that one protects the most.
 RULES = {
     "read-rule": ("read", ["public", "public", "authenticated", "owner", "admin", "granted"]),
@@ -90,9 +108,10 @@ OPTION_VALUES = [
 #: How often a setting changes in a round. Few changes protect more, and those of a storm overlap.
 STORM_CHANGES, STORM_S = 80, 0.8
 CHANGE_COUNTS = [1, 1, 1, 2, 3, STORM_CHANGES]
-#: What ends each kind of credential.
+#: What ends each kind of credential. Only a dated token has `iat`, so only its end depends on a clock.
 SIGN_OUTS = {
     "token": ["revoke"],
+    "dated-token": ["revoke-before"],
     "login": ["logout", "password", "disable", "delete-account"],
     "api-key": ["delete-api-key"],
 }
@@ -135,6 +154,8 @@ class Step:
     is_strong: bool = False
     #: The entries that it marks, or the append that it repeats. The newest has the age 0.
     ages: tuple = ()
+    #: It is a guard whose earlier try got no 200.
+    is_repeat: bool = False
 
 
 @dataclass
@@ -165,6 +186,7 @@ class Reader:
     kinds: list
     #: "stream", "socket", "prefix" or "pages". A "witness" is a stream that must get everything.
     #: An "inbox" reads pages with states, and a "follower" keeps one inbox as a device does.
+    #: Each of DURABLE_WAYS reads one topic.
     how: str
     user: str
     order: list
@@ -181,6 +203,23 @@ class PlannedBackup:
 
 
 @dataclass
+class SignOut:
+    """It ends a credential that is only seconds old, while its user reads and writes on all nodes."""
+
+    kinds: list
+    user: str
+    #: A key of SIGN_OUTS, and the node that issues it.
+    credential: str
+    issuer: int
+    send: Send
+    #: With DEAF, the last node of the send hears of it late. With CRASH, the first one dies while it works on it.
+    fault: str = None
+    #: These begin just before the request, and right after its 200.
+    before: list = field(default_factory=list)
+    after: list = field(default_factory=list)
+
+
+@dataclass
 class Round:
     name: str
     topics: list
@@ -194,9 +233,13 @@ class Round:
     volleys: list = field(default_factory=list)
     readers: list = field(default_factory=list)
     backups: list = field(default_factory=list)
+    #: They are played one by one.
+    sign_outs: list = field(default_factory=list)
 
     @property
     def seconds(self):
+        if self.sign_outs:
+            return 0
         return max((fault.delay_s + fault.seconds for fault in self.faults), default=CALM_ROUND_S)
 
     def moment(self, dice, size):
@@ -210,7 +253,9 @@ class Round:
         return round(dice.uniform(since, until), 2), order
 
     def sends(self):
-        return [send for some in [self.setup, *self.clients, *(one.sends for one in self.volleys)] for send in some]
+        lists = [self.setup, *self.clients, *(one.sends for one in self.volleys)]
+        lists += [[*one.before, one.send, *one.after] for one in self.sign_outs]
+        return [send for some in lists for send in some]
 
     def tables_of(self, user):
         topics = [topic for send in self.sends() if send.user == user for topic in send.steps[0].subjects]
@@ -228,6 +273,7 @@ class Round:
             volleys=[Volley(one.at_s, kept(one.sends)) for one in self.volleys if kept(one.sends)],
             readers=kept(self.readers),
             backups=kept(self.backups),
+            sign_outs=[replace(one, before=kept(one.before), after=kept(one.after)) for one in kept(self.sign_outs)],
         )
 
 
@@ -238,6 +284,8 @@ class Plan:
     rounds: list
     #: Like the setup of a round, for what all rounds share.
     setup: list = field(default_factory=list)
+    #: By node, how many seconds its clock is ahead.
+    skews: dict = field(default_factory=dict)
 
     def without(self, names):
         """Drops kinds of operations, kinds of faults, and rounds."""
@@ -248,11 +296,13 @@ class Plan:
         for one in rounds:
             one.faults = [replace(fault, order=[*fault.order, *range(self.size, size)]) for fault in one.faults]
         setup = [send for send in self.setup if names.isdisjoint(send.kinds)]
-        return Plan(size, self.is_scarce and SCARCITY not in names, rounds, setup)
+        skews = {} if SKEWED_CLOCK in names else self.skews
+        return Plan(size, self.is_scarce and SCARCITY not in names, rounds, setup, skews)
 
     def names(self):
         """All that `without` can drop."""
-        used = {name for name, is_used in [(SCARCITY, self.is_scarce), (TWO_NODES, self.size == 2)] if is_used}
+        traits = {SCARCITY: self.is_scarce, TWO_NODES: self.size == 2, SKEWED_CLOCK: self.skews}
+        used = {name for name, is_used in traits.items() if is_used}
         for one in self.rounds:
             used |= {one.name, *(fault.kind for fault in one.faults)}
             used |= {kind for part in [*one.sends(), *one.readers, *one.backups] for kind in part.kinds}
@@ -261,21 +311,35 @@ class Plan:
 
 def plan_of(seed, faults=None):
     dice = random.Random(f"plan {seed}")
-    assert set(faults or []) <= set(FAULTS), f"the faults are {','.join(FAULTS)}"
-    size_min = max((FAULTS[kind][1] for kind in faults or []), default=1)
+    known = FAULTS | ADDED_FAULTS
+    assert set(faults or []) <= set(known), f"the faults are {','.join(known)}"
+    size_min = max((known[kind][1] for kind in faults or []), default=1)
     size = max(size_min, dice.choices([1, 2, 3, SPREAD_SIZE], [3, 4, 26, 7])[0])
-    schedule = Schedule(dice, size, faults)
+    schedule = Schedule(dice, size, [kind for kind in faults if kind in FAULTS] if faults else None)
     kinds = [kind for kind, share in OPERATIONS.items() if dice.random() < share]
     bursts = [schedule.burst(is_first=name == ROUNDS[0]) for name in ROUNDS]
-    return plan_with(seed, size, kinds, bursts, SCARCITY in schedule.kinds)
+    # A run without any fault is judged more strictly, so it gets no added one either.
+    added = faults or (added_faults_of(seed, size) if schedule.kinds else [])
+    return plan_with(seed, size, kinds, bursts, SCARCITY in schedule.kinds, added)
 
 
-def plan_with(seed, size, kinds, bursts, is_scarce=False):
-    """A round for each burst of faults. The seed chooses only the requests and the readers."""
+def added_faults_of(seed, size):
+    dice = random.Random(f"added faults {seed}")
+    return [kind for kind, (share, size_min) in ADDED_FAULTS.items() if dice.random() < share and size >= size_min]
+
+
+def plan_with(seed, size, kinds, bursts, is_scarce=False, added_faults=()):
+    """A round for each burst of faults, and one of sign-outs. The seed chooses only the requests and the readers."""
     dice = random.Random(f"requests {seed}")
     plan = Plan(size, is_scarce, [Author(dice, size, kinds, *one).write() for one in zip(ROUNDS, bursts)])
     add_backups(plan, random.Random(f"backups {seed}"))
     add_lasting_hooks(plan)
+    add_durable_readers(plan, random.Random(f"durable readers {seed}"))
+    add_wide_batch(plan, random.Random(f"wide batch {seed}"))
+    if SKEWED_CLOCK in added_faults:
+        dice = random.Random(f"clock {seed}")
+        plan.skews = {dice.randrange(size): dice.choice([-SKEW_S, SKEW_S])}
+    add_sign_outs(plan, random.Random(f"sign-outs {seed}"), added_faults)
     return plan
 
 
@@ -298,6 +362,81 @@ def add_lasting_hooks(plan):
         one.setup += [hook_on(f"{one.name}-a"), hook_on(f"{one.name}-inbox")]
 
 
+def add_durable_readers(plan, dice):
+    for one in plan.rounds:
+        # Each user who reads in another way also reads in one of these, on a node that is likely to be behind.
+        models = {(reader.user, reader.topics[0]): reader for reader in one.readers if reader.user != ADMIN_USER}
+        for model in models.values():
+            index = dice.choice(one.faults).order[0] if one.faults else dice.randrange(plan.size)
+            how, topic = dice.choice(DURABLE_WAYS), dice.choice(model.topics)
+            one.readers.append(Reader([*model.kinds, DURABLE_READER], how, model.user, [index], [topic]))
+        # The admin's readers take their offsets from node to node.
+        for how in DURABLE_WAYS:
+            order, topic = dice.sample(range(plan.size), plan.size), dice.choice(one.topics[:4])
+            one.readers.append(Reader([DURABLE_READER], how, ADMIN_USER, order, [topic]))
+
+
+def add_wide_batch(plan, dice):
+    """The admin creates the logs, because nobody else may write to those of a user who is deleted."""
+    plan.setup.append(Send([WIDE_BATCH], [0], [Step("batch", WIDE_TOPICS)]))
+    for one in dice.sample(plan.rounds, min(1, len(plan.rounds))):
+        at_s, order = one.moment(dice, plan.size)
+        one.volleys.append(Volley(at_s, [Send([WIDE_BATCH], order, [Step("batch", WIDE_TOPICS)], is_retried=True)]))
+        one.volleys.sort(key=lambda volley: volley.at_s)
+
+
+def add_sign_outs(plan, dice, faults):
+    """The last round. Its faults last only as long as one request, which a fault at a random time would miss."""
+    topic, rules = f"{COMMON}/news", {"read": "authenticated", "write": "authenticated"}
+    last = Round(SIGN_OUT_ROUND, [topic], [])
+    last.setup = [Send([], [0], [step]) for step in [Step("rule", [COMMON], rules), Step("append", [topic])]]
+    endings = [
+        ("dated-token", "revoke-before"),
+        ("login", "logout"),
+        ("login", dice.choice(["password", "disable", "delete-account"])),
+        ("api-key", dice.choice(["delete-api-key", "disable"])),
+    ]
+    cases = [(*ending, DEAF if DEAF in faults and dice.random() < 0.75 else None) for ending in endings]
+    if CRASH in faults:
+        # A ban changes the account and ends its logins, so a crash could leave it half done.
+        cases.append((dice.choice(["login", "api-key"]), "disable", CRASH))
+        cases.append(("login", dice.choice(["disable", "delete-account"]), CRASH))
+    last.sign_outs = [sign_out_of(plan, dice, f"leaver{number}", *case) for number, case in enumerate(cases, 1)]
+    for index in range(plan.size):
+        sends = [Send([], [index], [Step("append", [topic])])]
+        for one in last.sign_outs:
+            how = dice.choice(["stream", "socket", "pages", *DURABLE_WAYS])
+            kinds = [*one.kinds, *[DURABLE_READER] * (how in DURABLE_WAYS)]
+            last.readers.append(Reader(kinds, how, one.user, [index], [topic]))
+            sends.append(Send(one.kinds, [index], [Step("append", [topic])], user=one.user))
+        last.clients.append(sends)
+    plan.rounds.append(last)
+
+
+def sign_out_of(plan, dice, user, credential, action, fault):
+    order, issuer = dice.sample(range(plan.size), plan.size), dice.randrange(plan.size)
+    if plan.skews and dice.random() < 0.75:
+        # The credential then seems to be younger than the request that ends it.
+        order.sort(key=lambda index: plan.skews.get(index, 0))
+        issuer = order[-1]
+    kinds = [fault] if fault else []
+    sign_out = SignOut(kinds, user, credential, issuer, Send(kinds, order, [Step(action, [user])]), fault)
+    if fault == CRASH:
+        return sign_out
+    batch = Send([WIDE_BATCH], order[-1:], [Step("batch", WIDE_TOPICS)], user=user)
+    if dice.random() < 0.5:
+        sign_out.after = [batch]
+    else:
+        # An entry of the user that lands behind one of these was appended after the 200.
+        sign_out.before, sign_out.after = [batch], [Send([WIDE_BATCH], order, [Step("batch", WIDE_TOPICS[-4:])])]
+    return sign_out
+
+
+def is_removable(topic):
+    """A removal excuses the loss of all older entries, so only one key of each table gets any."""
+    return topic.endswith("/k0")
+
+
 class Author:
     """Writes one round."""
 
@@ -308,8 +447,7 @@ class Author:
             self.tables.append(f"db{ROUNDS.index(name) + 1}")
         topics = [f"{table}/k{number}" for table in self.tables for number in range(dice.choice([2, 3]))]
         self.round = Round(name, topics, faults)
-        #: A removal excuses the loss of all older entries, so only one key of each table gets any.
-        self.removable = [f"{table}/k0" for table in self.tables]
+        self.removable = list(filter(is_removable, topics))
         self.writers = []
         #: Changes of one table's rules often arrive together, as those of a script do.
         self.shared_moments = {table: [self.moment() for _ in range(2)] for table in self.tables}

@@ -35,6 +35,7 @@ ROUTES = {
     "put-hook": "PUT /hooks/{name}",
     "delete-hook": "DELETE /hooks/{name}",
     "revoke": "POST /token/revoke",
+    "revoke-before": "POST /token/revoke",
     "logout": "POST /logout",
     "password": "POST /password",
     "disable": "PATCH /admin/users/{user}",
@@ -73,6 +74,8 @@ class Job:
     is_retried: bool = False
     #: The entries that it marks.
     offsets: tuple = ()
+    #: The application's clock when it was made, in Unix seconds.
+    date_s: int = 0
 
     @property
     def subject(self):
@@ -198,6 +201,8 @@ class HTTPClient:
                 return {"topics": [job.step.settings["table"] + "/*"], "url": job.url}
             case "revoke":
                 return {"sub": job.subject}
+            case "revoke-before":
+                return {"sub": job.subject, "before": job.date_s}
             case "logout":
                 return {"all": True}
             case "password":
@@ -218,11 +223,15 @@ class HTTPClient:
     @staticmethod
     def answers(job, reply):
         action = job.step.action
+        if action == "delete-account" and job.step.is_repeat and reply.status == 404:
+            # An earlier try has deleted the account, and this one must have completed its work.
+            return [Answer(Outcome.ACKNOWLEDGED, "404")]
         answer = by_status(reply.status, reply.body.decode(errors="replace"), action)
         if answer.outcome is not Outcome.ACKNOWLEDGED:
             return [answer] * len(job.step.subjects)
         if action == "batch":
-            return [HTTPClient.batch_answer(reply.json, topic.partition("/")[2]) for topic in job.step.subjects]
+            body = reply.json
+            return [HTTPClient.batch_answer(body, topic.partition("/")[2]) for topic in job.step.subjects]
         if action == "append":
             answer.offset = reply.json["offset"]
         elif action == "stream-append" or action == "produce" and reply.status == 200:
@@ -239,6 +248,7 @@ class HTTPClient:
 
     @staticmethod
     def batch_answer(body, key):
+        assert (key in body["offsets"]) != (key in body["errors"]), f"a batch must name {key} in offsets or in errors"
         if error := body["errors"].get(key):
             return by_status(error["status"], error["error"], "batch")
         return Answer(Outcome.ACKNOWLEDGED, "200", body["offsets"][key])

@@ -12,7 +12,7 @@ from harness.resp import Refusal
 from harness.strong import EVENTUAL
 from harness.subscribers import UPGRADE, EventReader, Socket
 from history.plan import RULES
-from history.records import OPTIONS, STATES, Change, Copy, Page, Seen, View, is_inbox, table_of
+from history.records import OPTIONS, STATES, Call, Change, Copy, Opening, Page, Seen, View, is_inbox, table_of
 
 SECONDS_BY_UNIT = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 SOURCES = {
@@ -23,6 +23,9 @@ SOURCES = {
     "pages": "a page",
     "inbox": "a page with states",
     "follower": "a stream with states",
+    "catch-up": "reads of Durable Streams",
+    "long-poll": "long polls of Durable Streams",
+    "durable-stream": "a stream of Durable Streams",
 }
 
 
@@ -53,14 +56,22 @@ class Observer:
             f"{SOURCES[reader.how]} on {'any node' if reader.order[1:] else workload.nodes[reader.order[0]].name}"
         )
         self.views, self.gaps, self.last_id = {}, set(), None
-        self.connection, self.is_stopped = None, False
+        self.node, self.connection, self.is_stopped = None, None, False
         if reader.how in ["stream", "witness"]:
             self.begin_views()
 
     def step(self):
-        with suppress(OSError), closing(Connection(next(self.nodes), LONG_TIMEOUT_S)) as self.connection:
+        with suppress(OSError), self.connected():
             if not self.is_stopped:
-                {"pages": self.read_page, "socket": self.read_socket}.get(self.reader.how, self.read_stream)()
+                self.read()
+
+    def connected(self):
+        self.node = next(self.nodes)
+        self.connection = Connection(self.node, LONG_TIMEOUT_S)
+        return closing(self.connection)
+
+    def read(self):
+        {"pages": self.read_page, "socket": self.read_socket}.get(self.reader.how, self.read_stream)()
 
     def stop(self):
         self.is_stopped = True
@@ -84,8 +95,17 @@ class Observer:
             self.run.history.views.append(View(topic, self.reader.user, self.source, seen[::-1]))
 
     def open(self, query, headers):
-        self.connection.send(encode_request("GET", f"/subscribe?{query}", None, self.token, headers))
-        return self.connection.head()
+        return self.open_path(f"/subscribe?{query}", headers)
+
+    def open_path(self, path, headers=()):
+        began = self.run.now()
+        self.connection.send(encode_request("GET", path, None, self.token, headers))
+        head = self.connection.head()
+        if head.status in [101, 200]:
+            texts = {"request": f"GET {path}", "reply": str(head.status)}
+            call = Call(began, self.run.now(), node=self.node.name, user=self.reader.user, **texts)
+            self.run.history.openings.append(Opening(call, table_of(self.reader.topics[0])))
+        return head
 
     def named_topics(self, start):
         return "".join(f"topic={topic}&" for topic in self.reader.topics) + f"from={start}"
@@ -120,6 +140,46 @@ class Observer:
             self.gaps.discard(topic)
         elif topic and event["event"] != "following":
             self.gaps.add(topic)
+
+
+class DurableReader(Observer):
+    """Follows one log with the protocol Durable Streams. Each request goes on from the last offset that it got."""
+
+    def __init__(self, reader, workload):
+        super().__init__(reader, workload)
+        self.view, self.offset = None, "-1"
+
+    def read(self):
+        path = path_of(self.reader.topics[0], "log") + f"?offset={self.offset}"
+        if self.reader.how == "durable-stream":
+            reply = self.open_path(path + "&live=sse")
+            if reply.status == 200:
+                self.read_events(reply)
+        else:
+            live = "&live=long-poll" if self.reader.how == "long-poll" else ""
+            reply = self.connection.request("GET", path + live, None, self.token)
+            if reply.status in [200, 204]:
+                self.take_values(reply.json if reply.body else [], reply.headers["stream-next-offset"])
+        # The node has said that the log or the offset is gone. The reader begins again, and may get entries again.
+        if reply.status in [404, 410]:
+            self.view, self.offset = None, "-1"
+
+    def read_events(self, head):
+        """Entries count only with the offset that follows them, because a new stream would send them again."""
+        values, events = [], EventReader(self.connection.lines(head), timeout=float("inf"))
+        for name, data in iter(events.message, None):
+            if name == "data":
+                values += json.loads(data)
+            elif name == "control":
+                self.take_values(values, json.loads(data)["streamNextOffset"])
+                values = []
+
+    def take_values(self, values, next_offset):
+        if not self.view:
+            self.view = View(self.reader.topics[0], self.reader.user, self.source)
+            self.run.history.views.append(self.view)
+        self.view.seen += [Seen(number_in(value), None, self.run.now()) for value in values]
+        self.offset = next_offset
 
 
 def hook_views(posts, run):

@@ -4,7 +4,7 @@ Times are seconds since the run began, on the clients' one clock. Each entry and
 A topic is `table/key`.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 
 from history.linearizable import NEVER
@@ -14,6 +14,8 @@ ADMIN_USER, ANONYMOUS = "admin", "anonymous"
 OPTIONS = "options"
 #: What a Read has found, if it has no number.
 A_LOG, A_VALUE = "a log", "a value"
+#: A node's clock may be this far from the clients' clock, because it follows the stamps of the other nodes.
+CLOCK_SLACK_S = 1
 UNREAD, READ, ARCHIVED = STATES = "unread", "read", "archived"
 
 
@@ -157,8 +159,17 @@ class Change:
 
 
 @dataclass(frozen=True)
+class Opening:
+    """A node has accepted the request for a stream."""
+
+    call: Call
+    table: str
+
+
+@dataclass(frozen=True)
 class Seen:
     number: int
+    #: None for a reader of Durable Streams, which gets entries without their offsets.
     offset: str
     at: float
     #: The node has said that entries before this one may be missing.
@@ -273,9 +284,14 @@ class History:
     size: int = 3
     #: By user: "granted" if the user's token lists the tables, and otherwise "account".
     roles: dict = field(default_factory=dict)
+    #: By user, when the credential was made, unless that was before the first round.
+    issued_at: dict = field(default_factory=dict)
+    #: By node, how many seconds its clock is ahead.
+    skews: dict = field(default_factory=dict)
     #: Append, EntryDeletion, Withdrawal, Mark, Write, Read, Trim, Expiry and Change.
     effects: list = field(default_factory=list)
     views: list = field(default_factory=list)
+    openings: list = field(default_factory=list)
     #: By topic, the Page that the follower of an inbox shows.
     devices: dict = field(default_factory=dict)
     #: By topic, the operations on a key of a strong table.
@@ -296,8 +312,23 @@ class History:
     breakdown: str = None
 
     @property
+    def clock_slack_s(self):
+        return CLOCK_SLACK_S + max(map(abs, self.skews.values()), default=0)
+
+    @property
     def completed_backups(self):
         return [backup for backup in self.backups if backup.call.is_acknowledged]
+
+    def without_topics(self, topics):
+        """The history as if nobody had written to them. No reader may have read them."""
+        topics = set(topics)
+
+        def trimmed(copy):
+            return replace(copy, records={topic: one for topic, one in copy.records.items() if topic not in topics})
+
+        effects = [one for one in self.effects if isinstance(one, Change) or one.topic not in topics]
+        backups = [replace(one, copies=list(map(trimmed, one.copies))) for one in self.backups]
+        return replace(self, effects=effects, copies=list(map(trimmed, self.copies)), backups=backups)
 
 
 def table_of(topic):

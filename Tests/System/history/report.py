@@ -4,6 +4,7 @@ from collections import Counter
 
 from history.backups import history_of_backup
 from history.checker import PROMISES, protected_deliveries, protected_entries
+from history.plan import WIDE_TOPICS
 from history.records import ADMIN_USER, Append, table_of
 
 #: A fault this long before or after the last of the requests may have been the cause.
@@ -45,6 +46,8 @@ def line_of(call):
 
 def summary(history):
     """It tells how much the checker could judge: a removal that may have hit an entry excuses its loss."""
+    # Nothing removes their many entries, which would hide how well the others are protected.
+    history = history.without_topics(WIDE_TOPICS)
     acknowledged = acknowledged_entries(history)
     count = sum(entry.is_acknowledged for _, entry in protected_entries(history)) if history.copies else 0
     text = f"{history.size} nodes; {share_of(count, len(acknowledged))}"

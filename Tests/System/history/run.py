@@ -30,9 +30,10 @@ from history.readers import Inspector, hook_views
 from history.records import Change, Outcome, Strike
 from history.report import transcript
 from history.restores import Backups
-from history.schedule import POWER_CUTS, SCARCITY
+from history.schedule import POWER_CUTS, SCARCITY, SKEWED_CLOCK
+from history.sign_outs import SignOuts
 from history.threads import Run
-from history.workload import VOLLEY_TIMEOUT_S, Client, Workload
+from history.workload import VOLLEY_TIMEOUT_S, Client, Workload, is_guard
 
 #: All clients together send about this many times a second, however many nodes there are.
 SENDS_PER_S = 150
@@ -55,6 +56,7 @@ def record(plan, home):
         nodes, outbox_url = make_nodes(plan, home, stack)
         receiver = stack.enter_context(Receiver(host=HUB_HOST))
         run = Run(plan.size)
+        run.history.skews = {nodes[index].name: seconds for index, seconds in plan.skews.items()}
         workload = Workload(nodes, run, receiver.url, outbox_url)
         backups = Backups(workload, home)
         try:
@@ -79,7 +81,7 @@ def record(plan, home):
 
 def make_nodes(plan, home, stack):
     names, environment = plan.names(), {"JWT_SECRET": SIGNING_KEY}
-    need("wrong-clock" not in names or glob.glob(FAKETIME), "libfaketime")
+    need({"wrong-clock", SKEWED_CLOCK}.isdisjoint(names) or glob.glob(FAKETIME), "libfaketime")
     if "outbox" in names:
         postgres = stack.enter_context(Postgres())
         environment["OUTBOX_URL"] = postgres.url(postgres.new_database())
@@ -131,10 +133,13 @@ class Player:
         self.receiver, self.backups = receiver, backups
         self.run, self.history = workload.run, workload.history
         self.cluster = Cluster(nodes, workload, self.run)
+        self.sign_outs = SignOuts(self.cluster, workload)
 
     def play(self):
         if self.plan.is_scarce:
             self.history.strikes.append(Strike(SCARCITY, "on all nodes", 0))
+        for name, seconds in self.history.skews.items():
+            self.history.strikes.append(Strike(SKEWED_CLOCK, f"{name} by {seconds:+} s", 0))
         with self.cluster.supervised():
             self.cluster.start(1 if "grow" in self.plan.names() else self.plan.size)
             self.set_up()
@@ -178,6 +183,7 @@ class Player:
     # The load
 
     def play_round(self, one):
+        self.sign_outs.prepare(one)
         self.run.say(one.name)
         readers = [reader for reader in one.readers if reader.how not in LASTING_READERS]
         pause_s = len(one.clients) / SENDS_PER_S
@@ -190,6 +196,7 @@ class Player:
                 for volley in one.volleys:
                     self.run.pause(began + volley.at_s - self.run.now())
                     threads += self.fire(volley)
+                self.sign_outs.play(one)
                 self.run.pause(began + one.seconds - self.run.now())
             finally:
                 self.run.join(threads)
@@ -210,6 +217,8 @@ class Player:
             with closing(Client(self.workload, VOLLEY_TIMEOUT_S)) as client:
                 if send.awaits_node:
                     client.perform_when_loaded(send)
+                elif is_guard(send):
+                    client.perform_guard(send, await_others)
                 else:
                     client.perform(send, await_others)
 

@@ -38,6 +38,13 @@ FAULTS = {
     "force": (5, 3),
     SCARCITY: (3, 1),
 }
+#: A node hears a sign-out late, a node dies within one, and a node's clock is a little off for the whole run.
+#: They have dice of their own, so a seed keeps its other faults.
+DEAF, CRASH, SKEWED_CLOCK = "deaf", "crash", "skewed-clock"
+#: Of each, the share of the seeds with other faults that turn it on, and the smallest cluster that it can strike.
+ADDED_FAULTS = {DEAF: (0.9, 3), CRASH: (0.5, 3), SKEWED_CLOCK: (0.4, 1)}
+#: Clocks may differ by a minute, so no node may complain about this.
+SKEW_S = 20
 OUTAGES = [kind for kind in FAULTS if kind not in [*LOSSES, *RESHAPINGS, LAG_AND_DAMAGE, SCARCITY]]
 #: They need a disk whose power can be cut. A node that has just lost power can't vouch for a damaged one.
 POWER_CUTS = {"power", "power-all"}
@@ -78,7 +85,7 @@ class Schedule:
         self.dice, self.size = dice, size
         weights = {kind: weight for kind, (weight, size_min) in FAULTS.items() if size >= size_min}
         kinds = set(dice.choices(list(weights), list(weights.values()), k=dice.choice([0, 1, 2, 3, 3, 4, 5])))
-        kinds = set(given or kinds)
+        kinds = set(kinds if given is None else given)
         if kinds & POWER_CUTS and kinds & NOT_BESIDE_POWER_CUTS:
             kinds -= dice.choice([POWER_CUTS, POWER_CUTS, NOT_BESIDE_POWER_CUTS])
         self.kinds = sorted(kinds)

@@ -50,6 +50,10 @@ class Settings:
             return values - {None} | self.possible(OPTIONS, INHERITED[name], since, until)
         return values
 
+    def sign_outs(self, user):
+        """The acknowledged calls that have ended the user's credential."""
+        return [one.call for one in self._changes[user, "signed_in"] if one.call.is_acknowledged and not one.value]
+
     def has_unknown_outcome(self, subject, name):
         changes = self._changes[subject, name] + self._changes[OPTIONS, INHERITED.get(name)]
         return not all(change.call.is_acknowledged for change in changes)

@@ -10,7 +10,7 @@ from harness.node import use_test_settings
 from history.checker import check
 from history.plan import ADDITIONS, OPERATIONS, ROUNDS, TWO_NODES
 from history.run import record
-from history.schedule import FAULTS
+from history.schedule import ADDED_FAULTS, FAULTS
 
 #: Real nodes don't fail each time. So many runs of each plan go side by side.
 TRIES = 3
@@ -28,7 +28,7 @@ def needless(names, still_fails):
             drop(group[len(group) // 2 :])
 
     # Each round that goes makes all later tries shorter.
-    for group in [*([name] for name in reversed(ROUNDS)), FAULTS, ADDITIONS, OPERATIONS, [TWO_NODES]]:
+    for group in [*([name] for name in reversed(ROUNDS)), FAULTS, ADDED_FAULTS, ADDITIONS, OPERATIONS, [TWO_NODES]]:
         drop([name for name in group if name in names])
     return dropped
 

@@ -20,6 +20,7 @@ from history.records import (
     Expiry,
     History,
     Isolation,
+    Opening,
     Outcome,
     Read,
     Seen,
@@ -231,6 +232,86 @@ def test_who_may_get_an_entry(guards, reader, promises):
 )
 def test_who_may_append(guards, promises):
     assert broken([*guards, Append(at(10, user="ada"), TOPIC, 1)], log(1)) == promises
+
+
+def test_an_account_may_append_only_where_every_user_may():
+    append = Append(at(10, user="bob"), TOPIC, 1)
+    assert broken([rule(at(1), write="authenticated"), append], log(1)) == []
+    assert broken([rule(at(1), write="granted"), append], log(1)) == ["trespass"]
+
+
+FAILED_TRY = replace(REVOKED, call=at(2, UNKNOWN, node="node2"))
+
+
+def test_a_repeat_that_gets_200_completes_a_sign_out():
+    append, view = Append(at(10, user="ada"), TOPIC, 1), View(TOPIC, "ada", "stream", log(1))
+    assert broken([PRIVATE, FAILED_TRY, append], log(1), [view]) == []
+    assert broken([PRIVATE, FAILED_TRY, REVOKED, append], log(1), [view]) == ["leak", "trespass"]
+
+
+#: Ada's batch runs from 3 to 20 s, and has entry 1. The guards, when the admin sends entry 2, and the log.
+SLOW_BATCHES = {
+    "nothing shows when it reached the log": ([REVOKED], 10, log(1, 2), []),
+    "it lands behind an entry that was sent after the 200": ([REVOKED], 10, log(2, 1, offsets=SWAPPED), ["trespass"]),
+    "or behind one that was sent before it": ([REVOKED], 5.5, log(2, 1, offsets=SWAPPED), []),
+    "the revocation got no 200": ([FAILED_TRY], 10, log(2, 1, offsets=SWAPPED), []),
+}
+
+
+@pytest.mark.parametrize(("guards", "second", "record", "promises"), SLOW_BATCHES.values(), ids=SLOW_BATCHES)
+def test_a_batch_that_began_before_a_revocation(guards, second, record, promises):
+    effects = [*guards, Append(at(3, lasts=17, user="ada"), TOPIC, 1), Append(at(second), TOPIC, 2)]
+    assert broken(effects, record) == promises
+
+
+KILL, PARTITION = Strike("kill", "node1", 7, 8), Strike("partition", "node1", 7, 30)
+#: The guards, the request for ada's stream, and what else the history has. Node1 confirms the revocation at 6 s.
+OPENINGS = {
+    "after the 200": ([PRIVATE, REVOKED], at(10, user="ada"), {}, ["admission"]),
+    "before it": ([PRIVATE, REVOKED], at(5.5, user="ada"), {}, []),
+    "without a 200": ([PRIVATE, FAILED_TRY], at(10, user="ada", node="node2"), {}, []),
+    "on a node that may not know it yet": ([PRIVATE, REVOKED], at(10, user="ada", node="node2"), {}, []),
+    "in a public table": ([REVOKED], at(10, user="ada"), {}, []),
+    "after a partition": ([PRIVATE, REVOKED], at(10, user="ada"), {"strikes": [PARTITION]}, ["admission"]),
+    "after a member's crash": ([PRIVATE, REVOKED], at(10, user="ada"), {"strikes": [KILL]}, []),
+    "after a single node's": ([PRIVATE, REVOKED], at(10, user="ada"), {"strikes": [KILL], "size": 1}, ["admission"]),
+}
+
+
+@pytest.mark.parametrize(("guards", "call", "more", "promises"), OPENINGS.values(), ids=OPENINGS)
+def test_when_a_revoked_user_may_open_a_stream(guards, call, more, promises):
+    assert broken(guards, None, openings=[Opening(call, "t")], **more) == promises
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "promises"), [(False, True, []), (True, True, ["rule"]), (False, False, ["rule"])]
+)
+def test_a_revocation_ends_the_old_token_and_spares_the_next_whatever_the_clocks_say(old, new, promises):
+    effects = [REVOKED, Change(at(7), "ada-again", "signed_in", True)]
+    settings = {("ada", "signed_in"): old, ("ada-again", "signed_in"): new}
+    assert broken(effects, None, settings=settings, skews={"node1": -20}) == promises
+
+
+@pytest.mark.parametrize(("keep_for", "promises"), [(105, []), (115, ["loss"])])
+def test_a_skewed_clock_lets_an_entry_expire_early_by_its_skew(keep_for, promises):
+    effects = [rule(at(1), keep_for=keep_for), *appends(1)]
+    assert (broken(effects, None), broken(effects, None, skews={"node2": -20})) == (["loss"], promises)
+
+
+@pytest.mark.parametrize(
+    ("numbers", "promises"),
+    [([1, 2, 3], []), ([2], []), ([1, 3], ["gap"]), ([1, 2, 2], ["repetition"]), ([2, 1], ["order"])],
+)
+def test_what_a_reader_of_durable_streams_gets(numbers, promises):
+    """The appends overlap, so only the offsets tell their order. The reader gets none."""
+    view = View(TOPIC, ANONYMOUS, "a long poll", [Seen(number, None, END) for number in numbers])
+    assert broken([Append(at(5), TOPIC, number) for number in (1, 2, 3)], log(1, 2, 3), [view]) == promises
+
+
+def test_a_reader_of_durable_streams_may_get_an_entry_whose_offset_nobody_knows():
+    effects = [*appends(1, 2, 3), EntryDeletion(at(40), TOPIC, 1), EntryDeletion(at(40), TOPIC, 3)]
+    view = View(TOPIC, ANONYMOUS, "a long poll", [Seen(number, None, 35) for number in (1, 2, 3)])
+    assert broken(effects, log(2), [view]) == []
 
 
 @pytest.mark.parametrize(
@@ -476,6 +557,12 @@ def test_where_two_restores_must_agree(effects, record, in_folder, by_url, promi
 def test_a_restore_keeps_a_table_private(shown, promises):
     backups = restores(None, None, [{("t", "read"): value} for value in shown])
     assert broken([PRIVATE, rule(at(50), read="public")], None, backups=backups) == promises
+
+
+@pytest.mark.parametrize(("issued_at", "promises"), [(20, ["backup"]), (30, [])])
+def test_a_backup_must_know_only_the_credentials_that_came_before_it(issued_at, promises):
+    backups = restores(None, None, [{("bob", "signed_in"): False}] * 2)
+    assert broken([], None, backups=backups, issued_at={"bob": issued_at}) == promises
 
 
 def test_a_backup_must_have_an_entry_that_a_reader_got_before_it():

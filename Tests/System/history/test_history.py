@@ -8,11 +8,13 @@ import pytest
 
 from harness import SEED
 from history.checker import PROMISES, check, protected_deliveries
+from history.machines import FAKETIME
 from history.mutations import MUTATIONS, Mutator
-from history.plan import OPERATIONS, plan_of, plan_with
+from history.plan import BACKUP, DURABLE_WAYS, OPERATIONS, plan_of, plan_with
+from history.readers import SOURCES
 from history.report import explain, summary
 from history.run import record
-from history.schedule import LAG_AND_DAMAGE, MEETING_S, Fault
+from history.schedule import ADDED_FAULTS, LAG_AND_DAMAGE, MEETING_S, SKEW_S, Fault
 from history.shortening import TRIES, broken_promises, needless
 from plugins.reports import repeat_command
 
@@ -74,6 +76,15 @@ def assert_backups_and_hooks_are_judged(history):
     assert history.hooks_awaited_at and protected_deliveries(history)
 
 
+def assert_sign_outs_are_judged(history):
+    assert any(view.seen for view in history.views if view.reader in history.issued_at), "no new credential works"
+
+
+def assert_durable_readers_are_judged(history):
+    sources = [view.source for view in history.views if view.seen]
+    assert any(source.startswith(SOURCES[way]) for source in sources for way in DURABLE_WAYS)
+
+
 def judge_seed(seed, faults, without, home):
     __tracebackhide__ = True
     plan = plan_of(seed, faults).without(without)
@@ -93,6 +104,7 @@ def test_three_nodes_with_overlapping_faults(home):
     history = judge(plan_with(SEED, 3, list(OPERATIONS), bursts), home)
     assert_all_actions_work(history)
     assert_backups_and_hooks_are_judged(history)
+    assert_durable_readers_are_judged(history)
     assert reject_mutations(history, 16) == set(MUTATIONS)
 
 
@@ -102,6 +114,17 @@ def test_one_node_with_restarts(home):
     history = judge(plan_with(SEED, 1, list(OPERATIONS), bursts), home)
     assert_all_actions_work(history)
     assert_backups_and_hooks_are_judged(history)
+    assert_durable_readers_are_judged(history)
+
+
+@pytest.mark.all
+@pytest.mark.needs(FAKETIME)
+@pytest.mark.parametrize("skew_s", [-SKEW_S, SKEW_S])
+def test_sign_outs_with_all_of_their_faults(home, skew_s):
+    plans = (plan_with(seed, 3, [], [], added_faults=ADDED_FAULTS) for seed in itertools.count(SEED))
+    history = judge(next(plan for plan in plans if skew_s in plan.skews.values()).without([BACKUP]), home)
+    assert history.useless == {}
+    assert_sign_outs_are_judged(history)
 
 
 @pytest.mark.soak

@@ -12,6 +12,7 @@ from harness import TOP
 from history.plan import ADDITIONS, NAMES, OPERATIONS, ROUNDS, Author, plan_of, plan_with
 from history.protocols import ROUTES, Answer, Job, RedisClient
 from history.records import Call, Outcome
+from history.schedule import ADDED_FAULTS, DEAF, FAULTS, SKEWED_CLOCK
 from history.shortening import needless
 from history.workload import effects_of
 
@@ -96,11 +97,18 @@ def test_dropping_a_kind_leaves_the_other_requests_as_they_were():
     assert shorter.rounds[1].sends() == [send for send in plan.rounds[2].sends() if "batch" not in send.kinds]
 
 
-def test_backups_and_lasting_hooks_change_nothing_else_in_a_plan():
+def test_the_additions_change_nothing_else_in_a_plan():
     plan, dice = plan_with(7, 3, list(OPERATIONS), [[], []]), random.Random("requests 7")
     bare = plan.without(ADDITIONS)
     assert set(plan.names()) - set(bare.names()) == set(ADDITIONS) and not bare.setup
     assert bare.rounds == [Author(dice, 3, list(OPERATIONS), name, []).write() for name in ROUNDS[:2]]
+
+
+def test_faults_that_are_given_replace_the_added_ones_too():
+    for given in [["kill"], [DEAF, SKEWED_CLOCK]]:
+        assert {name for seed in range(5) for name in plan_of(seed, given).names()} & {*FAULTS, *ADDED_FAULTS} == {
+            *given
+        }
 
 
 def test_shortening_keeps_only_what_the_failure_needs():

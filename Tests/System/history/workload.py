@@ -11,7 +11,7 @@ from harness.members import eventually
 from harness.postgres import Session
 from harness.subscribers import make_token
 from history.linearizable import NEVER, Operation
-from history.plan import SIGN_OUTS, STEADY, STRONG, Send, Step
+from history.plan import SIGN_OUTS, STEADY, STRONG, Send, Step, is_removable
 from history.protocols import CLIENTS, LOADING, USER_SECRET, Answer, Credential, Job
 from history.records import (
     A_LOG,
@@ -42,6 +42,11 @@ TOKEN_S = 86400
 #: The search for an order stays short, and no later write hides a loss, because the strong keys are soon left alone.
 REGISTER_OPERATIONS_MAX, REGISTER_UNKNOWNS_MAX = 100, 6
 PASSING_REFUSALS = ("429", "503", "507", "LOADING", "CLUSTERDOWN", "TRYAGAIN", "OOM")
+GUARDS = ["rule", "option", "put-hook", "delete-hook", *(action for some in SIGN_OUTS.values() for action in some)]
+#: The pause before each repeat of a guard. Together they outlast an election.
+REPEAT_PAUSES_S = [0, 0.5, 1, 2, 3, 3]
+#: A try can take many seconds, and its round waits for it. So no repeat begins later than this after the first try.
+REPEATS_S = 15
 APPENDS = ["append", "batch", "stream-append", "produce"]
 
 
@@ -56,6 +61,8 @@ class Workload:
         self.numbers = itertools.count(1)
         #: When each node has last acknowledged an append, and how many all have.
         self.acknowledged_at, self.append_count = {node.name: 0 for node in nodes}, 0
+        #: By subject and names of settings, the Send that has last begun to change that guard.
+        self.newest_guards = {}
         #: By topic and protocol, the numbers and places of the newest entries.
         self._recent = defaultdict(lambda: deque(maxlen=5))
         #: By inbox, the job and the offset of each acknowledged append.
@@ -68,23 +75,27 @@ class Workload:
     def admin_token(self):
         return self.credentials[ADMIN_USER].token
 
-    def add_user(self, user, credential, tables):
-        self.history.roles[user] = "granted" if credential == "token" else "account"
-        if credential == "token":
-            topics = [f"{table}/*" for table in tables]
-            self.credentials[user] = Credential(make_token(user, TOKEN_S, read=topics, write=topics))
-            return
-        login = self.insist("POST", f"/auth/{user}", {"secret": USER_SECRET})["token"]
-        self.credentials[user] = Credential(login, login)
-        if credential == "api-key":
-            key = self.insist("POST", "/apikeys", {"name": "reader"}, login)
-            self.credentials[user] = Credential(key["key"], login, key["id"])
+    def add_user(self, user, credential, tables, issuer=0):
+        self.history.roles[user] = "granted" if credential.endswith("token") else "account"
+        self.credentials[user] = self.issue(user, credential, tables, self.nodes[issuer])
 
-    def insist(self, *request):
+    def issue(self, user, credential, tables, node):
+        if credential.endswith("token"):
+            topics = [f"{table}/*" for table in tables]
+            date = {"iat": int(time.time())} if credential == "dated-token" else {}
+            return Credential(make_token(user, TOKEN_S, read=topics, write=topics, **date))
+        login = self.insist(node, "POST", f"/auth/{user}", {"secret": USER_SECRET})["token"]
+        if credential == "login":
+            return Credential(login, login)
+        key = self.insist(node, "POST", "/apikeys", {"name": "reader"}, login)
+        return Credential(key["key"], login, key["id"])
+
+    @staticmethod
+    def insist(node, *request):
         """A request that is no part of the history."""
 
         def reply():
-            answer = self.nodes[0].request(*request)
+            answer = node.request(*request)
             return answer.status < 300 and answer
 
         return eventually(reply, f"{request[:2]} is refused").json
@@ -95,7 +106,7 @@ class Workload:
 
     def job_for(self, step, send):
         """None if there is nothing to do."""
-        job = Job(step, next(self.numbers), is_retried=send.is_retried)
+        job = Job(step, next(self.numbers), is_retried=send.is_retried, date_s=int(time.time()))
         if step.ages:
             return self._job_for_earlier(job)
         if step.action == "put-hook":
@@ -123,7 +134,9 @@ class Workload:
 
     def record(self, job, subject, call, answer, protocol):
         with self._lock:
-            self._note_use((job.step.action, protocol), call)
+            # The first try of a guard may have ended the login or the account that its repeat needs.
+            if call.is_acknowledged or not job.step.is_repeat:
+                self._note_use((job.step.action, protocol), call)
             if table_of(subject) == STRONG and "verb" in job.step.settings:
                 self._record_register(job, call, answer)
                 return
@@ -135,18 +148,15 @@ class Workload:
                     self._appended[subject].append((job, answer.offset))
                 if answer.offset:
                     self._recent[subject, "http"].append((job.number, answer.offset))
-                elif answer.result and is_unique(answer.result):
-                    recent = self._recent[subject, "redis"]
-                    # As in Redis, a stream that is deleted and made again within a millisecond repeats its ids.
-                    for namesake in [one for one in recent if one[1] == answer.result]:
-                        recent.remove(namesake)
-                    recent.append((job.number, answer.result))
+                elif answer.result and not is_removable(subject):
+                    # A stream that is deleted and made again can repeat its ids, so XDEL could hit another entry there.
+                    self._recent[subject, "redis"].append((job.number, answer.result))
 
     def _note_use(self, what, call):
         if call.is_acknowledged:
             self._useful.add(what)
             self.history.useless.pop(what, None)
-        elif call.is_refused and what not in self._useful and not call.reply.startswith(PASSING_REFUSALS):
+        elif is_final_refusal(call) and what not in self._useful:
             self.history.useless[what] = call.reply
 
     def _record_register(self, job, call, answer):
@@ -185,9 +195,12 @@ class Workload:
                 self.history.effects[index] = replace(effect, call=call)
 
 
-def is_unique(stream_id):
-    """After a wrong clock, the time in Redis' ids stands still, so the next log at that key can repeat them."""
-    return int(stream_id.partition("-")[0]) / 1000 < time.time() + 1
+def is_final_refusal(call):
+    return call.is_refused and not call.reply.startswith(PASSING_REFUSALS)
+
+
+def is_guard(send):
+    return len(send.steps) == 1 and send.steps[0].action in GUARDS
 
 
 def effects_of(job, subject, call, answer, is_deferred):
@@ -238,6 +251,7 @@ class Client:
         self.workload, self.timeout_s, self.links = workload, timeout_s, {}
         #: The last reply says that the node has not loaded its files yet.
         self.has_met_loading = False
+        self.last_call = None
 
     def perform(self, send, when_connected=lambda: None):
         """Returns the least certain outcome, or None if nothing was sent."""
@@ -252,6 +266,26 @@ class Client:
             if not send.is_retried or outcome is not Outcome.UNKNOWN:
                 break
         return outcome
+
+    def perform_guard(self, send, when_connected=lambda: None):
+        """Repeats it on one node after another until it gets 200, as an operator does. Returns the calls."""
+        run, (step,), newest = self.workload.run, send.steps, self.workload.newest_guards
+        guard, end, calls = (*step.subjects, *step.settings), run.now() + REPEATS_S, []
+        newest[guard] = send
+        if self.perform(send, when_connected):
+            calls.append(self.last_call)
+        repeat = replace(send, steps=[replace(step, is_repeat=True)])
+        for pause_s in REPEAT_PAUSES_S:
+            if any(call.is_acknowledged or is_final_refusal(call) for call in calls):
+                break
+            run.pause(pause_s)
+            # Nobody repeats a change after deciding on another one.
+            if newest[guard] is not send or run.now() > end:
+                break
+            repeat.order = repeat.order[1:] + repeat.order[:1]
+            if self.perform(repeat):
+                calls.append(self.last_call)
+        return calls
 
     def perform_when_loaded(self, send):
         """A node that has just started gets it as early as it can take it."""
@@ -281,6 +315,7 @@ class Client:
                 call = Call(began, ended, answer.outcome, node, user, connection, job.number, request, reply)
                 self.workload.record(job, subject, replace(call, is_agreed=answer.is_agreed), answer, protocol)
                 outcomes.add(answer.outcome)
+                self.last_call = call
                 self.has_met_loading = LOADING in reply or reply.startswith("LOADING")
         return next(one for one in [Outcome.UNKNOWN, Outcome.REFUSED, Outcome.ACKNOWLEDGED] if one in outcomes)
 
