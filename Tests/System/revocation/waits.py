@@ -11,6 +11,7 @@ from harness.node import freeze
 from harness.resp import Redis
 from revocation.protocols import HTTP, HTTP2, Exchange
 from revocation.table import HASH, LOCK, MAJORITY, MEMORY
+from revocation.targets import NewRecord
 from revocation.users import call, serials
 
 
@@ -212,7 +213,8 @@ class ForwardedKey(KeyLock):
         self.replica = cluster.holders(self.TAG, table)[0]
 
     def suits(self, row):
-        return super().suits(row) and row.target.table == self.table
+        # A hold is not forwarded: the subscriber's own node creates its record.
+        return super().suits(row) and row.target.table == self.table and row.target is not NewRecord
 
     def new_key(self):
         return self.TAG + super().new_key()
