@@ -10,7 +10,7 @@ import socket
 from urllib.parse import quote
 
 from harness import channels, ftp, http2
-from harness.http1 import Connection, encode_request
+from harness.http1 import Connection, Link, encode_request
 from harness.resp import Redis, encoded
 from harness.subscribers import UPGRADE, Socket
 from harness.websocket import frame
@@ -45,6 +45,11 @@ class Request:
         raise NotImplementedError
 
 
+def send_after_health_check(connection, data):
+    connection.send(encode_request("GET", "/health") + data)
+    connection.read()
+
+
 class HTTP(Request):
     def __init__(self, line, body=None, headers=()):
         self.method, self.path = line.split()
@@ -67,8 +72,7 @@ class HTTP(Request):
         return encode_request(self.method, self.filled_path(names), self.filled_body(names), user.token, headers)
 
     def send_after_ping(self, link, data):
-        link.send(encode_request("GET", "/health") + data)
-        link.read()
+        send_after_health_check(link, data)
 
     def is_answered(self, received):
         head, is_complete, body = received.partition(b"\r\n\r\n")
@@ -125,6 +129,7 @@ def frames(received):
 
 
 def has_close_frame(received):
+    """A WebSocket's Close frame, with a code from 1000 to 1013."""
     return re.search(rb"\x88[\x02-\x7d]\x03[\xe8-\xf5]", received) is not None
 
 
@@ -211,6 +216,15 @@ class RESP(Request):
         return received.endswith(b"\r\n") and (received.startswith(b"-") or not self.is_stream)
 
 
+class FTPLink(Link):
+    """Takes over the control connection of Python's client."""
+
+    def __init__(self, client, ping):
+        client.file.close()
+        self.socket, self.unread = client.sock, bytearray()
+        self.ping = ping.encode() + b"\r\n"
+
+
 class FTP(Request):
     """An FTP command. An upload's content is sent at once."""
 
@@ -225,11 +239,7 @@ class FTP(Request):
         if self.command.startswith("STOR"):
             with socket.create_connection(client.makepasv()) as data:
                 data.sendall(b"uploaded")
-        client.file.close()
-        link = Connection.__new__(Connection)
-        link.socket, link.unread = client.sock, bytearray()
-        link.ping = fill(self.ping, names).encode() + b"\r\n"
-        return link
+        return FTPLink(client, ping=fill(self.ping, names))
 
     def encode(self, link, user, names):
         return fill(self.command, names).encode() + b"\r\n"

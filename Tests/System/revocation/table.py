@@ -1,7 +1,7 @@
 """Each kind of request, with its effect.
 
-Every row waits in two ways: behind another request on its connection, and for its own last byte. `waits` names the
-further things that it can wait for.
+Every request waits for its own last byte. Those of HTTP/1.1 and Redis also wait behind an earlier request of their
+connection. The words after a request name what else it can wait for: see `waits`.
 """
 
 from dataclasses import dataclass, replace
@@ -11,7 +11,7 @@ from revocation import targets as the
 from revocation.protocols import FTP, HTTP, HTTP2, RESP, Pusher, Request, WebSocket
 from revocation.targets import LATER, push_hook
 
-LOCK, MEMORY, MAJORITY, HASH = "lock", "memory", "majority", "hash"
+LOCK, MEMORY, HASH, MAJORITY, LEASE = "lock", "memory", "hash", "majority", "lease"
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,7 @@ ROUTES = {
     "DELETE /{table}/key/{key}": [changes(the.Record, HTTP("DELETE /notes/key/KEY"), LOCK, MAJORITY)],
     "PUT /key/{key}": [changes(the.DefaultRecord, HTTP("PUT /key/KEY", MINE), LOCK)],
     "GET /key/{key}": [reads(the.DefaultRecord, HTTP("GET /key/KEY"), LOCK, MEMORY)],
-    "PATCH /key/{key}": [changes(the.DefaultRecord, HTTP("PATCH /key/KEY", {"a": 1}), LOCK, MEMORY)],
+    "PATCH /key/{key}": [changes(the.DefaultRecord, HTTP("PATCH /key/KEY", {"a": 1}), LOCK, MEMORY, LEASE)],
     "DELETE /key/{key}": [changes(the.DefaultRecord, HTTP("DELETE /key/KEY"), LOCK)],
     "POST /": [changes(the.DefaultRecord, HTTP("POST /", {"KEY": "mine"}), LOCK)],
     "POST /{table}/store": [changes(the.Record, HTTP("POST /notes/store", {"KEY": "mine"}), LOCK, MAJORITY)],
@@ -105,7 +105,10 @@ ROUTES = {
     ],
 
     # Durable Streams
-    "PUT /{table}/log/{key}": [changes(the.NewLog, HTTP("PUT /inbox/log/KEY", ["mine"]), LOCK, MAJORITY)],
+    "PUT /{table}/log/{key}": [
+        changes(the.NewLog, HTTP("PUT /inbox/log/KEY", ["mine"]), LOCK, MAJORITY),
+        changes(the.Fork, HTTP("PUT /inbox/log/KEY-fork", headers=["Stream-Forked-From: /inbox/log/KEY"]), LOCK),
+    ],
     "POST /{table}/log/{key}": [changes(the.Log, HTTP("POST /inbox/log/KEY", ["mine"]), LOCK, MAJORITY)],
     "GET /{table}/log/{key}": [
         reads(the.Log, HTTP("GET /inbox/log/KEY?offset=-1"), LOCK, MEMORY, MAJORITY),
@@ -187,6 +190,7 @@ OTHER_PROTOCOLS = [
     changes(the.Record, RESP("RENAME KEY KEY-b"), LOCK),
     changes(the.Record, RESP("MULTI", "SET KEY mine", "EXEC"), LOCK, MAJORITY),
     changes(the.Record, RESP(["EVAL", "return redis.call('SET', KEYS[1], 'mine')", "1", "KEY"]), LOCK, MAJORITY),
+    changes(the.DefaultRecord, RESP("GETDEL KEY", table="default"), LOCK, LEASE),
     changes(the.Log, RESP("XADD KEY * text mine", table="inbox"), LOCK, MAJORITY),
     reads(the.Log, RESP("XREAD BLOCK 0 STREAMS KEY $", table="inbox")),
     reads(the.List, RESP("BLPOP KEY 0"), LOCK),

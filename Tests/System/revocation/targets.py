@@ -100,6 +100,12 @@ class Log(NewLog):
         self.names["OFFSET"] = self.call("POST /inbox/append/KEY?keep=1000", {"value": value}).json["offset"]
 
 
+class Fork(Log):
+    """The log KEY exists, and its fork does not."""
+
+    path = "/inbox/entries/KEY-fork"
+
+
 class List(Target):
     later_write = RESP(["RPUSH", "KEY", LATER])
 

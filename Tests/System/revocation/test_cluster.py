@@ -8,29 +8,34 @@ from revocation import table, users, waits
 from revocation.trial import check
 
 OPTIONS = "--scripts", "everyone", "--push-contact", "mailto:ops@example.org"
+# HTTP/2 differs only in how a request arrives, which the tests of one node cover.
+ROWS = table.ROUTE_ROWS + table.OTHER_PROTOCOLS
 
 
 @pytest.fixture(scope="module")
-def strong(tmp_path_factory):
-    options = *OPTIONS, "--consistency", "strong"
-    with Spread(binary(), str(tmp_path_factory.mktemp("strong")), 3, *options, replicas=None) as cluster:
-        yield cluster
+def cluster(tmp_path_factory):
+    """Each node has all keys. The table `default` is eventual, and the others are strong."""
+    with Spread(binary(), str(tmp_path_factory.mktemp("cluster")), 3, *OPTIONS, replicas=None) as started:
+        for name in "notes", "inbox":
+            users.call(started.nodes[0], started.token, "PUT", "/" + name, {"consistency": "strong"})
+        yield started
 
 
-@pytest.fixture(scope="module")
-def spread(tmp_path_factory):
-    with Spread(binary(), str(tmp_path_factory.mktemp("spread")), 3, *OPTIONS, replicas=2) as cluster:
-        yield cluster
+def test_a_request_that_waits_for_the_write_lease_ends_with_its_credential(cluster):
+    leader, other, _ = cluster.nodes
+    admin = users.Admin(leader)
+    check(ROWS, users.Ban, leader, admin, lambda: waits.WriteLease(cluster, admin, leader, other))
 
 
 @pytest.mark.parametrize("kind", [users.Ban, users.DeletedAdminKey])
-def test_a_request_that_waits_for_a_majority_ends_with_its_credential(kind, strong):
-    first, _, late = strong.nodes
+def test_a_request_that_waits_for_a_majority_ends_with_its_credential(kind, cluster):
+    first, _, late = cluster.nodes
     admin = users.Admin(first)
-    check(table.ROUTE_ROWS + table.OTHER_PROTOCOLS, kind, first, admin, lambda: waits.Majority(strong, admin, late))
+    check(ROWS, kind, first, admin, lambda: waits.Majority(cluster, admin, late))
 
 
-def test_a_forwarded_request_ends_with_its_credential(spread):
-    admin = users.Admin(spread.nodes[0])
-    new_wait = lambda: waits.ForwardedKey(spread, admin, "notes")
-    check(table.ROUTE_ROWS + table.OTHER_PROTOCOLS, users.Ban, new_wait().replica, admin, new_wait)
+def test_a_forwarded_request_ends_with_its_credential(home):
+    with Spread(binary(), home, 3, *OPTIONS, replicas=2) as spread:
+        admin = users.Admin(spread.nodes[0])
+        new_wait = lambda: waits.ForwardedKey(spread, admin, "notes")
+        check(ROWS, users.Ban, new_wait().replica, admin, new_wait)

@@ -12,7 +12,7 @@ from harness.members import ADMIN
 from harness.node import Node, binary
 from harness.subscribers import SIGNING_KEY, make_token
 from revocation import table, users, waits
-from revocation.protocols import HTTP, Exchange
+from revocation.protocols import HTTP, Exchange, send_after_health_check
 from revocation.trial import check
 
 OPTIONS = [
@@ -84,6 +84,20 @@ def test_a_request_that_waits_for_a_password_hash_ends_with_its_credential(kind,
     with Node(binary(), home + "/data", env={**SETTINGS, "NEEDLETAIL_TEST_CHEAP_HASH": "0"}) as node:
         admin = users.Admin(node.wait_ready())
         check(rows, kind, node, admin, lambda: waits.PasswordHashes(node, admin))
+
+
+@pytest.mark.parametrize("everywhere", [False, True])
+def test_a_logout_does_not_tell_a_waiting_api_key_that_it_is_revoked(everywhere, node, admin):
+    """The key survives a logout. Its request may be refused, but only in a way that makes a client repeat it."""
+    user = users.Logout(node, admin)
+    with waits.Locks(node) as locks, closing(Connection(node)) as connection:
+        locks.hold(["key"], "notes")
+        send_after_health_check(connection, encode_request("PUT", "/notes/key/key", {"value": 1}, user.spare))
+        users.call(node, user.token, "POST", "/logout", {"all": everywhere})
+        locks.release()
+        status = connection.read().status
+    stored = node.request("GET", "/notes/key/key", None, user.spare).status
+    assert (status, stored) in [(201, 200), (503, 404)]
 
 
 def test_a_batch_stops_and_reports_the_rest_as_errors(node, admin):

@@ -73,8 +73,9 @@ def run_once(rows, revoked_user, other_user, wait):
         for attempt in attempts:
             attempt.connect()
         wait.begin(attempts)
+        early = [f"did not wait: {attempt}" for attempt in revoked if attempt.exchange.is_over()]
         revoked_user.revoke()
-        early = [f"did not wait: {control}" for control in controls if control.exchange.is_over()]
+        early += [f"did not wait: {control}" for control in controls if control.exchange.is_over()]
         if not wait.is_holding():
             early.append("the wait ended before the revocation")
         wait.write_later(attempts)

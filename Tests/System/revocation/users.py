@@ -23,10 +23,10 @@ class Admin:
 
     name, secret = "admin", ADMIN
 
-    def __init__(self, node, **rules):
+    def __init__(self, node):
         self.token = call(node, None, "POST", "/auth/admin", {"secret": ADMIN}).json["token"]
         for table in "notes", "inbox", "default":
-            call(node, self.token, "PUT", "/" + table, {"read": "authenticated", "write": "authenticated", **rules})
+            call(node, self.token, "PUT", "/" + table, {"read": "authenticated", "write": "authenticated"})
 
 
 class User:

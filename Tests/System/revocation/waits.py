@@ -6,11 +6,11 @@ from contextlib import ExitStack, closing, suppress
 
 from harness import until
 from harness.http1 import Connection, encode_request
-from harness.members import ADMIN
+from harness.members import ADMIN, await_replication
 from harness.node import freeze
-from harness.resp import Redis
-from revocation.protocols import HTTP, HTTP2, Exchange
-from revocation.table import HASH, LOCK, MAJORITY, MEMORY
+from harness.resp import Redis, encoded
+from revocation.protocols import HTTP, HTTP2, RESP, Exchange, send_after_health_check
+from revocation.table import HASH, LEASE, LOCK, MAJORITY, MEMORY
 from revocation.targets import NewRecord
 from revocation.users import call, serials
 
@@ -53,6 +53,7 @@ class Wait(ExitStack):
 class Locks(ExitStack):
     """Scripts that keep keys locked until they are killed."""
 
+    #: MONITOR shows its first command, which runs once all keys are locked.
     SCRIPT = "redis.call('EXISTS', KEYS[1]) while true do end"
 
     def __init__(self, node):
@@ -73,7 +74,7 @@ class Locks(ExitStack):
             script("SELECT", table)
         with closing(self.connect()) as monitor:
             monitor("MONITOR")
-            script.send_only(("EVAL_RO", self.SCRIPT, len(keys), *keys))
+            script.send_only(("EVAL", self.SCRIPT, len(keys), *keys))
             until(lambda: ' lua] "EXISTS"' in monitor.reply(), "the script does not begin")
         self.scripts.append(script)
 
@@ -114,23 +115,32 @@ class KeyLock(Wait):
 
 
 class EarlierRequest(Wait):
-    """The request is behind one that pauses its connection: a batch for a locked key."""
+    """An earlier request has paused the connection: a batch or an MGET, which waits for a locked key."""
 
     def suits(self, row):
-        return type(row.request) is HTTP
+        request = row.request
+        # Inside MULTI, the MGET would only be queued.
+        is_plain_command = isinstance(request, RESP) and request.table == "notes" and len(request.commands) == 1
+        return type(request) is HTTP or is_plain_command
 
     def begin(self, attempts):
         gate = self.new_key()
         self.locks = self.enter_context(Locks(self.node))
+        self.locks.hold([gate], "notes")
         self.locks.hold([gate], "inbox")
         batch = encode_request("POST", "/inbox/append", {"keys": [gate], "value": 0}, self.admin.token)
+        mget = encoded("MGET", *[gate + suffix for suffix in ("", "-b", "-c", "-d", "-e", "-f")])
         for attempt in attempts:
-            attempt.exchange.send(batch + attempt.exchange.data)
+            attempt.exchange.send((mget if isinstance(attempt.row.request, RESP) else batch) + attempt.exchange.data)
 
     def release(self, attempts):
         self.locks.release()
+        # The earlier request's reply is of no interest.
         for attempt in attempts:
-            attempt.exchange.link.read()
+            link = attempt.exchange.link
+            read_reply = link.reply if isinstance(link, Redis) else link.read
+            with suppress(ConnectionError):
+                read_reply()
 
 
 class LastByte(Wait):
@@ -153,7 +163,8 @@ class ClientMemory(Wait):
     """The reply is long, and the admin's unfinished uploads have taken the memory for it."""
 
     value = "x" * 100_000
-    UPLOAD_BYTES = 60_000
+    #: Together they exceed the node's --client-memory. Each is shorter than a reply, so they leave no gap for one.
+    UPLOADS, UPLOAD_BYTES = 200, 60_000
 
     def suits(self, row):
         # HTTP/2 copies a body into client memory, so such a request is refused at once.
@@ -162,9 +173,9 @@ class ClientMemory(Wait):
     def begin(self, attempts):
         self.uploads = self.enter_context(ExitStack())
         upload = encode_request("PUT", "/notes/key/upload", b"x" * self.UPLOAD_BYTES, self.admin.token)
-        for _ in range(200):
+        for _ in range(self.UPLOADS):
             connection = self.uploads.enter_context(closing(Connection(self.node)))
-            HTTP.send_after_ping(None, connection, upload[:-1])
+            send_after_health_check(connection, upload[:-1])
         for attempt in attempts:
             attempt.exchange.send()
 
@@ -201,6 +212,12 @@ def await_guards(cluster, admin):
         call(node, admin.token, "POST", "/inbox/append/caught-up", {"value": 0})
 
 
+def await_refusal(token, *nodes):
+    """An eventual table obeys a revocation only once its node has heard of it."""
+    for node in nodes:
+        until(lambda: node.request("GET", "/hooks", None, token).status == 401, "the revocation does not spread")
+
+
 class ForwardedKey(KeyLock):
     """The node forwards the request to the replica of its key, where a script has locked that key."""
 
@@ -223,10 +240,7 @@ class ForwardedKey(KeyLock):
         return self.replica
 
     def write_later(self, attempts):
-        # An eventual table obeys a revocation once its node has heard of it.
-        token = attempts[0].user.token
-        for node in self.node, self.replica:
-            until(lambda: node.request("GET", "/hooks", None, token).status == 401, "the revocation does not spread")
+        await_refusal(attempts[0].user.token, self.node, self.replica)
 
     def catch_up(self):
         await_guards(self.cluster, self.admin)
@@ -253,3 +267,30 @@ class Majority(Wait):
 
     def release(self, attempts):
         self.node.signal_engine(signal.SIGCONT)
+
+
+class WriteLease(Wait):
+    """Another node has the write lease, and does not hand it over while a script runs there."""
+
+    def __init__(self, cluster, admin, leader, node):
+        super().__init__(node, admin)
+        self.cluster, self.leader = cluster, leader
+
+    def suits(self, row):
+        return LEASE in row.waits
+
+    def catch_up(self):
+        await_replication(self.cluster.nodes)
+
+    def begin(self, attempts):
+        self.leader.redis("INCR", "takes-the-lease")
+        self.locks = self.enter_context(Locks(self.leader))
+        self.locks.hold([self.new_key()], "default")
+        for attempt in attempts:
+            attempt.exchange.send()
+
+    def write_later(self, attempts):
+        await_refusal(attempts[0].user.token, self.node)
+
+    def release(self, attempts):
+        self.locks.release()
