@@ -36,18 +36,16 @@ class Request:
     def encode(self, link, user, names):
         raise NotImplementedError
 
-    def send_after_ping(self, link, data):
-        """Sends both in one packet, and reads the ping's reply. The node has then received `data` too."""
+    def ping(self, names):
+        """It is sent in one packet with the request, before it. Its reply shows that the node has received both."""
+        raise NotImplementedError
+
+    def read_pong(self, link):
         raise NotImplementedError
 
     def is_answered(self, received):
         """Whether the reply is complete. A stream's is not while it is open."""
         raise NotImplementedError
-
-
-def send_after_health_check(connection, data):
-    connection.send(encode_request("GET", "/health") + data)
-    connection.read()
 
 
 class HTTP(Request):
@@ -71,8 +69,11 @@ class HTTP(Request):
         headers = [fill(header, names) for header in self.headers]
         return encode_request(self.method, self.filled_path(names), self.filled_body(names), user.token, headers)
 
-    def send_after_ping(self, link, data):
-        send_after_health_check(link, data)
+    def ping(self, names):
+        return encode_request("GET", "/health")
+
+    def read_pong(self, link):
+        link.read()
 
     def is_answered(self, received):
         head, is_complete, body = received.partition(b"\r\n\r\n")
@@ -108,8 +109,10 @@ class HTTP2(HTTP):
         body = http2.frame(http2.DATA, http2.END_STREAM, 1, self.filled_body(names))
         return http2.head(*start, flags=http2.END_HEADERS) + body
 
-    def send_after_ping(self, link, data):
-        link.send(http2.frame(http2.PING, 0, 0, b"arrived?") + data)
+    def ping(self, names):
+        return http2.frame(http2.PING, 0, 0, b"arrived?")
+
+    def read_pong(self, link):
         while not any(kind == http2.PING for kind, _ in frames(link.unread)):
             link.read_more()
 
@@ -148,8 +151,10 @@ class WebSocket(Request):
     def encode(self, link, user, names):
         return frame(fill(json.dumps(self.message), names).encode())
 
-    def send_after_ping(self, link, data):
-        link.send(frame(b'{"id":0,"op":"ping"}') + data)
+    def ping(self, names):
+        return frame(b'{"id":0,"op":"ping"}')
+
+    def read_pong(self, link):
         assert link.receive() == {"id": 0, "status": 200}
 
     def is_answered(self, received):
@@ -176,8 +181,10 @@ class Pusher(Request):
         member = user.name if self.channel.startswith("presence-") else None
         return channels.message("pusher:subscribe", channels.subscription(link.id, fill(self.channel, names), member))
 
-    def send_after_ping(self, link, data):
-        link.send(channels.message("pusher:ping") + data)
+    def ping(self, names):
+        return channels.message("pusher:ping")
+
+    def read_pong(self, link):
         assert link.next()[0] == "pusher:pong"
 
     def is_answered(self, received):
@@ -208,8 +215,10 @@ class RESP(Request):
     def encode(self, link, user, names):
         return encoded(*(fill(word, names) for word in self.commands[-1]))
 
-    def send_after_ping(self, link, data):
-        link.send(encoded("PING") + data)
+    def ping(self, names):
+        return encoded("PING")
+
+    def read_pong(self, link):
         link.reply()
 
     def is_answered(self, received):
@@ -219,17 +228,16 @@ class RESP(Request):
 class FTPLink(Link):
     """Takes over the control connection of Python's client."""
 
-    def __init__(self, client, ping):
+    def __init__(self, client):
         client.file.close()
         self.socket, self.unread = client.sock, bytearray()
-        self.ping = ping.encode() + b"\r\n"
 
 
 class FTP(Request):
     """An FTP command. An upload's content is sent at once."""
 
     def __init__(self, command, after="NOOP"):
-        self.command, self.ping = command, after
+        self.command, self.previous = command, after
 
     def __str__(self):
         return "FTP " + self.command
@@ -239,14 +247,16 @@ class FTP(Request):
         if self.command.startswith("STOR"):
             with socket.create_connection(client.makepasv()) as data:
                 data.sendall(b"uploaded")
-        return FTPLink(client, ping=fill(self.ping, names))
+        return FTPLink(client)
 
     def encode(self, link, user, names):
         return fill(self.command, names).encode() + b"\r\n"
 
-    def send_after_ping(self, link, data):
+    def ping(self, names):
         # RNTO must follow RNFR directly, so the command before it serves as the ping.
-        link.send(link.ping + data)
+        return fill(self.previous, names).encode() + b"\r\n"
+
+    def read_pong(self, link):
         link.line()
 
     def is_answered(self, received):
@@ -260,12 +270,8 @@ class Exchange:
         self.request = request
         self.link = request.connect(node, user, names)
         self.data = request.encode(self.link, user, names)
+        self.ping = request.ping(names)
         self.is_closed = False
-
-    def send(self, data=None):
-        """Sends the request, or other bytes in its place. Returns when the node has received them."""
-        self.request.send_after_ping(self.link, data or self.data)
-        return self
 
     def received(self):
         """All that has arrived so far. It does not wait."""
@@ -283,3 +289,11 @@ class Exchange:
 
     def close(self):
         self.link.close()
+
+
+def send_all(exchanges, data=lambda exchange: exchange.data):
+    """Returns when the node has received the requests. They travel together, because some waits have a time limit."""
+    for exchange in exchanges:
+        exchange.link.send(exchange.ping + data(exchange))
+    for exchange in exchanges:
+        exchange.request.read_pong(exchange.link)

@@ -45,6 +45,8 @@ def tells(shows, line, body=None, needs="token"):
 MINE = {"value": "mine"}
 #: A batch has 512 keys in flight. So it submits the last of these only after a wait.
 LONG_BATCH = [f"KEY-{number}" for number in range(600)] + ["KEY"]
+SEEN = {"seen": "quiet/topic", "offset": "0000000000000001_0000000000000000"}
+NEW_SECRET = {"secret": "a long secret", "new_secret": "KEY-secret"}
 NEW_ACCOUNT = {"email": "KEY@example.org", "username": "KEY", "password": "a long secret"}
 
 # fmt: off
@@ -99,7 +101,9 @@ ROUTES = {
         changes(the.Log, HTTP("POST /inbox/append?keep=1000", {"keys": LONG_BATCH, **MINE}), MAJORITY),
     ],
     "GET /{table}/entries/{key}": [reads(the.Log, HTTP("GET /inbox/entries/KEY"), LOCK, MEMORY, MAJORITY)],
-    "DELETE /{table}/entries/{key}": [changes(the.Log, HTTP("DELETE /inbox/entries/KEY?offset=OFFSET"), LOCK, MAJORITY)],
+    "DELETE /{table}/entries/{key}": [
+        changes(the.Log, HTTP("DELETE /inbox/entries/KEY?offset=OFFSET"), LOCK, MAJORITY),
+    ],
     "POST /{table}/mark/{key}": [
         changes(the.Log, HTTP("POST /inbox/mark/KEY", {"up_to": "OFFSET", "state": "read"}), LOCK, MAJORITY),
     ],
@@ -142,9 +146,7 @@ ROUTES = {
     # Hooks
     "PUT /hooks/{name}": [changes(the.NewHook, HTTP("PUT /hooks/KEY", push_hook("KEY")), MAJORITY)],
     "GET /hooks/{name}": [reads(the.Hook, HTTP("GET /hooks/KEY"), shows="KEY")],
-    "POST /hooks/{name}": [
-        reads(the.Hook, HTTP("POST /hooks/KEY", {"seen": "quiet/topic", "offset": "0" * 15 + "1_" + "0" * 16}), shows=" 204 "),
-    ],
+    "POST /hooks/{name}": [reads(the.Hook, HTTP("POST /hooks/KEY", SEEN), shows=" 204 ")],
     "DELETE /hooks/{name}": [changes(the.Hook, HTTP("DELETE /hooks/KEY"), MAJORITY)],
     "GET /hooks": [tells('"hooks"', "GET /hooks")],
     "GET /admin/hooks": [reads(the.Hook, HTTP("GET /admin/hooks"), shows="KEY")],
@@ -176,7 +178,7 @@ ROUTES = {
 #: These would disturb other rows: they end the login that sends them, or exclude a snapshot. So each runs alone.
 SOLITARY_ROUTES = {
     "GET /admin/backup": tells("ntl-bak", "GET /admin/backup", needs="admin"),
-    "POST /password": changes(the.Secret, HTTP("POST /password", {"secret": "a long secret", "new_secret": "KEY-secret"}), HASH),
+    "POST /password": changes(the.Secret, HTTP("POST /password", NEW_SECRET), HASH),
     "POST /logout": tells(" 200 ", "POST /logout", {"all": True}, needs="login"),
 }
 

@@ -3,6 +3,7 @@
 import json
 import time
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,7 +13,7 @@ from harness.members import ADMIN
 from harness.node import Node, binary
 from harness.subscribers import SIGNING_KEY, make_token
 from revocation import table, users, waits
-from revocation.protocols import HTTP, Exchange, send_after_health_check
+from revocation.protocols import HTTP, Exchange, send_all
 from revocation.trial import check
 
 OPTIONS = [
@@ -68,7 +69,7 @@ def test_a_backup_that_waits_for_a_script_ends_with_its_credential(is_revoked, n
     user = users.DeletedAdminKey(node, admin)
     with waits.Locks(node) as locks, closing(Exchange(node, HTTP("GET /admin/backup"), user, {})) as backup:
         locks.hold(["key"], "notes")
-        backup.send()
+        send_all([backup])
         if is_revoked:
             user.revoke()
         users.call(node, admin.token, "PUT", "/notes/key/other", {"value": "written later"})
@@ -90,12 +91,13 @@ def test_a_request_that_waits_for_a_password_hash_ends_with_its_credential(kind,
 def test_a_logout_does_not_tell_a_waiting_api_key_that_it_is_revoked(everywhere, node, admin):
     """The key survives a logout. Its request may be refused, but only in a way that makes a client repeat it."""
     user = users.Logout(node, admin)
-    with waits.Locks(node) as locks, closing(Connection(node)) as connection:
+    write = Exchange(node, HTTP("PUT /notes/key/key", {"value": 1}), SimpleNamespace(token=user.spare), {})
+    with waits.Locks(node) as locks, closing(write):
         locks.hold(["key"], "notes")
-        send_after_health_check(connection, encode_request("PUT", "/notes/key/key", {"value": 1}, user.spare))
+        send_all([write])
         users.call(node, user.token, "POST", "/logout", {"all": everywhere})
         locks.release()
-        status = connection.read().status
+        status = write.link.read().status
     stored = node.request("GET", "/notes/key/key", None, user.spare).status
     assert (status, stored) in [(201, 200), (503, 404)]
 

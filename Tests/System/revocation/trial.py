@@ -3,8 +3,9 @@
 import time
 from contextlib import ExitStack, closing
 
-from harness import TIMEOUT_S, until
+from harness import TIMEOUT_S
 from revocation.protocols import Exchange, fill
+from revocation.waits import write_later
 
 RUNS_MAX = 5
 
@@ -27,20 +28,6 @@ class Attempt(ExitStack):
         exchange = Exchange(self.wait.node, self.row.request, self.user, self.target.names)
         self.exchange = self.enter_context(closing(exchange))
 
-    def begin_later_write(self):
-        """Sends the write that a read must not show. Returns its exchange, if there is one."""
-        target = self.target
-        if not self.row.shows or not target.later_write:
-            return None
-        return self.enter_context(
-            closing(Exchange(target.node, target.later_write, target.writer, target.names))
-        ).send()
-
-    def write_later(self):
-        if write := self.begin_later_write():
-            until(write.is_over, "a later write gets no reply")
-            write.close()
-
     def has_effect(self):
         if self.row.shows:
             return fill(self.row.shows, self.target.names).encode() in self.exchange.received()
@@ -56,8 +43,7 @@ def settle(attempts):
     end = time.monotonic() + TIMEOUT_S
     while (attempts := [one for one in attempts if not one.has_ended()]) and time.monotonic() < end:
         time.sleep(0.02)
-        for attempt in attempts:
-            attempt.write_later()
+        write_later(attempts)
     return attempts
 
 

@@ -2,17 +2,39 @@
 
 import signal
 from collections import defaultdict
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 from harness import until
-from harness.http1 import Connection, encode_request
+from harness.http1 import encode_request
 from harness.members import ADMIN, await_replication
 from harness.node import freeze
 from harness.resp import Redis, encoded
-from revocation.protocols import HTTP, HTTP2, RESP, Exchange, send_after_health_check
+from revocation.protocols import HTTP, HTTP2, RESP, Exchange, send_all
 from revocation.table import HASH, LEASE, LOCK, MAJORITY, MEMORY
 from revocation.targets import NewRecord
 from revocation.users import call, serials
+
+
+def exchanges_of(attempts):
+    return [attempt.exchange for attempt in attempts]
+
+
+@contextmanager
+def later_writes(attempts):
+    """Sends the writes that the reads among these attempts must not show."""
+    targets = [attempt.target for attempt in attempts if attempt.row.shows and attempt.target.later_write]
+    with ExitStack() as stack:
+        writes = [
+            stack.enter_context(closing(Exchange(target.node, target.later_write, target.writer, target.names)))
+            for target in targets
+        ]
+        send_all(writes)
+        yield writes
+
+
+def write_later(attempts):
+    with later_writes(attempts) as writes:
+        until(lambda: all(write.is_over() for write in writes), "a later write gets no reply")
 
 
 class Wait(ExitStack):
@@ -43,8 +65,7 @@ class Wait(ExitStack):
 
     def write_later(self, attempts):
         """Runs between the revocation and `release`."""
-        for attempt in attempts:
-            attempt.write_later()
+        write_later(attempts)
 
     def release(self, attempts):
         raise NotImplementedError
@@ -102,10 +123,8 @@ class KeyLock(Wait):
         for (table, api_key), locked in keys.items():
             self.locks.hold(locked, table, api_key)
         # A lock serves its queue in order. So a later write must be in it before the read that could show it.
-        for attempt in attempts:
-            attempt.begin_later_write()
-        for attempt in attempts:
-            attempt.exchange.send()
+        self.enter_context(later_writes(attempts))
+        send_all(exchanges_of(attempts))
 
     def write_later(self, attempts):
         """Those writes are in the queue already."""
@@ -130,8 +149,7 @@ class EarlierRequest(Wait):
         self.locks.hold([gate], "inbox")
         batch = encode_request("POST", "/inbox/append", {"keys": [gate], "value": 0}, self.admin.token)
         mget = encoded("MGET", *[gate + suffix for suffix in ("", "-b", "-c", "-d", "-e", "-f")])
-        for attempt in attempts:
-            attempt.exchange.send((mget if isinstance(attempt.row.request, RESP) else batch) + attempt.exchange.data)
+        send_all(exchanges_of(attempts), lambda one: (mget if isinstance(one.request, RESP) else batch) + one.data)
 
     def release(self, attempts):
         self.locks.release()
@@ -150,8 +168,7 @@ class LastByte(Wait):
         return True
 
     def begin(self, attempts):
-        for attempt in attempts:
-            attempt.exchange.send(attempt.exchange.data[:-1])
+        send_all(exchanges_of(attempts), lambda one: one.data[:-1])
 
     def release(self, attempts):
         for attempt in attempts:
@@ -172,12 +189,11 @@ class ClientMemory(Wait):
 
     def begin(self, attempts):
         self.uploads = self.enter_context(ExitStack())
-        upload = encode_request("PUT", "/notes/key/upload", b"x" * self.UPLOAD_BYTES, self.admin.token)
+        request = HTTP("PUT /notes/key/upload", "x" * self.UPLOAD_BYTES)
         for _ in range(self.UPLOADS):
-            connection = self.uploads.enter_context(closing(Connection(self.node)))
-            send_after_health_check(connection, upload[:-1])
-        for attempt in attempts:
-            attempt.exchange.send()
+            upload = self.uploads.enter_context(closing(Exchange(self.node, request, self.admin, {})))
+            send_all([upload], lambda one: one.data[:-1])
+        send_all(exchanges_of(attempts))
 
     def release(self, attempts):
         self.uploads.close()
@@ -194,10 +210,10 @@ class PasswordHashes(Wait):
     def begin(self, attempts):
         login = HTTP("POST /auth/KEY", {"secret": "a long secret"})
         for _ in range(self.LOGINS):
-            self.last_login = Exchange(self.node, login, self.admin, {"KEY": self.new_key()}).send()
+            self.last_login = Exchange(self.node, login, self.admin, {"KEY": self.new_key()})
             self.callback(self.last_login.close)
-        for attempt in attempts:
-            attempt.exchange.send()
+            send_all([self.last_login])
+        send_all(exchanges_of(attempts))
 
     def is_holding(self):
         return not self.last_login.is_over()
@@ -262,8 +278,7 @@ class Majority(Wait):
     def begin(self, attempts):
         freeze(self.node.engine_pid())
         self.callback(self.node.signal_engine, signal.SIGCONT)
-        for attempt in attempts:
-            attempt.exchange.send()
+        send_all(exchanges_of(attempts))
 
     def release(self, attempts):
         self.node.signal_engine(signal.SIGCONT)
@@ -286,8 +301,7 @@ class WriteLease(Wait):
         self.leader.redis("INCR", "takes-the-lease")
         self.locks = self.enter_context(Locks(self.leader))
         self.locks.hold([self.new_key()], "default")
-        for attempt in attempts:
-            attempt.exchange.send()
+        send_all(exchanges_of(attempts))
 
     def write_later(self, attempts):
         await_refusal(attempts[0].user.token, self.node)
