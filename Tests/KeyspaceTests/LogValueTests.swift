@@ -490,6 +490,21 @@ extension Logs {
         return bytes
     }
 
+    /// Plans the write, and does not execute it.
+    fileprivate func planRemovalOfLastEntry(_ rewriting: LogRewriting) -> (
+        writtenBytes: Int, heldBytes: Int, uncopiedBytes: Int
+    ) {
+        Array("log".utf8).withUnsafeBytes { key in
+            var write = LogWrite(Key(0, key, hasher: shard.space.hasher), writableOwners: .all)
+            write.tableRetention = LogRetention(count: 100)
+            write.deleted = log().lastID
+            write.rewriting = rewriting
+            let none = UnsafeBufferPointer<UnwrittenLogEntry>(start: nil, count: 0)
+            _ = shard.space.planLogWrite(write, entries: none, into: &plan, at: shard.now) { 0 }
+            return (plan.writtenBytes, plan.pages.count, plan.uncopiedBytes)
+        }
+    }
+
     @discardableResult
     fileprivate func replace(_ name: String, with value: [UInt8], keep: Int, isQuiet: Bool = false)
         -> LogReply
@@ -590,11 +605,11 @@ extension Logs {
         throws
     {
         let logs = try Logs()
-        let value = [UInt8](repeating: 1, count: 1 << 20)
-        for index in 0..<13 { logs.replace("\(index)", with: value, keep: 100) }
-        let statuses = (0..<14).map { _ in logs.replace("12", with: value, keep: 100).status }
+        let value = [UInt8](repeating: 1, count: 1 << 19)
+        for index in 0..<5 { logs.replace("\(index)", with: value, keep: 100) }
+        let statuses = (0..<6).map { _ in logs.replace("4", with: value, keep: 100).status }
         #expect(
-            statuses == Array(repeating: .done, count: 12) + [
+            statuses == Array(repeating: .done, count: 4) + [
                 .tooLargeToRewrite, .tooLargeToRewrite,
             ])
         for entry in logs.read().entries[1...2] {
@@ -603,8 +618,24 @@ extension Logs {
                 $0.tableRetention = LogRetention(count: 100)
             }
         }
-        #expect(logs.storedBytes < 12 << 20)
-        #expect(logs.replace("12", with: value, keep: 100).status == .done)
+        #expect(logs.storedBytes < 2 << 20)
+        #expect(logs.replace("4", with: value, keep: 100).status == .done)
+    }
+
+    @Test func `a rewrite that is only measured has the size of the real one, and copies no entry`()
+        throws
+    {
+        let logs = try Logs()
+        let value = [UInt8](repeating: 1, count: 50_000)
+        for name in ["a", "b", "c", "d", "x", "x", "x"] {
+            logs.replace(name, with: value, keep: 100)
+        }
+        let measured = logs.planRemovalOfLastEntry(.measure)
+        let copied = logs.planRemovalOfLastEntry(.copy)
+        #expect(measured.writtenBytes == copied.writtenBytes)
+        #expect(measured.heldBytes < 1000 && measured.uncopiedBytes > 4 * value.count)
+        #expect(copied.heldBytes > 4 * value.count && copied.uncopiedBytes == 0)
+        #expect(logs.planRemovalOfLastEntry(.postpone).writtenBytes < 1000)
     }
 
     @Test(arguments: [0, 1001])

@@ -16,12 +16,15 @@ struct LogWork: ~Copyable {
     var sweep = LogSweep()
     var retentionScan = RetentionScan()
     var losses = RecentLosses()
+    var rewrites = RewriteBudget()
     /// The parts that the running request has changed in a draft.
     var drafted: [RecordName] = []
     /// The last edit of each head that it has changed.
     var draftedEdits: [RecordName: DraftedEdit] = [:]
     /// The logs that a draft has trimmed past some of their pages.
     var trimmedInDraft: Set<RecordName> = []
+    /// How many of those pages a rewrite has replaced, or a quota counts on.
+    var refundedInDraft = 0
     /// Where the changes since `beginLogTransaction` begin in the outbox.
     var firstChangeIndex: Int?
 }
@@ -156,7 +159,8 @@ extension Store {
 
     /// Call when a draft is merged. Under a busy writer, the sweep would come too late for its quota.
     public mutating func dropTrimmedPages() {
-        var budget = Self.freedPagesPerDraftMax
+        var budget = Self.freedPagesPerDraftMax + logs.refundedInDraft
+        logs.refundedInDraft = 0
         while let name = logs.trimmedInDraft.popFirst() {
             guard let head = unsafe lastVersion(of: name), unsafe head.kind == .log,
                 let parts = unsafe Log(head).parts
@@ -170,6 +174,7 @@ extension Store {
     private mutating func recordDraftedEdit(formerExpiry: Int64) {
         let change = keyspace.change(at: keyspace.changeCount - 1)
         if logs.plan.freesPages { unsafe logs.trimmedInDraft.insert(RecordName(of: change)) }
+        logs.refundedInDraft += logs.plan.refundedPageCount
         guard change.position == keyspace.spliced.position else { return }
         // A member that reads the renewal late would have dropped the head that it applies to.
         let isRenewal = unsafe formerExpiry != 0 && formerExpiry != change.record.expiresAt
@@ -182,9 +187,12 @@ extension Store {
             base: record.base, entry: entry)
     }
 
+    /// A rewrite is planned twice: first without its entries, so that a refused write copies none of
+    /// them. `isAdmitted` is true the second time.
     @inline(never)
     private mutating func executeLogWrite(
-        _ write: LogWrite, entries: UnsafeBufferPointer<UnwrittenLogEntry>, change: EntryChange
+        _ write: LogWrite, entries: UnsafeBufferPointer<UnwrittenLogEntry>, change: EntryChange,
+        isAdmitted: Bool = false
     ) -> LogReply {
         let key = unsafe write.key
         if isInCluster, let status = refusalOfLogWrite(in: key.table) {
@@ -196,6 +204,7 @@ extension Store {
         guard write.tableAllowsInboxes || change.isNone else {
             return unsafe LogReply(.inboxInDatabase)
         }
+        write.rewriting = isAdmitted ? .copy : firstRewriting(by: write.principal)
         let offset = tables[key.table].slotOffset &- tables[LogParts.table].slotOffset
         var reply = unsafe ownKeyspace.planLogWrite(
             write, entries: entries, change: change, into: &logs.plan, at: wallMs
@@ -203,6 +212,7 @@ extension Store {
             unsafe Slot.forKey(key.bytes.bytes, offset: offset)
         }
         defer { logs.plan.resetBuffers() }
+        if logs.plan.rewriteCostBytes > 0 { spendOnRewrite(by: write.principal) }
         if !change.isNone, let live = unsafe reply.record, unsafe live.kind == .log,
             unsafe !Log(live).holdsJSON
         {
@@ -221,20 +231,37 @@ extension Store {
             return unsafe LogReply(.refused(status), reply.record)
         }
         if write.isTrial { return reply }
-        guard logs.plan.ignoresMemoryLimit else {
-            unsafe executeLogPlan(head: head, reply: &reply)
-            return reply
+        if logs.plan.uncopiedBytes > 0 {
+            return unsafe executeLogWrite(write, entries: entries, change: change, isAdmitted: true)
         }
-        let began = logs.plan.changesPages && beginLogTransaction()
-        keyspace.setIgnoringMemoryLimit(true)
+        let ignoresLimit = logs.plan.ignoresMemoryLimit
+        let began = ignoresLimit && logs.plan.changesPages && beginLogTransaction()
+        if ignoresLimit { keyspace.setIgnoringMemoryLimit(true) }
         unsafe executeLogPlan(head: head, reply: &reply)
-        keyspace.setIgnoringMemoryLimit(false)
-        endLogTransaction(hasBegun: began)
+        if ignoresLimit { keyspace.setIgnoringMemoryLimit(false) }
         if began {
+            endLogTransaction(hasBegun: true)
             if catalog.hasStrongTables { holdRepliesIfStrong(key.table) }
             reply.position = keyspace.position
         }
         return reply
+    }
+
+    @inline(always)
+    private func firstRewriting(by writer: Principal) -> LogRewriting {
+        logs.rewrites.isUsedUp(in: rewriteScope(of: writer)) ? .postpone : .measure
+    }
+
+    @inline(never)
+    private mutating func spendOnRewrite(by writer: Principal) {
+        guard let scope = rewriteScope(of: writer) else { return }
+        logs.rewrites.spend(logs.plan.rewriteCostBytes, in: scope)
+    }
+
+    /// nil: the write stands alone, so whatever runs it can stop afterwards.
+    private func rewriteScope(of writer: Principal) -> RewriteBudget.Scope? {
+        if isDrafting { return .draft(turnStartNs: turn.startNs, writer: writer) }
+        return transactions.current == 0 ? nil : .transaction(transactions.current)
     }
 
     /// A plan that ignores the memory limit is refused in advance if its new entries don't fit.

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.seeded
 INBOX_BYTES_MAX = {100: 27_000, 20: 7_000}
 MIB = 1 << 20
 #: The node rewrites no log with more live entries than this.
-REWRITE_BYTES_MAX = 12 * MIB
+REWRITE_BYTES_MAX = 2 * MIB
 
 
 @pytest.fixture
@@ -164,7 +164,9 @@ def test_an_owner_at_two_thirds_of_the_quota_goes_on_replacing(site):
 
 def test_replacements_in_a_large_inbox_of_another_do_not_use_up_the_writers_quota(site):
     key, writer = site.key(), user("writer", ["*"], ["*"])
-    for _ in range(300):
+    # The writer's quota is full long before the holes are half of the log.
+    site.append("ballast", "x" * 500_000, token=writer)
+    for _ in range(200):
         site.notify(key, "x" * 10_000, keep=INBOX_ENTRIES_MAX)
     for _ in range(150):
         site.append(key, "x" * 17_000, "?id=a", token=writer)
@@ -181,19 +183,21 @@ def test_ids_of_another_user_count_for_that_user_despite_keep_bytes(site):
 
 
 def test_a_log_that_is_too_large_to_rewrite_refuses_appends_until_it_is_smaller(site):
-    key, count = site.key(), REWRITE_BYTES_MAX // MIB + 2
+    key, count, value = site.key(), 6, "x" * (REWRITE_BYTES_MAX // 4)
     for number in range(count):
-        site.notify(key, "x" * MIB, str(number))
+        site.notify(key, value, str(number))
     path = site.path("append", key) + "?id=1"
-    replies = (site.node.request("POST", path, {"value": "x" * MIB}, BACKEND) for _ in range(2 * count))
+    replies = (site.node.request("POST", path, {"value": value}, BACKEND) for _ in range(2 * count))
     accepted = list(itertools.takewhile(lambda reply: reply.status == 201, replies))
     assert count - 1 <= len(accepted) <= count + 1
-    site.notify(key, "x" * MIB, "1", status=413)
+    site.notify(key, value, "1", status=413)
     site.withdraw(key, "5")
     site.notify(key, "small", status=413)
     assert [site.mark_up_to(key, AFTER_ALL), site.count(key)] == [{"unread": 0}, count - 1]
     for name in "234":
         site.withdraw(key, name)
-    site.notify(key, "x" * MIB, "1")
+    site.notify(key, value, "1")
     redis = site.redis()
-    until(lambda: redis("MEMORY", "USAGE", key) < 16 * MIB, "the log is not rewritten", site.node, LONG_TIMEOUT_S)
+    until(
+        lambda: redis("MEMORY", "USAGE", key) < REWRITE_BYTES_MAX, "the log is not rewritten", site.node, LONG_TIMEOUT_S
+    )

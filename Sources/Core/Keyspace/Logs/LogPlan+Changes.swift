@@ -1,9 +1,14 @@
 import Safety
 
 extension LogPlan {
-    /// What one write may copy to free the space of removed entries: about ten milliseconds of work.
-    /// With its head it fits a message between nodes.
-    static var rewrittenBytesMax: Int { 12 << 20 }
+    /// What one write may copy to free the space of removed entries: 1,000 entries of 2 KiB. With the
+    /// journal, a mebibyte takes up to 8 ms. Another client's request may meet several such writes, and
+    /// must not wait for 0.1 s.
+    static var rewrittenBytesMax: Int { 2 << 20 }
+    /// Looking at an entry takes about as long as copying and journaling this many bytes.
+    fileprivate static var examinedEntryBytes: Int { 32 }
+    /// A mark writes the bytes between two changed entries of a page too, unless they are more.
+    fileprivate static var markedGapBytesMax: Int { 512 }
 }
 
 extension PlannedLog {
@@ -14,6 +19,21 @@ extension PlannedLog {
     @inline(always) var isWasteful: Bool {
         let liveBytes = state.liveBytes
         return deadBytes > max(liveBytes / 2, LogPlan.smallPageBytes(forLiveBytes: liveBytes))
+    }
+
+    /// Its rewrite costs no more than an append that completes a page.
+    fileprivate var isCheapToRewrite: Bool { state.liveBytes <= LogPlan.pageBytes }
+
+    /// Holes are freed for a quota only if they are a sixteenth of the log. Otherwise each write
+    /// would copy all of it.
+    fileprivate func isWorthRewriteForQuota(freeing bytes: Int) -> Bool {
+        bytes > state.liveBytes / 16
+    }
+
+    /// Why this write can't rewrite the log; nil: it can.
+    func obstacleToRewrite(_ rewriting: LogRewriting) -> LogReply.Status? {
+        if state.liveBytes > LogPlan.rewrittenBytesMax { return .tooLargeToRewrite }
+        return rewriting == .postpone && !isCheapToRewrite ? .rewritePostponed : nil
     }
 
     /// Keeps the offset of an entry valid, although the entry will leave no hole.
@@ -185,24 +205,35 @@ extension Keyspace {
     }
 
     /// Holes count against a quota, so they are freed sooner once they take more than is left of it.
-    /// They must still be a sixteenth of the log, or each write would copy all of it.
+    /// The head does not say whose the holes are, so `planRewrite` has the last word.
     @inline(always)
     mutating func needsHolesForQuota(_ planned: PlannedLog) -> Bool {
         let bytes = Int(planned.state.holeBytes)
-        guard bytes > planned.state.liveBytes / 16, let quota = settings.quota else { return false }
-        let payer = planned.isPaidByNonOwner ? writer.principal : planned.owner
+        guard planned.isWorthRewriteForQuota(freeing: bytes), let quota = settings.quota,
+            planned.hasAppends || planned.reply.removed > 0
+        else { return false }
         let more = Quota.Amount(keys: 0, bytes: bytes + planned.appendedBytes)
-        return !quota.allowsGrowth(more, for: payer, by: writer)
+        return !quota.allowsGrowth(more, for: payer(of: planned), by: writer)
+    }
+
+    /// Whose quota the write's new pages count against.
+    @inline(always)
+    private mutating func payer(of planned: PlannedLog) -> Principal {
+        planned.isPaidByNonOwner ? writer.principal : planned.owner
     }
 
     /// Moves the live entries of all pages to new ones. Each stays in the quota of its page's owner.
     @unsafe @inline(never)
-    mutating func planRewrite(_ planned: inout PlannedLog, plan: inout LogPlan, at now: Int64) {
+    mutating func planRewrite(
+        _ planned: inout PlannedLog, _ rewriting: LogRewriting, plan: inout LogPlan, at now: Int64
+    ) {
         let old = planned.state
         guard !planned.reply.isTrimUnfinished,
             let log = unsafe planned.log
         else { return }
         let pageBytes = pageBytes(of: old)
+        let payer = payer(of: planned)
+        var payersHoleBytes = 0
         var pages: [(owner: Principal, bytes: Int, entries: [(LogPage, Range<Int>)])] = []
         for number in old.firstPage..<old.tailPage {
             guard let page = unsafe page(number, of: log) else { return }
@@ -210,7 +241,9 @@ extension Keyspace {
             while position < page.count {
                 let entry = unsafe page.entry(at: position)
                 defer { position += entry.size }
+                plan.rewriteCostBytes += LogPlan.examinedEntryBytes
                 guard !entry.isHole, entry.offset != planned.hole?.offset else {
+                    if page.owner == payer { payersHoleBytes += entry.size }
                     unsafe planned.allowGap(at: entry.offset)
                     continue
                 }
@@ -223,6 +256,19 @@ extension Keyspace {
                 pages[pages.count - 1].entries.append((page, position..<position + entry.size))
             }
         }
+        // Freeing the holes in the pages of others would make no room in the payer's quota.
+        guard planned.isWasteful || planned.isWorthRewriteForQuota(freeing: payersHoleBytes) else {
+            planned.state = old
+            return
+        }
+        let copies = rewriting == .copy || planned.isCheapToRewrite
+        let entryBytes = pages.reduce(0) { $0 + $1.bytes }
+        if copies {
+            plan.rewriteCostBytes += entryBytes
+            plan.pages.reserve(entryBytes + pages.count * LogPlan.entryMarginBytes)
+        } else {
+            plan.uncopiedBytes = entryBytes
+        }
         let stamp = nextStamp(at: now)
         planned.state.firstPage = old.tailPage
         planned.state.firstPageStamp = stamp
@@ -230,12 +276,13 @@ extension Keyspace {
         planned.state.addHoleBytes(-Int(old.holeBytes))
         for new in pages {
             var copy = unsafe addNextPage(
-                entryBytes: new.bytes, stamp: stamp, owner: new.owner, to: &planned, plan: &plan)
+                entryBytes: copies ? new.bytes : 0, stamp: stamp, owner: new.owner, to: &planned,
+                plan: &plan)
             if new.owner == planned.owner || new.owner == writer.principal {
                 planned.rewrittenGrowth.add(
                     new.bytes + LogPage.overheadBytes, byOwner: new.owner == planned.owner)
             }
-            for (page, range) in new.entries {
+            for (page, range) in new.entries where copies {
                 unsafe copy.copyBytes(from: .init(rebasing: page.entries[range]))
                 unsafe copy += range.count
             }
@@ -253,7 +300,7 @@ extension Keyspace {
     ) throws(MissingPage) -> Bool {
         guard let log = unsafe planned.log else { return true }
         var marker = EntryMarker(mark)
-        var pages: [(page: LogPage, changes: [(position: Int, flags: UInt8)])] = []
+        var pages: [(page: LogPage, changes: [EntryMarker.Change])] = []
         try unsafe forEachPageFromTail(of: log) { page, lowest in
             let changes = unsafe marker.changes(in: page.entries.bytes, from: lowest)
             if !changes.isEmpty { pages.append((page, changes)) }
@@ -268,13 +315,16 @@ extension Keyspace {
                 unsafe planned.copyTail(into: &plan, newFlags: marker.newFlags)
                 continue
             }
-            let range = changes[0].position..<changes[changes.count - 1].position + 1
-            let copy = unsafe plan.addPage(
-                page.number, stamp: page.stamp, of: planned.state.parts, bytes: range.count,
-                at: LogPage.headBytes + range.lowerBound)
-            unsafe copy.copyBytes(from: .init(rebasing: page.entries[range]))
-            for (position, flags) in changes {
-                unsafe (copy + position - range.lowerBound).storeBytes(of: flags, as: UInt8.self)
+            for run in EntryMarker.runs(of: changes) {
+                let range = run[run.startIndex].position..<run[run.endIndex - 1].position + 1
+                let copy = unsafe plan.addPage(
+                    page.number, stamp: page.stamp, of: planned.state.parts, bytes: range.count,
+                    at: LogPage.headBytes + range.lowerBound)
+                unsafe copy.copyBytes(from: .init(rebasing: page.entries[range]))
+                for (position, flags) in run {
+                    let offset = position - range.lowerBound
+                    unsafe copy.storeBytes(of: flags, toByteOffset: offset, as: UInt8.self)
+                }
             }
         }
         // Counting anew mends the number if pages and head have diverged, as after FORGET … FORCE.
@@ -289,6 +339,9 @@ extension Keyspace {
 
 /// Applies a mark to the entries of a log, page by page, and counts them.
 private struct EntryMarker {
+    /// The new flags of the entry at a position in its page.
+    typealias Change = (position: Int, flags: UInt8)
+
     private let mark: EntryMark
     private let wanted: Set<LogOffset>
     private var found: Set<LogOffset> = []
@@ -313,9 +366,8 @@ private struct EntryMarker {
     }
 
     /// The new flags of a page's entries, in their order.
-    mutating func changes(in entries: RawSpan, from lowest: Int) -> [(position: Int, flags: UInt8)]
-    {
-        var changes: [(position: Int, flags: UInt8)] = []
+    mutating func changes(in entries: RawSpan, from lowest: Int) -> [Change] {
+        var changes: [Change] = []
         var position = lowest
         while position < entries.count {
             let entry = LogEntry(in: entries, at: position)
@@ -331,6 +383,18 @@ private struct EntryMarker {
             if mark.state == .unread { markedCountChange -= 1 }
         }
         return changes
+    }
+
+    /// Splits a page's changes at its long entries, so that the journal does not get their values.
+    static func runs(of changes: [Change]) -> [ArraySlice<Change>] {
+        var runs: [ArraySlice<Change>] = []
+        var start = 0
+        for index in changes.indices.dropFirst()
+        where changes[index].position - changes[index - 1].position > LogPlan.markedGapBytesMax {
+            runs.append(changes[start..<index])
+            start = index
+        }
+        return runs + [changes[start...]]
     }
 
     /// The mark without the entries that the log lacks. nil: it is too long to travel.

@@ -42,6 +42,10 @@ public struct LogPlan: ~Copyable {
     public internal(set) var ignoresMemoryLimit = false
     /// About how many bytes the commands write.
     public internal(set) var writtenBytes = 0
+    /// The entries that a rewrite has only measured. A plan that lacks any must not be executed.
+    public internal(set) var uncopiedBytes = 0
+    /// What the plan has spent on a rewrite, in bytes that take as long to copy and to journal.
+    public internal(set) var rewriteCostBytes = 0
     /// What the pages of new entries take of a quota.
     var sealedBytes = 0
     /// Under a quota: what head and pages need more than before. The anchor is not included.
@@ -115,6 +119,7 @@ public struct LogPlan: ~Copyable {
         head = nil
         newParts = nil
         (pageCount, sealedBytes, refundedPageCount) = (0, 0, 0)
+        (uncopiedBytes, rewriteCostBytes) = (0, 0)
         (freesPages, changesPages, ignoresMemoryLimit) = (false, false, false)
         if !notice.isEmpty { notice = [] }
         resetBuffers()
@@ -142,6 +147,11 @@ public struct LogPlan: ~Copyable {
             if count + bytes > capacity { reallocate(to: max(count + bytes, 2 * capacity)) }
             count += bytes
             return unsafe base + (count - bytes)
+        }
+
+        /// Spares a long plan the copies of a buffer that doubles.
+        mutating func reserve(_ bytes: Int) {
+            if count + bytes > capacity { reallocate(to: count + bytes) }
         }
 
         mutating func reset() {
@@ -281,10 +291,11 @@ extension Keyspace {
         if adds || isOnlyTrimmed { planned.state.hasSmallPages = kept.count > 0 || kept.bytes > 0 }
         let isInbox = write.tableAllowsInboxes && kept.isOfInbox
         if isInbox, planned.state.hasPages, planned.isWasteful || needsHolesForQuota(planned) {
-            if planned.state.liveBytes <= LogPlan.rewrittenBytesMax {
-                unsafe planRewrite(&planned, plan: &plan, at: now)
-            } else if adds, planned.state.holeBytes > planned.state.liveBytes {
-                return .tooLargeToRewrite
+            if let obstacle = planned.obstacleToRewrite(write.rewriting) {
+                // The holes stay, so only this refusal keeps them from growing without end.
+                if adds, planned.state.holeBytes > planned.state.liveBytes { return obstacle }
+            } else {
+                unsafe planRewrite(&planned, write.rewriting, plan: &plan, at: now)
             }
         }
         // A lower limit brings smaller pages, and the old tail may fill several.
@@ -655,7 +666,7 @@ extension Keyspace {
         plan.head = command
         plan.pageOwner =
             planned.isPaidByNonOwner ? command.principal : plan.owner
-        plan.writtenBytes = bytes.count + plan.pages.count
+        plan.writtenBytes = bytes.count + plan.pages.count + plan.uncopiedBytes
         if settings.quota != nil { planGrowth(of: planned, head: command, plan: &plan) }
     }
 

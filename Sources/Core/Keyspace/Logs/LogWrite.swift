@@ -25,6 +25,16 @@ public struct LogGrowth: Sendable {
     }
 }
 
+/// What a plan does if its inbox is due for a rewrite. An inbox of one page is rewritten in any case.
+public enum LogRewriting: Sendable {
+    case copy
+    /// The plan has the sizes of the new pages, but not their entries. It can be checked against the
+    /// limits, and must be made again with `copy` if it has `uncopiedBytes`.
+    case measure
+    /// A later write does it.
+    case postpone
+}
+
 /// One write to a log, without its new entries. What is nil stays as it is.
 ///
 /// It is safe because each call that reads its borrowed bytes needs an `unsafe` mark.
@@ -43,6 +53,7 @@ public struct LogGrowth: Sendable {
     public var tableRetention = LogRetention()
     /// Otherwise the log is no inbox, whatever it keeps. So its pages are never rewritten.
     public var tableAllowsInboxes = true
+    public var rewriting = LogRewriting.copy
     public var trim: LogTrim?
     public var closes = false
     public var status: UInt64?
@@ -72,6 +83,8 @@ public struct LogGrowth: Sendable {
 
     public var key: Key { unsafe command.key }
 
+    public var principal: Principal { command.principal }
+
     public var expiry: Expiry {
         get { command.expiry }
         set { command.expiry = newValue }
@@ -100,6 +113,8 @@ public struct LogGrowth: Sendable {
         case inboxInDatabase
         /// Removed entries take more than the others, and the log is too large to free them.
         case tooLargeToRewrite
+        /// Removed entries take more than the others, and the write had to postpone the rewrite.
+        case rewritePostponed
         case refused(Reply.Status)
     }
 

@@ -140,7 +140,9 @@ extension Call {
         case .done, .wrongKind, .notAnInbox, .inboxInDatabase: text = RedisError.wrongType
         case .tooLargeToRewrite:
             text =
-                "ERR the stream has keep and over 12 MiB, so it can't free deleted entries: trim it"
+                "ERR the stream has keep and over 2 MiB, so it can't free deleted entries: trim it"
+        case .rewritePostponed:
+            text = "TRYAGAIN the stream must first free its deleted entries: repeat this command"
         case .closed: text = "ERR the stream is closed"
         case .missingPage: text = Self.missingPage
         case .idTooSmall:

@@ -62,6 +62,7 @@ extension Shard {
         case .notAnInbox: .error(.conflict, Self.notAnInbox)
         case .inboxInDatabase: .error(.conflict, Self.inboxInDatabase)
         case .tooLargeToRewrite: .error(.contentTooLarge, Self.tooLargeToRewrite)
+        case .rewritePostponed: Self.rewritePostponed
         case .refused(let status): refusalOutcome(for: status)
         }
     }
@@ -129,7 +130,14 @@ extension Shard {
 
     /// The error for an append to a log that has too much dead space.
     static var tooLargeToRewrite: StaticString {
-        "The log has over 12 MiB, so it can't free the space of its replaced and removed entries: lower keep, or remove more"
+        "The log has over 2 MiB, so it can't free the space of its replaced and removed entries: lower keep, or remove more"
+    }
+
+    private static var rewritePostponed: Outcome {
+        var outcome = Outcome.error(
+            .serviceUnavailable, "The log must first free its removed entries: try again")
+        outcome.extras.retryAfterS = 1
+        return outcome
     }
 
     static var notOwnRetention: Outcome {
