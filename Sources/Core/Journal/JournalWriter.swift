@@ -572,6 +572,9 @@ public struct JournalWriter: ~Copyable {
 
     // MARK: Writing
 
+    /// The bytes that the buffer holds. It is emptied once all of them are written.
+    public var bufferedBytes: Int { fill }
+
     /// The next bytes to write: the whole turn's, unless a segment ended during the turn. Nil if
     /// there are none, or if their space is not allocated yet.
     public mutating func pendingWrite() -> Write? {

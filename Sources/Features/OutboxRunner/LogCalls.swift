@@ -15,8 +15,9 @@ struct LogCalls {
     private static var side: [UInt8] { Array("outbox".utf8) }
     /// A step ends after so many writes, so that other requests get their turn.
     private static var writesMax: Int { 100 }
-    /// It also ends after so many new bytes. A write may rewrite the log, and a draft holds all.
-    private static var growthBytesMax: Int { 256 << 10 }
+    /// It also ends by its cost, because a write may rewrite the log. The other calls then need
+    /// another round with the database, so the time is generous.
+    private static var stepNs: UInt64 { 10_000_000 }
 
     private let run: CallRun
     private let isNodeFull: Bool
@@ -36,14 +37,12 @@ struct LogCalls {
         result.failures = run.calls.prefix { $0.number <= applied }.map { _ in nil }
         guard result.failures.isEmpty else { return result }
 
-        let bytesMax = shard.store.keyspace.liveBytes + Self.growthBytesMax
+        let budget = shard.makeStepBudget(ns: Self.stepNs)
         var rest = run.calls[...]
         var writeCount = 0
         // No call may be applied until the database knows of a failure: see `Batch.finishRound`.
         var isTrial = false
-        while let first = rest.first, writeCount < Self.writesMax,
-            shard.store.keyspace.liveBytes < bytesMax
-        {
+        while let first = rest.first, writeCount < Self.writesMax {
             let calls: ArraySlice<CallRun.Call> =
                 first.isPlainAppend ? rest.prefix(while: \.isPlainAppend) : rest.prefix(1)
             rest = rest.dropFirst(calls.count)
@@ -66,6 +65,7 @@ struct LogCalls {
                 isTrial = true
             }
             result.failures += Array(repeating: failure, count: calls.count)
+            if shard.hasUsedUp(budget) { break }
         }
         return result
     }

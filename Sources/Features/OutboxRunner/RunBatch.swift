@@ -14,7 +14,9 @@ import Wire
 final class RunBatch {
     typealias Reply = (inout Shard, [RunResult]) -> Void
 
+    /// Runs on other shards and in drafts cost nearly nothing here, so their number is limited too.
     private static let runsPerTurnMax = 128
+    private static let stepNs: UInt64 = 2_000_000
     /// A busy topic answers a message up to this much later, and that must be before the deadline.
     private static let busyTopicMs: UInt64 = 1000
     /// Messages begin only in this first part of a round, because they hold the other keys up.
@@ -58,12 +60,14 @@ final class RunBatch {
     }
 
     private func startRuns(on shard: inout Shard) {
+        let budget = shard.makeStepBudget(ns: Self.stepNs)
         for index in runs.indices[startedCount...].prefix(Self.runsPerTurnMax) {
             guard shard.mayWaitForCluster, shard.hasMailCapacity() else {
                 return shard.scheduleRetry { self.checkLeaseAndStartRuns(on: &$0) }
             }
             startedCount += 1
             startRun(at: index, on: &shard)
+            if shard.hasUsedUp(budget) { break }
         }
         if startedCount < runs.count { shard.after(ms: 0) { self.checkLeaseAndStartRuns(on: &$0) } }
     }

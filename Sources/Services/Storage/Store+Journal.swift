@@ -22,6 +22,15 @@ extension Store {
         return (journal.value.writer.bytesWritten, journal.value.syncs, journal.value.isSyncing)
     }
 
+    /// What the turn has written so far. Every change passes the journal, so this counts them all,
+    /// whatever has caused them. A draft has no journal, but holds a copy of all that it writes.
+    package var writtenBytesInTurn: Int {
+        mutating get {
+            if isDrafting { return keyspace.liveBytes }
+            return journal?.value.bufferedBytes ?? 0
+        }
+    }
+
     /// Asks for a sync of the journal up to a position, whatever `--fsync` says.
     public mutating func requestSync(upTo position: CommitPosition) {
         unsafe journal?.unsafeValue.requestSync(upTo: position, from: 0)

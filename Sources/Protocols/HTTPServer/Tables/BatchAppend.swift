@@ -3,6 +3,7 @@ import Buffers
 import HTTPAPI
 import Identity
 import Keyspace
+import Machine
 import Monitoring
 import Pools
 import Safety
@@ -18,7 +19,9 @@ import Wire
 final class BatchAppend {
     private enum Phase { case readingKeys, checkingRights, appending }
 
-    /// A step takes about a quarter of a millisecond.
+    /// A step ends by what its appends have cost on this shard. Those that it sends to other shards
+    /// cost nearly nothing here, so their number and their bytes are limited too.
+    private static var stepNs: UInt64 { Scheduler.quantumNs }
     private static var keysPerStep: Int { 64 }
     private static var valueBytesPerStep: Int { 256 << 10 }
     /// The appends in flight share syncs and rounds of consensus. Each holds a reply slot.
@@ -129,6 +132,8 @@ final class BatchAppend {
             if inFlight == 0 { finish(on: &shard) }
             return
         }
+        let start = Clock.cycleCount()
+        defer { chargeTimeIfLong(since: start, on: &shard) }
         guard phase == .readingKeys else { return submitKeys(from: connection, on: &shard) }
         do {
             try continueValidatingKeys(on: &shard)
@@ -136,6 +141,13 @@ final class BatchAppend {
             refusal = error
         }
         scheduleStep(on: &shard)
+    }
+
+    /// A step runs outside its request, so the log of a slow turn would not know whose it was.
+    private func chargeTimeIfLong(since start: UInt64, on shard: inout Shard) {
+        guard shard.tookLong(sinceTicks: start) else { return }
+        let name = LoggedRequest.printable(shard.store.name(of: table))
+        shard.chargeTime(to: caller, since: start, for: "POST /\(name)/append")
     }
 
     private func scheduleStep(on shard: inout Shard) {
@@ -192,6 +204,7 @@ final class BatchAppend {
         let valueBytes = phase == .appending ? body.value.count : 1
         let windowSize = max(1, min(inFlightLimit, Self.inFlightBytesMax / valueBytes))
         var keysLeft = max(1, min(Self.keysPerStep, Self.valueBytesPerStep / valueBytes))
+        let budget = shard.makeStepBudget(ns: Self.stepNs)
         while keysLeft > 0, inFlight < windowSize, refusal == nil, let item = items.next() {
             let isSubmitted =
                 phase == .appending
@@ -203,6 +216,7 @@ final class BatchAppend {
                 return shard.scheduleRetry(scheduleStep)
             }
             keysLeft -= 1
+            if shard.hasUsedUp(budget) { break }
         }
         if inFlight >= windowSize || items.isAtEnd && inFlight > 0 {
             isStepScheduled = false

@@ -1,6 +1,7 @@
 import Buffers
 import Cluster
 import Keyspace
+import Pools
 package import Replication
 import Storage
 
@@ -66,8 +67,8 @@ import Storage
     var guardStamp = Stamp(rawValue: 0)
     /// This shard has merged the records of the strong log up to this stamp.
     var logStamp = Stamp(rawValue: 0)
-    /// The last draft could not hold all of them.
-    var hasBacklog = false
+    /// Whose request has filled the last draft; nil: that draft held all of them.
+    var draftFiller: Tenant?
     var logCleanup = LogCleanupTasks()
     var missingHeads = MissingHeads()
     var heldRequests = HeldRequests()

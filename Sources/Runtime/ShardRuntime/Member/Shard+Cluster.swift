@@ -271,6 +271,8 @@ extension Shard {
             }
             bytes += value.count
             peers.mergedCount += 1
+            // A few long records take as long as thousands of short ones.
+            if bytes >= Peers.sliceBytes { break }
             if peers.mergedCount % 16 == 0, Clock.monotonicNs() > endNs { break }
         }
         guard peers.mergedCount == entries.count else { return false }

@@ -153,7 +153,7 @@ extension Shard {
 
     /// Returns how many requests the draft covers.
     private mutating func runStrongRequestsInDraft(after stamp: Stamp) -> Int {
-        if peers.hasBacklog { reorderStrongRequestsFairly() }
+        if let filler = peers.draftFiller { reorderStrongRequestsFairly(after: filler) }
         if peers.draft == nil { peers.draft = try? Draft(DraftRecords(store.keyspace.makeDraft())) }
         let draft = peers.draft
         draft?.records.advanceClock(to: max(stamp, store.keyspace.clock.last))
@@ -167,14 +167,17 @@ extension Shard {
             }
             if draft?.failure != nil || Clock.monotonicNs() > endNs { break }
         }
-        peers.hasBacklog = count < peers.requests.count
+        peers.draftFiller = count < peers.requests.count ? peers.requests[count - 1].tenant : nil
         return count
     }
 
     /// Lets each tenant's first requests overtake the others' later ones. A tenant's own keep their
     /// order.
-    private mutating func reorderStrongRequestsFairly() {
-        var bytes: [Tenant: Int] = [:]
+    ///
+    /// A short request may fill a whole draft, if it rewrites an inbox. So the tenant who has filled
+    /// the last one has had its share, or others would wait a round for each of its first requests.
+    private mutating func reorderStrongRequestsFairly(after filler: Tenant) {
+        var bytes = [filler: Self.tenantShareBytesMax]
         var first: [StrongRequest] = []
         var later: [StrongRequest] = []
         for request in peers.requests {

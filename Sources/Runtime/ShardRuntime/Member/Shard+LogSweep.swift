@@ -123,14 +123,14 @@ extension Shard {
     }
 
     private mutating func runLogCleanupTasks(_ mayRun: (SweepAuthority) -> Bool) {
-        let endNs = Clock.monotonicNs() + Self.sweepNsMax
+        let step = makeStepBudget(ns: Self.sweepNsMax)
         var budget = Self.droppedPerTurnMax
         let tasks = peers.logCleanup.remaining
         let waitsForLocks = turn.nowMs < peers.logCleanup.foundMs + Self.lockTimeoutMs
         var lockedCount = 0
         peers.logCleanup.remaining = tasks.filter { task in
             let authority = sweepAuthority(for: task)
-            guard mayRun(authority), budget > 0, Clock.monotonicNs() < endNs else { return true }
+            guard mayRun(authority), budget > 0, !hasUsedUp(step) else { return true }
             // The strong records of a group that has moved away are out of date.
             guard authority.group.map({ hasAllRecords(ofGroup: $0) }) ?? true else { return false }
             if peers.missingHeads.contains(task.head) { return false }
@@ -155,12 +155,22 @@ extension Shard {
             }
             return !(store.dropLogParts(for: task, budget: &budget) && isDone)
         }
-        if lockedCount > 0, lockedCount == peers.logCleanup.remaining.count {
+        if hasUsedUpBytes(of: step) {
+            pauseSweepAfterRewrite()
+        } else if lockedCount > 0, lockedCount == peers.logCleanup.remaining.count {
             store.rescheduleLogSweep(atMs: turn.wallMs + 1)
         } else if !peers.logCleanup.remaining.isEmpty || store.keyspace.hasEndedLogs {
             store.rescheduleLogSweep(atMs: turn.wallMs)
         } else if store.isSweeping {
             store.rescheduleLogSweep(atMs: turn.wallMs + LogSweep.slicePauseMs)
         }
+    }
+
+    /// A trim may rewrite an inbox. A request needs several turns, and must not meet a rewrite in
+    /// each. So the sweep pauses for twice as long as it has worked, like a tenant's cooldown.
+    private mutating func pauseSweepAfterRewrite() {
+        let workedMs = Int64(Clock.monotonicMs() - turn.nowMs)
+        let pauseMs = min(2 * workedMs, LogSweep.roundPauseMs)
+        store.rescheduleLogSweep(atMs: turn.wallMs + workedMs + pauseMs)
     }
 }

@@ -2,6 +2,8 @@ import Buffers
 import Cluster
 package import HTTPAPI
 public import Keyspace
+import Machine
+import Monitoring
 package import Pools
 import Replication
 import Safety
@@ -136,14 +138,19 @@ extension Shard {
     private mutating func runWorkInDraft(
         _ owned: OwnedWork, for caller: Int, ticket: UInt64
     ) -> StrongRequest.Reply {
-        var outcome = unsafe refusalOfStrongStream(owned.work) ?? runWork(owned.work)
+        let work = unsafe owned.work
+        let start = Clock.cycleCount()
+        var outcome = unsafe refusalOfStrongStream(work) ?? runWork(work)
+        if tookLong(sinceTicks: start) {
+            let table = LoggedRequest.printable(store.name(of: work.table))
+            chargeTime(to: work.caller, since: start, for: "\(work.kind) in /\(table)")
+        }
         let owners = store.owners
         let replicas = peers.replicas
-        let isRead = unsafe owned.work.kind == .get || outcome.status == .preconditionFailed
+        let isRead = work.kind == .get || outcome.status == .preconditionFailed
         if unsafe outcome.mustWait
             || (isRead
-                && !hasMemoryToCopy(
-                    bytes: outcome.bodyByteCount(owners), for: Tenant(owned.work.caller)))
+                && !hasMemoryToCopy(bytes: outcome.bodyByteCount(owners), for: Tenant(work.caller)))
         {
             outcome = .error(.serviceUnavailable, Outcome.outOfClientMemory)
         }

@@ -120,6 +120,9 @@ public struct ShardJournal: ~Copyable {
         }
     }
 
+    /// See `JournalWriter.bufferedBytes`.
+    var bufferedBytes: Int { writer.bufferedBytes }
+
     /// See `JournalWriter.openSequence`.
     var openSequence: UInt32 { mutating get { writer.openSequence } }
 
