@@ -19,6 +19,7 @@ from .test_inbox_model import Model
 from .test_mark_rights import MarkRights
 from .test_redis_databases import check_holds_inboxes, check_refuses_inboxes
 from .test_retention import Retention
+from .test_rewrites import check_overtakes_rewrites
 from .test_state_events import StateEvents
 from .test_states import States
 
@@ -87,6 +88,10 @@ class TestThreeNodes(Topics):
             check_refuses_inboxes(site)
         with Site(three_nodes.nodes[1], table="db2", consistency="strong") as site:
             check_holds_inboxes(site)
+
+    def test_an_append_overtakes_the_rewrites_of_another_tenant(self, three_nodes):
+        with Site(three_nodes.nodes[1]) as site:
+            check_overtakes_rewrites(site)
 
     @pytest.mark.all
     def test_one_mark_may_touch_at_most_14_MiB_of_entries(self, three_nodes):
