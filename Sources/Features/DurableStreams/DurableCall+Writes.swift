@@ -21,7 +21,7 @@ extension DurableCall {
             }
             // A strong write on another node may have just created the table.
             reserveReplySlot(on: &shard)
-            let isWaiting = shard.afterReadBarrier { shard, isCommitted in
+            let isWaiting = shard.afterReadBarrier(awaitsLockedKeys: false) { shard, isCommitted in
                 isCommitted
                     ? self.readLog(on: &shard)
                     : self.finish(with: .retryLater(ErrorText(Shard.noMajority)), on: &shard)

@@ -387,6 +387,8 @@ extension StrongRequest.Failure {
         case .noMajority: "-CLUSTERDOWN \(Shard.noMajority)\r\n"
         // Client libraries repeat a command after CLUSTERDOWN, which could apply this one twice.
         case .unconfirmed: "-UNCONFIRMED \(Shard.unconfirmed)\r\n"
+        case .stalled(mayTakeEffect: true): "-UNCONFIRMED \(Shard.unapplied)\r\n"
+        case .stalled(mayTakeEffect: false): "-CLUSTERDOWN \(Shard.stalled)\r\n"
         case .notHere: Shard.notHereReply
         case .missingHead: "-TRYAGAIN A part of the stream has not reached this node yet\r\n"
         case .revoked: "-TRYAGAIN \(Outcome.revokedMessage)\r\n"

@@ -1,9 +1,11 @@
 public import Cluster
 
 /// A point that the cluster thread asks every shard to reach. A shard that reaches it has handled
-/// all earlier messages from the thread.
+/// all earlier messages from the thread, but only `merged` waits for changes that are parked.
 public enum Barrier: Sendable {
-    /// The records of other nodes are merged and journaled.
+    /// The records of other nodes are merged and journaled, or parked behind the locks of their keys.
+    case received
+    /// The records of other nodes are merged and journaled, also those that were parked.
     case merged
     /// The thread has all changes that the shard has made so far.
     case sent

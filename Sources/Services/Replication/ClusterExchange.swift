@@ -167,8 +167,8 @@ public final class ClusterExchange: @unchecked Sendable {
         let isRunning = Atomic(false)
     }
 
-    /// Remote messages are skipped while more bytes than this wait to be merged. The node later
-    /// detects the gap and reads them from the engine.
+    /// Remote messages are skipped while more bytes than this wait to be merged, parked ones included.
+    /// The node later detects the gap and reads them from the engine.
     static let mergingBytesMax = 64 << 20
 
     private let shards: [Guarded<[ForShard]>]
@@ -214,6 +214,10 @@ public final class ClusterExchange: @unchecked Sendable {
 
     /// `didApplyGuardBatch`: how many messages `guards` are in effect.
     public let appliedGuardBatches = Atomic<UInt64>(0)
+    /// A shard that merges: the memory of the changes that wait for the locks of their keys.
+    public let parkedBytes = Atomic(0)
+    /// `recordLockStall`: since when locks have held up each shard, by the monotonic clock, or 0.
+    private let lockStallsSinceMs: ImmortalArray<Atomic<UInt64>>
     /// A shard that merges: this node's writes that lost to those of a member which was out of reach.
     public let lostWrites = Atomic<UInt64>(0)
     /// The shards' outboxes: the highest stamp of this node's own writes.
@@ -231,13 +235,30 @@ public final class ClusterExchange: @unchecked Sendable {
         view = Guarded(first)
         shards = shardWakers.map { _ in Guarded([]) }
         hasMessages = ImmortalArray(count: shardWakers.count) { _ in Atomic(false) }
+        lockStallsSinceMs = ImmortalArray(count: shardWakers.count) { _ in Atomic(0) }
         inbox = ThreadInbox(waker: try Waker.make())
         if let mapView = first?.mapView { sendToAllShards(.placement(mapView)) }
     }
 
     public var shardCount: Int { shardWakers.count }
     var threadWaker: Waker { inbox.waker }
-    var isMergeBacklogFull: Bool { mergingBytes.load(ordering: .relaxed) > Self.mergingBytesMax }
+
+    public var isMergeBacklogFull: Bool {
+        let bytes = mergingBytes.load(ordering: .relaxed) + parkedBytes.load(ordering: .relaxed)
+        return bytes > Self.mergingBytesMax
+    }
+
+    /// Since when locks have kept a shard from applying any changes; nil: they hold up no shard.
+    public var lockStallSinceMs: UInt64? {
+        let times = (0..<shardCount).map { lockStallsSinceMs[$0].load(ordering: .relaxed) }
+        return times.filter { $0 != 0 }.min()
+    }
+
+    public func recordLockStall(_ isStalled: Bool, of shard: Int, atMs nowMs: UInt64) {
+        let wasStalled = lockStallsSinceMs[shard].load(ordering: .relaxed) != 0
+        guard isStalled != wasStalled else { return }
+        lockStallsSinceMs[shard].store(isStalled ? nowMs : 0, ordering: .relaxed)
+    }
 
     /// Why the node is not ready to serve; nil: it is. `ServingRule` decides.
     public var notReadyReason: NotReadyReason? {

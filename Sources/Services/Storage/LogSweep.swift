@@ -9,6 +9,12 @@ enum LogAnchor {
         return start + [UInt8(table.count)] + Array(table) + Array(key)
     }
 
+    static func decode(_ value: [UInt8]) -> (space: Space, table: [UInt8], key: [UInt8]) {
+        let keyAt = 9 + Int(value[8])
+        let space = Space(rawValue: value.bytes.integer(at: 0))
+        return (space, Array(value[9..<keyAt]), Array(value[keyAt...]))
+    }
+
     /// The space and the name of the table.
     static func spaceAndTableName(in value: RawSpan) -> [UInt8] {
         Array(value.extracting(0..<8)) + Array(value.extracting(9..<9 + Int(value[8])))

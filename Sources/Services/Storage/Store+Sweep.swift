@@ -22,6 +22,24 @@ extension Store {
         return unsafe LogAnchor.spaceAndTableName(in: anchor.value.bytes)
     }
 
+    /// The hash of the key whose lock protects a record. The pages and side records of a log share
+    /// the lock of its head. nil: no command relies on the record while it holds a lock.
+    public mutating func hashOfLock(protecting name: RecordName) -> UInt64? {
+        guard name.table < ReservedTable.count else { return hash(of: name) }
+        guard name.table == ReservedTable.logs,
+            name.key.first != LogParts.Kind.idempotencyKey.rawValue,
+            let anchor = value(
+                of: RecordName(table: name.table, key: LogParts.anchorKey(ofPart: name.key))),
+            let head = head(namedBy: anchor)
+        else { return nil }
+        return hash(of: head)
+    }
+
+    private mutating func head(namedBy anchor: [UInt8]) -> RecordName? {
+        let (space, table, key) = LogAnchor.decode(anchor)
+        return findOrAddTable(in: space, named: table.bytes).map { RecordName(table: $0, key: key) }
+    }
+
     /// A table in the form of `spaceAndTableOfLog`.
     public mutating func spaceAndName(of table: TableNumber) -> [UInt8] {
         var packer = Packer()

@@ -626,7 +626,7 @@ class TestHooks:
         write_for_many_checkpoints([f"{table}/a"])
         held = next(key for number in range(100) if group_of(key := f"{name}-{number}") % 2 == 1)
         with closing(sender.connect()) as script:
-            # The sender can't merge a change of this key while a script holds it.
+            # The sender parks the change of this key while a script holds it, and sends the later ones.
             hold_key(script, held, seconds=4.5)
             cluster.change(other, "PUT", f"/default/key/{held}", {"value": "held"})
             write_for_many_checkpoints([topic for key in KEYS for topic in (f"{table}/{key}", name)])

@@ -97,6 +97,11 @@ public struct LogParts: Hashable, Sendable, BitwiseCopyable {
         return unsafe body(words.bytes.extracting(first: Self.pageKeyBytes))
     }
 
+    /// The key of the anchor that a page, a side record or an anchor belongs to.
+    public static func anchorKey(ofPart key: [UInt8]) -> [UInt8] {
+        [Kind.anchor.rawValue] + key.prefix(prefixBytes).dropFirst()
+    }
+
     static func pageNumber(ofKey key: RawSpan) -> UInt64 {
         key.integer(at: prefixBytes, as: UInt64.self).bigEndian
     }

@@ -35,7 +35,7 @@ final class RuleChange {
             if isCurrent { return self.checkAndStore(on: &shard) }
             self.finish(with: GuardFailure.noMajority.refusal, on: &shard)
         }
-        if !shard.afterReadBarrier(step) { step(&shard, false) }
+        if !shard.afterReadBarrier(awaitsLockedKeys: false, step) { step(&shard, false) }
     }
 
     /// Some changes of how the cluster writes a table need all nodes, or an empty table.

@@ -182,7 +182,7 @@ extension Shard {
             if isCurrent { return shard.executeAccountOperation(order, by: author, for: caller) }
             shard.sendLoginReply(LoginReply(unavailable: Self.noMajority), to: caller)
         }
-        if !afterReadBarrier(step) { step(&self, false) }
+        if !afterReadBarrier(awaitsLockedKeys: false, step) { step(&self, false) }
     }
 
     private mutating func executeAccountOperation(

@@ -96,6 +96,7 @@ extension Shard {
             ("leases", peers.leaseWaiters.steps.count + peers.groupWaiters.stepCount),
             ("strong_requests", peers.requests.count + peers.heldRequests.count),
             ("cluster_messages", peers.inbox.count),
+            ("parked_keys", peers.parked.keyCount),
             ("locks", transactions.locks.waitingNumbers.count),
             ("memory", transport.memoryQueue.waiters.count),
             ("syncs", metrics.counters.pendingSync == 0 ? 0 : 1),

@@ -37,8 +37,8 @@ public enum GuardFailure: Error {
 
     fileprivate init(_ failure: StrongRequest.Failure, on shard: inout Shard) {
         switch failure {
-        case .noMajority: self = .noMajority
-        case .unconfirmed: self = .unconfirmed
+        case .noMajority, .stalled(mayTakeEffect: false): self = .noMajority
+        case .unconfirmed, .stalled(mayTakeEffect: true): self = .unconfirmed
         default: self.init(shard.outcome(of: failure))
         }
     }

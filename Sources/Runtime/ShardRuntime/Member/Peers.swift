@@ -69,6 +69,8 @@ import Storage
     var logStamp = Stamp(rawValue: 0)
     /// Whose request has filled the last draft; nil: that draft held all of them.
     var draftFiller: Tenant?
+    /// The last draft has left some of them out, because their keys have parked changes.
+    var hasRequestsAwaitingMerges = false
     var logCleanup = LogCleanupTasks()
     var missingHeads = MissingHeads()
     var heldRequests = HeldRequests()
@@ -85,10 +87,13 @@ import Storage
     /// Pending messages from the cluster thread, and how many records of the first one are merged.
     var inbox: [ClusterExchange.ForShard] = []
     var mergedCount = 0
-    /// The lock that the next record to merge waits for, or holds.
-    var mergeLock: UInt64?
     /// Those messages wait until this time; `.max` until the wait list or a message ends the pause.
     var retryMs: UInt64 = 0
+    var parked = ParkedChanges<ParkedChange, PostponedStep>()
+    /// On a full disk, the parked changes wait until this time.
+    var parkedRetryMs: UInt64 = 0
+    /// How many read barriers wait for the parked changes of all shards.
+    var mergeWaitCount = 0
     /// The last cut that this shard has asked the cluster thread for, and its deadline.
     var cut: (snapshot: UInt64, endMs: UInt64)?
     /// See `holdsUntilBackupEnds`.

@@ -20,6 +20,7 @@ extension Shard {
     /// When the shard next has cluster work to do; nil: it has none.
     var clusterDueMs: UInt64? {
         mutating get {
+            if hasUnblockedChanges { return max(peers.parkedRetryMs, turn.nowMs) }
             if !peers.inbox.isEmpty, peers.retryMs != .max {
                 return max(peers.retryMs, turn.nowMs)
             }
@@ -43,7 +44,9 @@ extension Shard {
     @inline(__always)
     mutating func pollCluster() {
         if !peers.requests.isEmpty { expireStrongRequests() }
-        if peers.exchange.hasMessages(for: shardIndex) || !peers.inbox.isEmpty {
+        if peers.exchange.hasMessages(for: shardIndex) || !peers.inbox.isEmpty
+            || !peers.parked.isEmpty
+        {
             receiveClusterMessages()
         }
     }
@@ -80,20 +83,44 @@ extension Shard {
             if !peers.flows.incoming.isEmpty { receiveFlowPackets() }
         }
         // Messages from the cluster thread wait until the shard has loaded its own files.
-        guard !peers.inbox.isEmpty, store.hasJournal,
-            turn.nowMs >= peers.retryMs
-        else { return }
+        guard store.hasJournal else { return }
+        defer { reportLockStall() }
+        let mergesParked = hasUnblockedChanges && turn.nowMs >= peers.parkedRetryMs
+        let readsInbox = !peers.inbox.isEmpty && turn.nowMs >= peers.retryMs
+        guard mergesParked || readsInbox else { return }
         let endNs = Clock.monotonicNs() + Peers.mergeNsMax
-        var done = 0
-        while done < peers.inbox.count, handleClusterMessage(peers.inbox[done], until: endNs) {
-            done += 1
-            if Clock.monotonicNs() > endNs { break }
-        }
-        peers.inbox.removeFirst(done)
+        if mergesParked { mergeUnblockedChanges(until: endNs) }
+        if readsInbox { readInbox(until: endNs) }
         announceKeyChangesIfAny()
         notifyObservers(of: .recordsArrived)
         commandServer?.serveBlockedClients(on: &self)
         sendArrivedAccountsToService()
+    }
+
+    private mutating func readInbox(until endNs: UInt64) {
+        var done = 0
+        while done < peers.inbox.count, handleOrPostpone(peers.inbox[done], until: endNs) {
+            done += 1
+            if Clock.monotonicNs() > endNs { break }
+        }
+        peers.inbox.removeFirst(done)
+    }
+
+    /// False: the message stays first in the inbox.
+    private mutating func handleOrPostpone(
+        _ clusterMessage: ClusterExchange.ForShard, until endNs: UInt64
+    ) -> Bool {
+        // Guards are never parked, so this part of the message does not wait.
+        if case .logProgress(let stamp, _) = clusterMessage { peers.guardStamp = stamp }
+        switch peers.parked.isEmpty ? .free : order(of: clusterMessage) {
+        case .free: return handleClusterMessage(clusterMessage, until: endNs)
+        case .afterParked:
+            peers.parked.postpone(.message(clusterMessage))
+            return true
+        case .strict:
+            retryClusterMessagesLater()
+            return false
+        }
     }
 
     /// Sends the accounts that have arrived to the account service.
@@ -104,7 +131,7 @@ extension Shard {
     }
 
     /// Handles one message from the cluster thread. False: it is not finished yet.
-    private mutating func handleClusterMessage(
+    mutating func handleClusterMessage(
         _ clusterMessage: ClusterExchange.ForShard, until endNs: UInt64
     ) -> Bool {
         switch clusterMessage {
@@ -115,7 +142,6 @@ extension Shard {
         case .guards(let entries, let stamp): return mergeGuards(entries, at: stamp, until: endNs)
         case .fence(let number, let stamp): return passFence(number, at: stamp)
         case .logProgress(let stamp, let timeMs):
-            peers.guardStamp = stamp
             peers.logStamp = stamp
             store.setAgreedTime(ms: timeMs)
         case .awaitFile(let number): return pollClusterFileIsWritten(number: number)
@@ -257,17 +283,10 @@ extension Shard {
                 peers.retryMs = turn.nowMs + 100
                 return false
             }
-            let isDone = unsafe value.withUnsafeBytes { bytes in
-                // Skip an unknown record. A member with a newer release may send one.
-                guard let record = unsafe JournalRecord(encoded: bytes) else { return true }
-                guard unsafe !hasLocks || lockKeyForMerge(record) else { return false }
-                unsafe mergeRemoteRecord(record, of: entry)
-                releaseMergeLock()
-                return true
-            }
-            guard isDone else {
-                retryClusterMessagesLater()
-                return false
+            if hasLocks, let name = store.recordName(of: entry), let key = blockingKey(of: name) {
+                park(.record(entry), behind: key)
+            } else {
+                mergeRemoteEntry(entry)
             }
             bytes += value.count
             peers.mergedCount += 1
@@ -279,6 +298,14 @@ extension Shard {
         peers.mergedCount = 0
         if store.mapView != nil { checkMemoryForIncomingGroups() }
         return true
+    }
+
+    mutating func mergeRemoteEntry(_ entry: Entry) {
+        unsafe entry.value.withUnsafeBytes { bytes in
+            // Skip an unknown record. A member with a newer release may send one.
+            guard let record = unsafe JournalRecord(encoded: bytes) else { return }
+            unsafe mergeRemoteRecord(record, of: entry)
+        }
     }
 
     @unsafe private mutating func mergeRemoteRecord(
@@ -293,32 +320,6 @@ extension Shard {
         if isIgnoredSplice || !peers.missingHeads.isEmpty {
             unsafe updateMissingLogHeads(after: record, entry: entry)
         }
-    }
-
-    @unsafe private mutating func lockKeyForMerge(_ record: borrowing JournalRecord) -> Bool {
-        guard let table = unsafe store.findOrAddTable(in: record.space, named: record.table.bytes)
-        else { return true }
-        let hash = unsafe store.keyspace.hasher.hash(table, record.key.bytes)
-        return lockKeyForMerge(hash: hash)
-    }
-
-    mutating func releaseMergeLock() {
-        if let lock = peers.mergeLock.take() { releaseLocks(lock) }
-    }
-
-    /// Locks the key of another node's record, because transactions and long commands need their
-    /// keys unchanged. False: the record is still waiting for the lock.
-    mutating func lockKeyForMerge(hash: UInt64) -> Bool {
-        if let lock = peers.mergeLock {
-            return transactions.locks.granted.contains { $0.transaction == lock }
-        }
-        guard mustWaitForLock(hash) else { return true }
-        let lock = store.transactions.nextID()
-        peers.mergeLock = lock
-        requestLocks(
-            KeyLocks.LockSet(keys: [hash]), for: lock, of: shardIndex,
-            ticket: PendingReplies.noTicket)
-        return false
     }
 
     /// Merges a change made on another node. See `Store.merge` for `replaced`.

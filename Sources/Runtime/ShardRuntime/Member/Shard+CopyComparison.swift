@@ -95,13 +95,15 @@ extension Shard {
             switch comparison.nextStep(in: &store, of: copy, onlyGuards: guardStamp != nil) {
             case .scanned: break
             case .examine(let name):
-                guard prepareToChange(name) else { return false }
+                guard store.hasJournalCapacity(changes: 1) else {
+                    peers.retryMs = turn.nowMs + 100
+                    return false
+                }
                 let isDeleted = wasDeleted(name, accordingTo: copy)
                 if isDeleted {
                     if let guardStamp { recordRevocation(ifAPIKey: name, at: guardStamp) }
-                    dropRecord(name)
+                    dropRecordOnceUnlocked(name)
                 }
-                releaseMergeLock()
                 comparison.didExamine(isDropped: isDeleted)
             case .done(let count):
                 if count > 0 { log.info("missed deletions applied", ("records", count)) }
@@ -117,15 +119,14 @@ extension Shard {
         return comparison
     }
 
-    /// False: the change has to wait for space in the journal, or for the key's lock.
-    private mutating func prepareToChange(_ name: RecordName) -> Bool {
-        guard store.hasJournalCapacity(changes: 1) else {
-            peers.retryMs = turn.nowMs + 100
-            return false
+    private mutating func dropRecordOnceUnlocked(_ name: RecordName) {
+        guard let key = blockingKey(of: name) else { return dropRecord(name) }
+        let stamp = store.stamp(of: name)
+        let drop = { (shard: inout Shard) in
+            // The copy knows nothing of a version that the lock's holder has written.
+            if shard.store.stamp(of: name) == stamp { shard.dropRecord(name) }
         }
-        guard hasLocks, !lockKeyForMerge(hash: store.hash(of: name)) else { return true }
-        retryClusterMessagesLater()
-        return false
+        park(.step(Callback(drop)), behind: key)
     }
 
     /// Whether the source must have had this record, which its copy lacks.

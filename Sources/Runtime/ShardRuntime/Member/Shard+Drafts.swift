@@ -1,5 +1,6 @@
 import Buffers
 import Cluster
+import HTTPAPI
 import Keyspace
 import Machine
 package import Pools
@@ -7,6 +8,7 @@ import Replication
 import Safety
 import Storage
 import Synchronization
+import Wire
 
 /// A shard's strong requests. They run in a draft, a scratch keyspace, so no reader, subscriber or
 /// journal sees a write before the cluster has committed it. The committed records are then merged
@@ -24,7 +26,10 @@ extension Shard {
     private static var patienceMs: UInt64 { 100 }
 
     var mayProposeMore: Bool {
-        mutating get { peers.requests.count + peers.heldRequests.count < Self.strongRequestsMax }
+        mutating get {
+            let count = peers.requests.count + peers.heldRequests.count + peers.mergeWaitCount
+            return count < Self.strongRequestsMax
+        }
     }
 
     package var currentDraft: Draft? { mutating get { peers.draft } }
@@ -40,16 +45,34 @@ extension Shard {
         request.tenant = tenant
         request.held = HeldBytes(countedIn: clientMemory, for: tenant)
         _ = request.held?.tryGrow(by: bytes, isNeeded: true)
-        guard target != shardIndex else { return enqueueStrongRequest(request) }
-        run(onShard: target, for: sender) { $0.enqueueStrongRequest(request) }
+        guard target != shardIndex else { return enqueueOnceUnlocked(request) }
+        run(onShard: target, for: sender) { $0.enqueueOnceUnlocked(request) }
+    }
+
+    /// A committed change overtakes the requests that wait for its key's lock. So a client's request
+    /// takes its turn among them first, or an earlier read of that client could see its result.
+    private mutating func enqueueOnceUnlocked(_ request: StrongRequest) {
+        guard hasLocks, request.author != nil else { return enqueueStrongRequest(request) }
+        let names = request.names.filter { $0.table >= ReservedTable.count }
+        let lockSet = KeyLocks.LockSet(keys: names.map { store.hash(of: $0) })
+        whenUnlocked(lockSet) { $0.enqueueStrongRequest(request) }
     }
 
     /// Calls `step` once all shards have every strong write that was acknowledged before this call,
     /// or with false if no majority confirms that. Returns false, and never calls it, if too many
     /// requests wait.
-    public mutating func afterReadBarrier(_ step: @escaping (inout Shard, Bool) -> Void) -> Bool {
+    ///
+    /// A write may be parked behind a lock, and a scan would miss it. A caller that scans nothing sets
+    /// `awaitsLockedKeys` to false: guards are never parked, and work on a key waits for that key.
+    public mutating func afterReadBarrier(
+        awaitsLockedKeys: Bool = true, _ step: @escaping (inout Shard, Bool) -> Void
+    ) -> Bool {
         guard mayProposeMore else { return false }
-        enqueueStrongRequest(StrongRequest(then: step))
+        let request = StrongRequest(then: { shard, isConfirmed in
+            guard isConfirmed, awaitsLockedKeys else { return step(&shard, isConfirmed) }
+            shard.afterMergingOnAllShards { step(&$0, true) }
+        })
+        enqueueStrongRequest(request)
         return true
     }
 
@@ -58,6 +81,7 @@ extension Shard {
         guard store.isInCluster || !request.writes else { return request.fail(&self, .noMajority) }
         guard !peers.heldRequests.holdIfTableWaits(request) else { return }
         request.deadlineMs = turn.nowMs + StrongRequest.timeoutMs
+        request.awaitsMerge = false
         peers.requests.append(request)
         let lastWriteMs = peers.exchange.lastStrongWriteMs.load(ordering: .relaxed)
         guard request.isPatient, turn.nowMs < lastWriteMs + Self.busyMs else {
@@ -73,7 +97,8 @@ extension Shard {
     }
 
     private mutating func requestConsensusRound() {
-        guard !peers.wantsRound, let last = peers.requests.last, last.reply == nil
+        guard !peers.wantsRound, let last = peers.requests.last(where: { !$0.awaitsMerge }),
+            last.reply == nil
         else { return }
         peers.wantsRound = true
         peers.exchange.sendToThread(.wantRound(shard: shardIndex))
@@ -96,8 +121,21 @@ extension Shard {
     mutating func expireStrongRequests() {
         let nowMs = turn.nowMs
         for request in takeStrongRequests(while: { $0.deadlineMs <= nowMs }) {
-            failStrongRequest(request)
+            failOverdueRequest(request)
         }
+    }
+
+    /// The majority is blamed only if this node knows of no cause of its own.
+    private mutating func failOverdueRequest(_ request: StrongRequest) {
+        if request.awaitsMerge {
+            let message: ErrorText = "The key is locked, so nothing was changed: try again"
+            let refusal = RequestRefusal(status: .serviceUnavailable, message: message)
+            return request.fail(&self, .refused(refusal))
+        }
+        guard peers.exchange.lockStallSinceMs != nil || peers.leaseWaiters.block == .diskFull else {
+            return failStrongRequest(request)
+        }
+        request.fail(&self, .stalled(mayTakeEffect: request.writes && request.reply != nil))
     }
 
     mutating func failAllStrongRequests() {
@@ -105,12 +143,28 @@ extension Shard {
         for request in takeStrongRequests(while: { _ in true }) { failStrongRequest(request) }
     }
 
-    /// Answers the requests of the last draft. If it was committed, its records are merged by now.
+    /// Answers the requests of the last draft. If it was committed, its records are merged by now,
+    /// or parked.
     mutating func completeDraftedRequests(isCommitted: Bool) {
         store.dropTrimmedPages()
         for request in takeStrongRequests(while: { $0.reply != nil }) {
-            if isCommitted { request.reply?(&self) } else { failStrongRequest(request) }
+            if isCommitted, let reply = request.reply {
+                afterMerging(request.names[...], reply)
+            } else {
+                failStrongRequest(request)
+            }
         }
+    }
+
+    /// Call when the last parked change of a key is merged. The next draft finds out which requests
+    /// still have to wait.
+    mutating func resumeRequestsAwaitingMerges() {
+        guard exchange(&peers.hasRequestsAwaitingMerges, with: false) else { return }
+        for request in peers.requests where request.awaitsMerge {
+            request.awaitsMerge = false
+            request.deadlineMs = turn.nowMs + StrongRequest.timeoutMs
+        }
+        requestConsensusRound()
     }
 
     // MARK: Drafting
@@ -154,12 +208,13 @@ extension Shard {
     /// Returns how many requests the draft covers.
     private mutating func runStrongRequestsInDraft(after stamp: Stamp) -> Int {
         if let filler = peers.draftFiller { reorderStrongRequestsFairly(after: filler) }
+        let readyCount = setAsideRequestsWithParkedChanges()
         if peers.draft == nil { peers.draft = try? Draft(DraftRecords(store.keyspace.makeDraft())) }
         let draft = peers.draft
         draft?.records.advanceClock(to: max(stamp, store.keyspace.clock.last))
         let endNs = Clock.monotonicNs() + Self.draftNsMax
         var count = 0
-        for request in peers.requests {
+        for request in peers.requests.prefix(readyCount) {
             request.reply = runStrongRequest(request, in: draft)
             count += 1
             if let draft, max(draft.bytes, draft.records.keyspace.liveBytes) > Self.draftBytesMax {
@@ -167,8 +222,26 @@ extension Shard {
             }
             if draft?.failure != nil || Clock.monotonicNs() > endNs { break }
         }
-        peers.draftFiller = count < peers.requests.count ? peers.requests[count - 1].tenant : nil
+        peers.draftFiller = count < readyCount ? peers.requests[count - 1].tenant : nil
         return count
+    }
+
+    /// A draft on a record that lacks a committed change would undo that change on all nodes. So such
+    /// requests move to the end, with the later ones that share a key. Returns how many others there
+    /// are.
+    private mutating func setAsideRequestsWithParkedChanges() -> Int {
+        guard !peers.parked.isEmpty else { return peers.requests.count }
+        var waitingNames: Set<RecordName> = []
+        for request in peers.requests {
+            request.awaitsMerge = request.names.contains {
+                waitingNames.contains($0) || hasParkedChanges($0)
+            }
+            if request.awaitsMerge { waitingNames.formUnion(request.names) }
+        }
+        let ready = peers.requests.filter { !$0.awaitsMerge }
+        peers.hasRequestsAwaitingMerges = ready.count < peers.requests.count
+        peers.requests = ready + peers.requests.filter(\.awaitsMerge)
+        return ready.count
     }
 
     /// Lets each tenant's first requests overtake the others' later ones. A tenant's own keep their

@@ -74,6 +74,9 @@ extension Shard {
 }
 
 extension ClusterExchange {
+    /// Locks hold up a shard briefly all the time, as for FLUSHDB or at the end of a backup.
+    private static var lockStallMsMax: UInt64 { 5000 }
+
     var refusal: ErrorText? {
         if let notReadyReason { return ErrorText(notReadyReason.message) }
         guard let view = self.view.withLock({ $0 }) else { return nil }
@@ -81,6 +84,9 @@ extension ClusterExchange {
             return "The node's cluster thread has been silent for longer than --ttl"
         }
         if let problem = view.notReadyMessage { return ErrorText(problem) }
+        if let sinceMs = lockStallSinceMs, Clock.monotonicMs() >= sinceMs + Self.lockStallMsMax {
+            return "Locks have kept the node from applying the cluster's changes for over 5 s"
+        }
         return view.isCaughtUp ? nil : "The node is catching up with its cluster: \(view.waitsFor)"
     }
 }

@@ -70,7 +70,7 @@ extension Shard {
         }
         peers.logCleanup.isWaiting = true
         if authority.usesStrongLog {
-            if !afterReadBarrier(step) { step(&self, false) }
+            if !afterReadBarrier(awaitsLockedKeys: false, step) { step(&self, false) }
             return
         }
         switch requestLease(authority.group) {

@@ -204,6 +204,8 @@ extension Shard {
             Outcome(status: refusal.status, body: mail.makeErrorBody(refusal.message))
         case .noMajority: .error(.serviceUnavailable, Self.noMajority)
         case .unconfirmed: .error(.serviceUnavailable, Self.unconfirmed)
+        case .stalled(let mayTakeEffect):
+            .error(.serviceUnavailable, mayTakeEffect ? Self.unapplied : Self.stalled)
         case .notHere: .refused(.moved)
         case .missingHead: Self.incompleteLog
         case .revoked: .revoked

@@ -65,6 +65,14 @@ extension Shard {
         "No majority of the nodes confirmed the change: it may still take effect"
     }
 
+    /// The same two errors if the cause lies in this node.
+    package static var stalled: StaticString {
+        "This node can't apply the cluster's changes now, so nothing was changed: try another node"
+    }
+    package static var unapplied: StaticString {
+        "This node can't apply the cluster's changes now: the change may still take effect"
+    }
+
     /// Call when a write is refused. The other reasons are on the list of problems while they last.
     @inline(never)
     package static func reportWriteRefusal(_ block: WriteBlock?) {
@@ -243,7 +251,7 @@ extension Shard {
     mutating func beginBarrier(_ barrier: Barrier, number: UInt64) -> Bool {
         let condition: LeaseWaiters.Condition
         switch barrier {
-        case .merged: condition = .sent(Peers.Flush())
+        case .received, .merged: condition = .sent(Peers.Flush())
         case .sent: condition = .sent(flushLongRecordChanges())
         case .stored(let versions):
             guard !versions.contains(where: { isMissingVersion($0) }) else {

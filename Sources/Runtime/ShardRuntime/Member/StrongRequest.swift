@@ -14,6 +14,8 @@ package final class StrongRequest {
         case noMajority
         /// The request may still take effect.
         case unconfirmed
+        /// This node can't apply the cluster's changes, because of its disk or its locks.
+        case stalled(mayTakeEffect: Bool)
         /// This node no longer holds the group of the request's keys. The request has no effect.
         case notHere
         /// This node waits for the present head of a log. The request has no effect.
@@ -52,6 +54,8 @@ package final class StrongRequest {
     package var mayDeleteFirst = false
     /// It may wait for a round that other requests need, so that it delays none of them.
     var isPatient = false
+    /// No draft takes it before the parked changes of its keys are merged.
+    var awaitsMerge = false
     var tenant = Tenant.backend
     /// Counts the request as client memory.
     var held: HeldBytes?

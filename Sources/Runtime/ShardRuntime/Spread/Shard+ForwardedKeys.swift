@@ -138,7 +138,7 @@ extension Shard {
             }
             // A strong write on another node may have just created the table.
             let resume = suspendForwardedQueue(key)
-            let isWaiting = afterReadBarrier { shard, isCommitted in
+            let isWaiting = afterReadBarrier(awaitsLockedKeys: false) { shard, isCommitted in
                 if !isCommitted {
                     unsafe shard.sendForwardedOutcome(
                         .error(.serviceUnavailable, Self.noMajority), for: key, sequence: sequence)

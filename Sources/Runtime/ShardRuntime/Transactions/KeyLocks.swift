@@ -33,15 +33,16 @@ import Storage
         let number: UInt64
     }
 
-    /// A request for a lock that waits, or a message that waits to be carried out.
+    /// A request for a lock that waits, or a message or a step that waits to be carried out.
     struct Waiter {
         let lockSet: LockSet
         let transaction: UInt64
         /// The shard that asked for the lock, or sent the message.
         let caller: Int
         let ticket: UInt64
-        /// nil for a request for a lock.
+        /// Both are nil for a request for a lock.
         let message: OwnedMessage?
+        var step: Callback<(inout Shard) -> Void>?
     }
 
     /// While a request waits for the whole shard, this many others may still lock keys, because its
@@ -61,15 +62,27 @@ import Storage
     /// before them has continued. Only these are checked, so that thousands may wait for one key.
     private var candidates: [Int] = []
     private var checked = 0
+    /// The keys for which changes of other nodes are parked. No request gets them before those
+    /// changes are merged, so the changes wait for one holder, however many requests are in line.
+    private var reserved: Set<UInt64> = []
+    /// Reserved keys whose holders have ended, oldest first.
+    private var freed: ArraySlice<UInt64> = []
 
     /// Whether nothing is locked and nothing waits. Each request checks this, so it is cached.
     @usableFromInline private(set) var isEmpty = true
     /// The numbers from the oldest waiting request up to the next unused number.
     var waitingNumbers: Range<Int> { queue.numbers }
 
+    var isWholeShardHeld: Bool { granted.contains { $0.lockSet.isAll } }
+
+    /// Whether a transaction or a long command has this key now.
+    func isHeld(_ key: UInt64) -> Bool {
+        granted.contains { $0.lockSet.isAll || $0.lockSet.keys.contains(key) }
+    }
+
     /// Whether a request has to wait for a lock, or for a request that came earlier.
     package func mustWait(for lockSet: LockSet) -> Bool {
-        if granted.contains(where: { $0.lockSet.intersects(lockSet) }) { return true }
+        if isHeldOrReserved(lockSet) { return true }
         if queue.isEmpty || lockSet.isEmpty { return false }
         if lockSet.isAll || (isUrgent && !shardQueue.isEmpty) { return true }
         return !keys.isEmpty && lockSet.keys.all.contains { keys[$0 | 1] != nil }
@@ -96,15 +109,35 @@ import Storage
     mutating func release(_ transaction: UInt64) {
         for one in granted where one.transaction == transaction {
             addWakeCandidates(for: one.lockSet)
+            if !reserved.isEmpty { freed += reservedKeys(in: one.lockSet) }
         }
         granted.removeAll { $0.transaction == transaction }
-        isEmpty = granted.isEmpty && queue.isEmpty
+        updateIsEmpty()
+    }
+
+    /// Keeps a key that is held from all requests, until `endReservation`.
+    mutating func reserve(_ key: UInt64) {
+        guard reserved.insert(key).inserted else { return }
+        invariant(isHeld(key), "no release would ever free a reserved key")
+    }
+
+    /// A reserved key that nobody holds any longer. It stays the first until `endReservation`.
+    mutating func firstFreedKey() -> UInt64? {
+        while let key = freed.first, !reserved.contains(key) || isHeld(key) { freed.removeFirst() }
+        return freed.first
+    }
+
+    mutating func endReservation(_ key: UInt64) {
+        reserved.remove(key)
+        if reserved.isEmpty { freed = [] }
+        addWakeCandidates(for: LockSet(keys: [key]))
+        updateIsEmpty()
     }
 
     /// Removes and returns a request that need not wait any longer. Call this again after that
     /// request has continued, until it returns nil.
     mutating func takeNextRunnable() -> Waiter? {
-        defer { isEmpty = granted.isEmpty && queue.isEmpty }
+        defer { updateIsEmpty() }
         while checked < candidates.count {
             let number = candidates[checked]
             checked += 1
@@ -125,9 +158,23 @@ import Storage
         return nil
     }
 
+    private mutating func updateIsEmpty() {
+        isEmpty = granted.isEmpty && queue.isEmpty && reserved.isEmpty
+    }
+
+    private func isHeldOrReserved(_ lockSet: LockSet) -> Bool {
+        if granted.contains(where: { $0.lockSet.intersects(lockSet) }) { return true }
+        return !reserved.isEmpty
+            && (lockSet.isAll || lockSet.keys.all.contains(where: reserved.contains))
+    }
+
+    private func reservedKeys(in lockSet: LockSet) -> [UInt64] {
+        lockSet.isAll ? Array(reserved) : lockSet.keys.all.filter(reserved.contains)
+    }
+
     /// Whether nothing that the request needs is locked, and no earlier request waits for the same.
     private func mayContinue(_ number: Int, lockSet: LockSet) -> Bool {
-        if granted.contains(where: { $0.lockSet.intersects(lockSet) }) { return false }
+        if isHeldOrReserved(lockSet) { return false }
         if lockSet.isAll { return queue.first == number }
         if isUrgent, let whole = shardQueue.first, whole < number { return false }
         return lockSet.keys.all.allSatisfy { keys[$0 | 1]?.first == number }
@@ -314,16 +361,19 @@ extension Shard {
         var count = Int32(0)
         var endNs = UInt64(0)
         while let next = transactions.locks.takeNextRunnable() {
-            guard let message = next.message else {
+            if let message = next.message {
+                clientMemory.releaseBuffer(message.count)
+                transactions.skipsLockCheck = true
+                handleMessage(message.view, from: next.caller)
+                transactions.skipsLockCheck = false
+            } else if let step = next.step {
+                step.invoke(&self)
+            } else {
                 transactions.locks.lock(next.lockSet, for: next.transaction)
                 commandServer?.locksWereGranted(
                     next.lockSet, to: next.caller, ticket: next.ticket, on: &self)
                 continue
             }
-            clientMemory.releaseBuffer(message.count)
-            transactions.skipsLockCheck = true
-            handleMessage(message.view, from: next.caller)
-            transactions.skipsLockCheck = false
             if shouldYieldLoop(count: &count, endNs: &endNs) {
                 transactions.hasUnfinishedWork = true
                 break
@@ -368,6 +418,16 @@ extension Shard {
     package mutating func mustWaitForLock(_ hash: UInt64) -> Bool {
         if transactions.skipsLockCheck { return false }
         return transactions.locks.mustWait(for: KeyLocks.LockSet(keys: [hash]))
+    }
+
+    /// Calls `step` when a request for these keys has its turn, perhaps at once. It locks nothing.
+    mutating func whenUnlocked(_ lockSet: KeyLocks.LockSet, _ step: @escaping (inout Shard) -> Void)
+    {
+        guard transactions.locks.mustWait(for: lockSet) else { return step(&self) }
+        transactions.locks.enqueue(
+            KeyLocks.Waiter(
+                lockSet: lockSet, transaction: 0, caller: shardIndex, ticket: 0, message: nil,
+                step: Callback(step)))
     }
 
     /// Keeps a message until its keys are unlocked. Its bytes count as memory held for a client.

@@ -151,6 +151,6 @@ extension Shard {
             }
             unsafe shard.sendOutcomeNow(outcome, to: shard.shardIndex, ticket: ticket)
         }
-        if !afterReadBarrier(complete) { complete(&self, false) }
+        if !afterReadBarrier(awaitsLockedKeys: false, complete) { complete(&self, false) }
     }
 }

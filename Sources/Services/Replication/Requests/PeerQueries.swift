@@ -41,6 +41,16 @@ public struct PeerQuery: Sendable {
         self.shard = shard
         self.number = number
     }
+
+    /// What the shards must have passed before the query ends.
+    var barrier: Barrier {
+        switch subject {
+        case .writes, .allWrites, .merged: .merged
+        // Drafts follow this query, and each of them waits for the parked changes of its own keys.
+        case .writesBeforeLog: .received
+        case .strongLogOnAll, .subscribers, .versions, .spread, .clients, .problems: .received
+        }
+    }
 }
 
 /// Asks the other members on behalf of the shards, and answers their questions about this node's
@@ -192,7 +202,7 @@ final class PeerQueries: ClusterPart {
 
     private func end(_ id: UInt64, result: Int?) {
         guard let query = queries.removeValue(forKey: id)?.query else { return }
-        shards.after(.merged) { [exchange] in
+        shards.after(query.barrier) { [exchange] in
             exchange.send(.queryEnded(number: query.number, result), to: query.shard)
         }
     }

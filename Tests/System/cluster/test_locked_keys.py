@@ -1,0 +1,193 @@
+"""A lock holds up only its own key, also when the key's changes come from another node."""
+
+import os
+from contextlib import closing, contextmanager, suppress
+from select import select
+
+import pytest
+
+from cluster.ordered import Cluster
+from cluster.probes import done
+from harness.http1 import Connection, encode_request
+from harness.members import LONG_TIMEOUT_S, eventually
+from harness.pauses import Writers
+from harness.resp import Refusal, hold_key
+from harness.strong import STRONG
+
+pytestmark = pytest.mark.usefixtures("network")
+
+#: A node ends every script after this time.
+SCRIPT_S_MAX = 30
+#: More entries than the head of a log holds.
+LONG_LOG = [f"{number:08000}" for number in range(6)]
+#: A node stops taking changes when 64 MiB wait.
+LARGE_VALUE, LARGE_VALUES = "x" * 4_000_000, 20
+
+
+@pytest.fixture(scope="module")
+def three_nodes(network, tmp_path_factory):
+    with Cluster(str(tmp_path_factory.mktemp("locked"))) as cluster:
+        # The tests lock keys on the first node, where all keys share a shard.
+        for shards in [1, 2, 1]:
+            cluster.add(shards)
+        yield cluster
+
+
+@pytest.fixture
+def cluster(three_nodes):
+    three_nodes.await_stable()
+    done(three_nodes.nodes[0], "CONFIG", "SET", "lua-time-limit", LONG_TIMEOUT_S * 1000)
+    return three_nodes
+
+
+def has_reply(link):
+    return bool(select([link.socket], [], [], 0)[0])
+
+
+def end_script(node, holder):
+    def kill():
+        with suppress(Refusal):
+            node.redis("SCRIPT", "KILL")
+        return has_reply(holder)
+
+    eventually(kill, "the script does not end")
+
+
+@contextmanager
+def locked(cluster, node, topic):
+    table, key = topic.split("/")
+    holder = cluster.redis(node, table)
+    hold_key(holder, key, seconds=SCRIPT_S_MAX)
+    try:
+        yield
+        assert not has_reply(holder), "the test has gone on only because the script had ended"
+    finally:
+        end_script(node, holder)
+
+
+def send(cluster, node, method, path, body=None, headers=()):
+    """The reply is left unread."""
+    link = cluster.enter_context(closing(Connection(node, LONG_TIMEOUT_S)))
+    link.send(encode_request(method, path, body, cluster.admin, headers))
+    return link
+
+
+def await_later_write(cluster, writer, node, key):
+    """The node has then received the writer's earlier changes."""
+    cluster.put(writer, f"default/{key}", "later")
+    eventually(lambda: cluster.value(node, f"default/{key}") == "later", "a lock holds up the change of another key")
+
+
+def readiness(node):
+    return node.request("GET", "/ready")
+
+
+def test_appends_rules_and_other_keys_overtake_a_change_that_waits_for_a_lock(cluster):
+    node, other, _ = cluster.nodes
+    with locked(cluster, node, "default/held"):
+        for value in range(3):
+            cluster.put(other, "default/held", value)
+        await_later_write(cluster, other, node, "free")
+        cluster.append(other, "first-log/log", "remote")
+        cluster.append(node, "first-log/log", "local")
+        cluster.await_entries("first-log/log", ["remote", "local"])
+        cluster.set_rules("chosen", consistency="ordered")
+        cluster.await_consistency("chosen", "ordered")
+        assert readiness(node).status == 200
+    cluster.await_value("default/held", 2)
+
+
+def test_wait_tokens_and_a_new_write_leader_do_not_count_a_change_that_waits_for_a_lock(cluster):
+    node, other, _ = cluster.nodes
+    writer, follower = cluster.redis(other, "default"), cluster.redis(node, "default")
+    assert writer("INCR", "counted") == 1
+    with locked(cluster, node, "default/counted"):
+        assert writer("INCR", "counted") == 2
+        token = other.expect(201, "PUT", "/default/key/any", {"value": 1}, cluster.admin).headers["x-needletail-token"]
+        await_later_write(cluster, other, node, "behind")
+        read = send(cluster, node, "GET", "/default/key/any", headers=[f"X-Needletail-Token: {token}"])
+        assert writer("WAIT", 2, 300) < 2
+        follower.send_only(("INCR", "unlocked"))
+        cluster.append(node, "warm/up", 0)
+        # A busy machine may have let the read reach its limit of 5 s.
+        assert not has_reply(read) or read.read().status == 503
+        assert not has_reply(follower)
+    assert follower.reply() == 1
+    assert follower("INCR", "counted") == 3
+
+
+def test_a_locked_log_gets_its_entries_in_order_and_a_strong_listing_waits_for_them(cluster):
+    node, other, _ = cluster.nodes
+    cluster.append(node, "inbox/other", 0)
+    with locked(cluster, node, "inbox/held"):
+        for value in LONG_LOG:
+            cluster.append(other, "inbox/held", value)
+        append = send(cluster, node, "POST", "/inbox/append/held", {"value": "last"})
+        listing = send(cluster, node, "GET", "/inbox/keys", headers=STRONG)
+        for value in range(1, 4):
+            cluster.append(node, "inbox/other", value)
+        assert not has_reply(append)
+    assert "held" in listing.read().json
+    assert append.read().status == 201
+    cluster.await_entries("inbox/held", [*LONG_LOG, "last"])
+
+
+def test_no_append_is_lost_while_short_locks_come_and_go(cluster):
+    def lock_briefly(redis, _):
+        hold_key(redis, "log", seconds=0.01)
+        redis.reply()
+        return True
+
+    cluster.append(cluster.nodes[0], "busy/other", 0)
+    cluster.await_consistency("busy", "ordered")
+    lockers = [cluster.redis(node, "busy") for node in cluster.nodes[:2]]
+    with Writers(lockers, lock_briefly, interval_s=0.005), cluster.appending("busy/log", cluster.nodes) as writers:
+        for _ in range(5):
+            writers.await_more()
+
+
+def test_a_change_that_waits_for_a_lock_survives_a_crash(cluster):
+    def last_save_ns():
+        return os.stat(os.path.join(other.directory, "cluster")).st_mtime_ns
+
+    node, other, _ = cluster.nodes
+    cluster.append(node, "crashed/log", "before")
+    holder = cluster.redis(node, "crashed")
+    hold_key(holder, "log", seconds=SCRIPT_S_MAX)
+    cluster.append(other, "crashed/log", "parked")
+    # Each node saves its position once a second, so the first one would have saved a wrong one by then.
+    for _ in range(3):
+        saved_ns = last_save_ns()
+        cluster.append(node, "crashed/other", 0)
+        eventually(lambda: last_save_ns() > saved_ns, "the position is not saved")
+    node.kill()
+    node.start().wait_ready()
+    cluster.await_entries("crashed/log", ["before", "parked"])
+
+
+def test_a_node_is_not_ready_while_a_script_holds_all_its_keys(cluster):
+    node = cluster.nodes[0]
+    holder = cluster.redis(node, "default")
+    holder.send_only(("EVAL_RO", "redis.call('GET', 'undeclared') while true do end", 0))
+    try:
+        eventually(lambda: "Locks have kept" in readiness(node).json.get("error", ""), "the node stays ready")
+        eventually(lambda: "not_ready" in str(node.request("GET", "/metrics").json["problems"]), "no problem is shown")
+    finally:
+        end_script(node, holder)
+    node.wait_ready()
+
+
+@pytest.mark.all
+def test_a_node_with_too_many_waiting_changes_is_not_ready_and_does_not_blame_the_majority(cluster):
+    node, other, _ = cluster.nodes
+    with locked(cluster, node, "default/large"):
+        for number in range(LARGE_VALUES):
+            cluster.put(other, "default/large", f"{number}{LARGE_VALUE}")
+        eventually(lambda: "Locks have kept" in readiness(node).json.get("error", ""), "the node stays ready")
+        cluster.append(other, "full/log", "remote")
+        cluster.append(other, "warm/up", 0)
+        refusal = cluster.try_append(node, "warm/up", 0)
+        assert (refusal.status, refusal.json["error"][:21]) == (503, "This node can't apply")
+    node.wait_ready()
+    cluster.await_entries("full/log", ["remote"])
+    cluster.await_value("default/large", f"{LARGE_VALUES - 1}{LARGE_VALUE}")
