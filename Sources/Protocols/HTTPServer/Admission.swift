@@ -130,7 +130,14 @@ public enum Admission {
             {
                 return true
             }
-            shard.peers.forwarding.tokens[connection.number] = stamp.map { Stamp(rawValue: $0) }
+            let token = stamp.map { Stamp(rawValue: $0) }
+            // A replica may still wait for the earlier token, and this request would overtake it.
+            if let earlier = shard.consistencyToken(of: connection), earlier != token,
+                connection.pendingCount > 0
+            {
+                return true
+            }
+            shard.peers.forwarding.tokens[connection.number] = token
         }
         // A write on another node may have just created the table.
         let needsTable =
@@ -160,9 +167,7 @@ public enum Admission {
         }
         shard.queryPeers(shard.peerQuerySubject(ofToken: Stamp(rawValue: stamp))) { shard, result in
             if result != nil { return proceed(&shard) }
-            resume(
-                &shard,
-                "This node cannot confirm that it has the write that X-Needletail-Token names")
+            resume(&shard, Shard.unconfirmedToken)
         }
         return true
     }

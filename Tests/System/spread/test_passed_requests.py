@@ -11,6 +11,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from select import select
 
 import pytest
 
@@ -102,11 +103,15 @@ def test_a_token_shows_its_write_on_every_node(cluster):
             )
 
 
-def test_thousands_of_reads_with_a_token_may_wait_for_one_key(cluster):
-    node, path = stranger(cluster, "default", "crowded"), "/default/key/crowded"
-    node.expect(200, "PUT", "/default", {"spread": True}, cluster.token)
+def spread_default_table(cluster):
+    cluster.nodes[0].expect(200, "PUT", "/default", {"spread": True}, cluster.token)
     for one in cluster.nodes:
         until(lambda: one.request("GET", "/default", token=cluster.token).json.get("spread"), "no rule", one)
+
+
+def test_thousands_of_reads_with_a_token_may_wait_for_one_key(cluster):
+    node, path = stranger(cluster, "default", "crowded"), "/default/key/crowded"
+    spread_default_table(cluster)
     token = node.request("PUT", path, {"value": 1}, cluster.token).headers["x-needletail-token"]
     reads = encode_request("GET", path, None, cluster.token, ["X-Needletail-Token: " + token]) * 16
     with ExitStack() as stack:
@@ -116,6 +121,34 @@ def test_thousands_of_reads_with_a_token_may_wait_for_one_key(cluster):
         for reader in readers:
             reader.send(reads)
         assert {reader.read().status for reader in readers for _ in range(16)} == {200}
+
+
+def test_a_token_holds_up_only_its_own_client(cluster):
+    node, path = stranger(cluster, "default", "shared"), "/default/key/shared"
+    spread_default_table(cluster)
+    replica, writer = cluster.holders("shared")
+    held = key_where(lambda key: cluster.holders(key) == [replica, writer])
+    node.expect(201, "PUT", path, {"value": "old"}, cluster.token)
+    with ExitStack() as stack:
+        # Each shard of the first node has its own queue, and one of these shares that of `waiting`.
+        waiting, *bystanders = [stack.enter_context(link(node)) for _ in range(9)]
+        script = stack.enter_context(closing(Redis(replica)))
+        # The replica can't confirm the token before the script ends.
+        hold_key(script, held, seconds=30)
+        try:
+            written = writer.expect(201, "PUT", f"/default/key/{held}", {"value": 1}, cluster.token)
+            token = "X-Needletail-Token: " + written.headers["x-needletail-token"]
+            read = encode_request("GET", path, None, cluster.token, [token])
+            waiting.send(read + encode_request("PUT", path, {"value": "new"}, cluster.token))
+            # The first node has the write by then, and has forwarded the read.
+            node.expect(200, "GET", "/default", None, cluster.token, [token])
+            values = [one.request("GET", path, None, cluster.token).json["value"] for one in bystanders * 2]
+            assert not select([waiting.socket], [], [], 0)[0]
+        finally:
+            with closing(Redis(replica)) as redis:
+                redis("SCRIPT", "KILL")
+        assert set(values) == {"old"}
+        assert [waiting.read().json["value"], waiting.read().status] == ["old", 201]
 
 
 def test_a_pipeline_keeps_its_order(cluster):

@@ -5,12 +5,17 @@ import Wire
 
 /// The requests that another node forwards on one flow, all about one key.
 private final class ForwardedKey {
+    /// `sequence` counts the requests of the flow, and names this one in its reply.
+    typealias Request = (work: ForwardedWork, sequence: UInt32)
+
     let name: KeyName
     let flow: Flow
     /// It stands for the client's connection, and keeps a stopping node from ending.
     let proxiedSession: Connection
-    var queue: ArraySlice<ForwardedWork> = []
-    var startedCount: UInt32 = 0
+    var queue: ArraySlice<Request> = []
+    /// The tokens that are being checked, each with the requests that have brought it since.
+    var awaitedTokens: [UInt64: [Request]] = [:]
+    var receivedCount: UInt32 = 0
     var runningCount = 0
     /// The next request waits for the running ones, which it could overtake.
     var isHeld = false
@@ -64,13 +69,46 @@ extension Shard {
             }
             shard.setDeadline(proxiedSession, .idle, after: Self.proxiedSessionIdleMs)
             if let work = shard.unpackWork(from: bytes, on: flow) {
-                key.queue.append(work)
+                shard.enqueueForwardedWork(work, for: key)
             } else {
                 key.isRefusing = true
             }
             shard.runForwardedQueue(key)
         }
         afterReceivingWrites(writes, suspendForwardedQueue(key))
+    }
+
+    private mutating func enqueueForwardedWork(_ work: ForwardedWork, for key: ForwardedKey) {
+        let request = (work, sequence: key.receivedCount)
+        key.receivedCount &+= 1
+        guard let token = work.token else { return key.queue.append(request) }
+        guard key.awaitedTokens[token.rawValue] != nil else {
+            return awaitToken(token, of: [request], for: key)
+        }
+        key.awaitedTokens[token.rawValue]?.append(request)
+    }
+
+    /// Many clients share the key's queue, so requests wait for their token outside it. Those with
+    /// the same token keep their order, and the first node holds back a client's other requests.
+    ///
+    /// A check covers only the requests that came before it, so the later ones share the next.
+    private mutating func awaitToken(
+        _ token: Stamp, of requests: [ForwardedKey.Request], for key: ForwardedKey
+    ) {
+        key.awaitedTokens[token.rawValue] = []
+        afterReceivingWrite(token: token) { shard, hasWrite in
+            let later = key.awaitedTokens.removeValue(forKey: token.rawValue) ?? []
+            guard key.flow.isOpen else { return }
+            if hasWrite {
+                key.queue += requests
+            } else {
+                for (_, sequence) in requests {
+                    shard.sendUnavailable(Self.unconfirmedToken, for: key, sequence: sequence)
+                }
+            }
+            if !later.isEmpty { shard.awaitToken(token, of: later, for: key) }
+            shard.runForwardedQueue(key)
+        }
     }
 
     /// Starts nothing until the returned step is called. With false, the flow is refused.
@@ -96,7 +134,8 @@ extension Shard {
                 refuseFlow(key.flow)
                 return close(key.proxiedSession)
             }
-            guard !key.isRefusing, !key.isHeld, key.flow.hasCapacity, let work = key.queue.first
+            guard !key.isRefusing, !key.isHeld, key.flow.hasCapacity,
+                let (work, sequence) = key.queue.first
             else {
                 return
             }
@@ -105,11 +144,6 @@ extension Shard {
             {
                 return
             }
-            if let token = work.token {
-                key.queue[key.queue.startIndex].token = nil
-                afterReceivingWrite(token: token, suspendForwardedQueue(key))
-                continue
-            }
             guard servesKey(key.name), !acceptsNoMoreRequests, key.proxiedSession.state == .open,
                 replySlots.hasFreeSlots(.request), !isNotReady(for: key.flow.peer)
             else {
@@ -117,8 +151,7 @@ extension Shard {
                 continue
             }
             key.queue.removeFirst()
-            key.startedCount &+= 1
-            startForwardedWork(work, for: key, sequence: key.startedCount &- 1)
+            startForwardedWork(work, for: key, sequence: sequence)
         }
     }
 
@@ -140,8 +173,7 @@ extension Shard {
             let resume = suspendForwardedQueue(key)
             let isWaiting = afterReadBarrier(awaitsLockedKeys: false) { shard, isCommitted in
                 if !isCommitted {
-                    unsafe shard.sendForwardedOutcome(
-                        .error(.serviceUnavailable, Self.noMajority), for: key, sequence: sequence)
+                    shard.sendUnavailable(Self.noMajority, for: key, sequence: sequence)
                 } else if key.flow.isOpen, shard.servesKey(key.name) {
                     shard.startForwardedWork(
                         forwarded, for: key, sequence: sequence, mayWait: false)
@@ -209,6 +241,13 @@ extension Shard {
             let holds = isStrong ? !store.isStrong(work.table) && !isOrdered : isRead
             if holds || key.proxiedSession.flags.contains(.awaitsCluster) { key.isHeld = true }
         }
+    }
+
+    private mutating func sendUnavailable(
+        _ message: StaticString, for key: ForwardedKey, sequence: UInt32
+    ) {
+        let outcome = Outcome.error(.serviceUnavailable, message)
+        unsafe sendForwardedOutcome(outcome, for: key, sequence: sequence)
     }
 
     @unsafe private mutating func sendForwardedOutcome(

@@ -8,6 +8,11 @@ import Synchronization
 /// A client reads its own writes, also when another replica answers. The first node remembers the
 /// writes of each group and names them to the replica, which waits until it has them.
 extension Shard {
+    /// The error for a request whose token this node has waited for in vain.
+    package static var unconfirmedToken: StaticString {
+        "This node cannot confirm that it has the write that X-Needletail-Token names"
+    }
+
     /// The stamp of this node's newest write, or of its newest proposal to the strong log.
     package func newestWriteStamp(isStrong: Bool = false) -> Stamp {
         Stamp(
