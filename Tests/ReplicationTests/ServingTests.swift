@@ -102,7 +102,7 @@ import Testing
 
     @Test func `an overloaded node drops a message, and tells its subscribers`() throws {
         try publish("a")
-        node.exchange.mergingBytes.store(ClusterExchange.mergingBytesMax + 1, ordering: .relaxed)
+        node.exchange.backlog.mergingBytes.store(MergeBacklog.bytesMax + 1, ordering: .relaxed)
         try publish("b")
         try sendHeartbeat()
         #expect(heard() == ["a", "missed 1"])

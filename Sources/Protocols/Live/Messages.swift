@@ -39,7 +39,7 @@ enum Messages {
         if tenant != .backend, unsafe fullTopics.isFull(topicOf: work, for: nil) {
             return .fullTopic
         }
-        let queuedBytes = shard.peers.exchange.mergingBytes.load(ordering: .relaxed)
+        let queuedBytes = shard.peers.exchange.backlog.mergingBytes.load(ordering: .relaxed)
         return shard.store.hasCapacityForMessage && queuedBytes < queuedBytesMax ? nil : .busyNode
     }
 

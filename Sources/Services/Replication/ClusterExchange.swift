@@ -167,10 +167,6 @@ public final class ClusterExchange: @unchecked Sendable {
         let isRunning = Atomic(false)
     }
 
-    /// Remote messages are skipped while more bytes than this wait to be merged, parked ones included.
-    /// The node later detects the gap and reads them from the engine.
-    static let mergingBytesMax = 64 << 20
-
     private let shards: [Guarded<[ForShard]>]
     @usableFromInline let hasMessages: ImmortalArray<Atomic<Bool>>
     private let shardWakers: [Waker]
@@ -181,9 +177,7 @@ public final class ClusterExchange: @unchecked Sendable {
     public let startsNew: Bool
     /// The node's origin, if it belongs to a cluster from its first request on; otherwise 0.
     public let startsAs: Origin
-    /// Bytes of records and published messages that wait for the shards. The sender adds a
-    /// message's bytes, and the shard subtracts them when it has handled the message.
-    public let mergingBytes = Atomic(0)
+    public let backlog: MergeBacklog
 
     // Only the cluster thread writes these, in the type that each comment names first.
 
@@ -214,10 +208,6 @@ public final class ClusterExchange: @unchecked Sendable {
 
     /// `didApplyGuardBatch`: how many messages `guards` are in effect.
     public let appliedGuardBatches = Atomic<UInt64>(0)
-    /// A shard that merges: the memory of the changes that wait for the locks of their keys.
-    public let parkedBytes = Atomic(0)
-    /// `recordLockStall`: since when locks have held up each shard, by the monotonic clock, or 0.
-    private let lockStallsSinceMs: ImmortalArray<Atomic<UInt64>>
     /// A shard that merges: this node's writes that lost to those of a member which was out of reach.
     public let lostWrites = Atomic<UInt64>(0)
     /// The shards' outboxes: the highest stamp of this node's own writes.
@@ -235,30 +225,14 @@ public final class ClusterExchange: @unchecked Sendable {
         view = Guarded(first)
         shards = shardWakers.map { _ in Guarded([]) }
         hasMessages = ImmortalArray(count: shardWakers.count) { _ in Atomic(false) }
-        lockStallsSinceMs = ImmortalArray(count: shardWakers.count) { _ in Atomic(0) }
+        backlog = MergeBacklog(shardCount: shardWakers.count)
         inbox = ThreadInbox(waker: try Waker.make())
         if let mapView = first?.mapView { sendToAllShards(.placement(mapView)) }
     }
 
     public var shardCount: Int { shardWakers.count }
     var threadWaker: Waker { inbox.waker }
-
-    public var isMergeBacklogFull: Bool {
-        let bytes = mergingBytes.load(ordering: .relaxed) + parkedBytes.load(ordering: .relaxed)
-        return bytes > Self.mergingBytesMax
-    }
-
-    /// Since when locks have kept a shard from applying any changes; nil: they hold up no shard.
-    public var lockStallSinceMs: UInt64? {
-        let times = (0..<shardCount).map { lockStallsSinceMs[$0].load(ordering: .relaxed) }
-        return times.filter { $0 != 0 }.min()
-    }
-
-    public func recordLockStall(_ isStalled: Bool, of shard: Int, atMs nowMs: UInt64) {
-        let wasStalled = lockStallsSinceMs[shard].load(ordering: .relaxed) != 0
-        guard isStalled != wasStalled else { return }
-        lockStallsSinceMs[shard].store(isStalled ? nowMs : 0, ordering: .relaxed)
-    }
+    public var isMergeBacklogFull: Bool { backlog.isFull }
 
     /// Why the node is not ready to serve; nil: it is. `ServingRule` decides.
     public var notReadyReason: NotReadyReason? {
@@ -338,7 +312,7 @@ public final class ClusterExchange: @unchecked Sendable {
 
     /// Sends a published message to the subscribers on all shards.
     public func deliverToShards(channel: [UInt8], message: [UInt8], isSharded: Bool) {
-        mergingBytes.add(
+        backlog.mergingBytes.add(
             shardCount * Self.publishedBytes(channel: channel, message: message), ordering: .relaxed
         )
         sendToAllShards(.published(channel: channel, message: message, isSharded: isSharded))
@@ -346,7 +320,7 @@ public final class ClusterExchange: @unchecked Sendable {
 
     public func deliverToShards(_ message: TopicMessage, except sender: Int? = nil) {
         for shard in shardWakers.indices where shard != sender {
-            mergingBytes.add(message.byteCount, ordering: .relaxed)
+            backlog.mergingBytes.add(message.byteCount, ordering: .relaxed)
             send(.message(message), to: shard)
         }
     }

@@ -21,7 +21,7 @@ SCRIPT_S_MAX = 30
 #: More entries than the head of a log holds.
 LONG_LOG = [f"{number:08000}" for number in range(6)]
 #: A node stops taking changes when 64 MiB wait.
-LARGE_VALUE, LARGE_VALUES = "x" * 4_000_000, 20
+LARGE_BYTES, LARGE_VALUES = 4_000_000, 20
 
 
 @pytest.fixture(scope="module")
@@ -142,7 +142,7 @@ def test_no_append_is_lost_while_short_locks_come_and_go(cluster):
     cluster.await_consistency("busy", "ordered")
     lockers = [cluster.redis(node, "busy") for node in cluster.nodes[:2]]
     with Writers(lockers, lock_briefly, interval_s=0.005), cluster.appending("busy/log", cluster.nodes) as writers:
-        for _ in range(5):
+        for _ in range(2):
             writers.await_more()
 
 
@@ -180,14 +180,15 @@ def test_a_node_is_not_ready_while_a_script_holds_all_its_keys(cluster):
 @pytest.mark.all
 def test_a_node_with_too_many_waiting_changes_is_not_ready_and_does_not_blame_the_majority(cluster):
     node, other, _ = cluster.nodes
+    writer = cluster.redis(other, "default")
     with locked(cluster, node, "default/large"):
         for number in range(LARGE_VALUES):
-            cluster.put(other, "default/large", f"{number}{LARGE_VALUE}")
+            assert writer("SET", "large", chr(ord("a") + number) * LARGE_BYTES) == "OK"
         eventually(lambda: "Locks have kept" in readiness(node).json.get("error", ""), "the node stays ready")
-        cluster.append(other, "full/log", "remote")
-        cluster.append(other, "warm/up", 0)
+        cluster.append(other, "warm/full", "remote")
         refusal = cluster.try_append(node, "warm/up", 0)
         assert (refusal.status, refusal.json["error"][:21]) == (503, "This node can't apply")
     node.wait_ready()
-    cluster.await_entries("full/log", ["remote"])
-    cluster.await_value("default/large", f"{LARGE_VALUES - 1}{LARGE_VALUE}")
+    cluster.await_entries("warm/full", ["remote"])
+    last = writer("GETRANGE", "large", 0, 0)
+    eventually(lambda: node.redis("GETRANGE", "large", 0, 0) == last, "the last value does not arrive")

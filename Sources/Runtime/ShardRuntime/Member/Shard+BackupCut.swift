@@ -49,7 +49,7 @@ extension Shard {
         guard store.durability.snapshotter?.endingBackup == nil else { return }
         let entries = exchange(&peers.heldPartDeletions, with: [])
         let bytes = entries.reduce(0) { $0 + $1.value.count }
-        peers.exchange.mergingBytes.add(bytes, ordering: .relaxed)
+        peers.exchange.backlog.mergingBytes.add(bytes, ordering: .relaxed)
         peers.inbox.append(.merge(entries))
     }
 

@@ -214,10 +214,10 @@ extension Shard {
         case .countSubscribers(let table, let key, let id, let caller):
             sendSubscriberCount(table: table, key: key, id: id, to: caller)
         case .message(let message):
-            peers.exchange.mergingBytes.subtract(message.byteCount, ordering: .relaxed)
+            peers.exchange.backlog.mergingBytes.subtract(message.byteCount, ordering: .relaxed)
             streamServer.handle(.remoteMessage(message), on: &self)
         case .published(let channel, let message, let isSharded):
-            peers.exchange.mergingBytes.subtract(
+            peers.exchange.backlog.mergingBytes.subtract(
                 ClusterExchange.publishedBytes(channel: channel, message: message),
                 ordering: .relaxed)
             commandServer?.handle(
@@ -275,7 +275,7 @@ extension Shard {
 
     mutating func mergeRemoteEntries(_ entries: [Entry], until endNs: UInt64) -> Bool {
         var bytes = 0
-        defer { peers.exchange.mergingBytes.subtract(bytes, ordering: .relaxed) }
+        defer { peers.exchange.backlog.mergingBytes.subtract(bytes, ordering: .relaxed) }
         while peers.mergedCount < entries.count {
             let entry = entries[peers.mergedCount]
             let value = entry.value

@@ -72,7 +72,7 @@ extension Shard {
             if let name = store.recordName(of: entry) { comparison.remember(name, in: &store) }
         }
         let bytes = entries.reduce(0) { $0 + $1.value.count }
-        peers.exchange.mergingBytes.subtract(bytes, ordering: .relaxed)
+        peers.exchange.backlog.mergingBytes.subtract(bytes, ordering: .relaxed)
     }
 
     /// Drops the API keys and hooks that the copy lacks, as guards of this stamp. False: that is not

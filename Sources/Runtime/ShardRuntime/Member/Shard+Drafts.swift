@@ -132,7 +132,9 @@ extension Shard {
             let refusal = RequestRefusal(status: .serviceUnavailable, message: message)
             return request.fail(&self, .refused(refusal))
         }
-        guard peers.exchange.lockStallSinceMs != nil || peers.leaseWaiters.block == .diskFull else {
+        guard
+            peers.exchange.backlog.lockStallSinceMs != nil || peers.leaseWaiters.block == .diskFull
+        else {
             return failStrongRequest(request)
         }
         request.fail(&self, .stalled(mayTakeEffect: request.writes && request.reply != nil))

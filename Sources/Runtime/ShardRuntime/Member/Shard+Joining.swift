@@ -84,7 +84,9 @@ extension ClusterExchange {
             return "The node's cluster thread has been silent for longer than --ttl"
         }
         if let problem = view.notReadyMessage { return ErrorText(problem) }
-        if let sinceMs = lockStallSinceMs, Clock.monotonicMs() >= sinceMs + Self.lockStallMsMax {
+        if let sinceMs = backlog.lockStallSinceMs,
+            Clock.monotonicMs() >= sinceMs + Self.lockStallMsMax
+        {
             return "Locks have kept the node from applying the cluster's changes for over 5 s"
         }
         return view.isCaughtUp ? nil : "The node is catching up with its cluster: \(view.waitsFor)"

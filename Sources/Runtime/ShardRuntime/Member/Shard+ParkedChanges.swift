@@ -62,7 +62,7 @@ extension Shard {
     mutating func park(_ change: ParkedChange, behind key: UInt64) {
         transactions.locks.reserve(key)
         peers.parked.park(change, of: key)
-        peers.exchange.parkedBytes.add(change.memoryBytes, ordering: .relaxed)
+        peers.exchange.backlog.parkedBytes.add(change.memoryBytes, ordering: .relaxed)
     }
 
     // MARK: Waiting
@@ -85,7 +85,9 @@ extension Shard {
 
     /// Calls `step` once every shard has merged the changes that it has parked by now.
     mutating func afterMergingOnAllShards(_ step: @escaping (inout Shard) -> Void) {
-        guard peers.exchange.parkedBytes.load(ordering: .relaxed) > 0 else { return step(&self) }
+        guard peers.exchange.backlog.parkedBytes.load(ordering: .relaxed) > 0 else {
+            return step(&self)
+        }
         let caller = shardIndex
         var shardsLeft = shardCount
         peers.mergeWaitCount += 1
@@ -140,7 +142,7 @@ extension Shard {
         case .step(let step): step.invoke(&self)
         }
         peers.parked.removeFirstChange(of: key)
-        peers.exchange.parkedBytes.subtract(change.memoryBytes, ordering: .relaxed)
+        peers.exchange.backlog.parkedBytes.subtract(change.memoryBytes, ordering: .relaxed)
         guard !peers.parked.hasChanges(of: key) else { return }
         transactions.locks.endReservation(key)
         resumeRequestsAwaitingMerges()
@@ -164,6 +166,6 @@ extension Shard {
             let isInboxBlocked = peers.inbox.first.map { order(of: $0) } == .strict
             isStalled = isInboxBlocked || peers.exchange.isMergeBacklogFull
         }
-        peers.exchange.recordLockStall(isStalled, of: shardIndex, atMs: turn.nowMs)
+        peers.exchange.backlog.recordLockStall(isStalled, of: shardIndex, atMs: turn.nowMs)
     }
 }

@@ -57,7 +57,8 @@ final class ShardFeed: Hosted {
         }
         sendGuards()
         for (shard, entries) in local.journal.takeMerges().enumerated() where !entries.isEmpty {
-            exchange.mergingBytes.add(entries.reduce(0) { $0 + $1.value.count }, ordering: .relaxed)
+            exchange.backlog.mergingBytes.add(
+                entries.reduce(0) { $0 + $1.value.count }, ordering: .relaxed)
             exchange.send(.merge(entries), to: shard)
         }
         let stamp = local.journal.next.committedStamp
@@ -74,7 +75,8 @@ final class ShardFeed: Hosted {
     /// Tells the shards that the incoming copy has these records, even if they were not merged.
     func announceCopiedKeys(of entries: [Entry]) {
         for case (let shard?, let own) in Dictionary(grouping: entries, by: local.journal.shard) {
-            exchange.mergingBytes.add(own.reduce(0) { $0 + $1.value.count }, ordering: .relaxed)
+            exchange.backlog.mergingBytes.add(
+                own.reduce(0) { $0 + $1.value.count }, ordering: .relaxed)
             exchange.send(.copiedKeys(own), to: shard)
         }
     }
@@ -94,7 +96,8 @@ final class ShardFeed: Hosted {
         let stamp = isPastLog ? stampAfterLog : local.journal.guardStamp
         var fence: UInt64 = 0
         for case (let shard?, let own) in Dictionary(grouping: guards, by: local.journal.shard) {
-            exchange.mergingBytes.add(own.reduce(0) { $0 + $1.value.count }, ordering: .relaxed)
+            exchange.backlog.mergingBytes.add(
+                own.reduce(0) { $0 + $1.value.count }, ordering: .relaxed)
             exchange.send(.guards(own, stamp: stamp), to: shard)
             fence = exchange.sentGuardBatches.add(1, ordering: .relaxed).newValue
         }

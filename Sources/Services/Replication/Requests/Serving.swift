@@ -120,8 +120,8 @@ final class Serving: ClusterPart {
         let guarded = GuardedMessage(packed: payload)
         var from = Unpacker(guarded.bytes)
         if let message = TopicMessage(from: &from) {
-            let waitingBytes = exchange.mergingBytes.load(ordering: .relaxed)
-            guard waitingBytes < 2 * ClusterExchange.mergingBytesMax else { return }
+            let waitingBytes = exchange.backlog.mergingBytes.load(ordering: .relaxed)
+            guard waitingBytes < 2 * MergeBacklog.bytesMax else { return }
             return accept(guarded, as: MessageCounts(topics: 1), from: from.readSenderCounts()) {
                 exchange.deliverToShards(exchange.isMergeBacklogFull ? message.lost : message)
             }
