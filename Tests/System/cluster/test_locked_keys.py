@@ -40,6 +40,12 @@ def cluster(three_nodes):
     return three_nodes
 
 
+@pytest.fixture
+def name():
+    """A name that no earlier test has given to a table or a key."""
+    return f"name{next(Cluster.serials)}"
+
+
 def has_reply(link):
     return bool(select([link.socket], [], [], 0)[0])
 
@@ -82,87 +88,87 @@ def readiness(node):
     return node.request("GET", "/ready")
 
 
-def test_appends_rules_and_other_keys_overtake_a_change_that_waits_for_a_lock(cluster):
+def test_appends_rules_and_other_keys_overtake_a_change_that_waits_for_a_lock(cluster, name):
     node, other, _ = cluster.nodes
-    with locked(cluster, node, "default/held"):
+    with locked(cluster, node, f"default/{name}"):
         for value in range(3):
-            cluster.put(other, "default/held", value)
-        await_later_write(cluster, other, node, "free")
-        cluster.append(other, "first-log/log", "remote")
-        cluster.append(node, "first-log/log", "local")
-        cluster.await_entries("first-log/log", ["remote", "local"])
-        cluster.set_rules("chosen", consistency="ordered")
-        cluster.await_consistency("chosen", "ordered")
+            cluster.put(other, f"default/{name}", value)
+        await_later_write(cluster, other, node, f"{name}-free")
+        cluster.append(other, f"{name}/log", "remote")
+        cluster.append(node, f"{name}/log", "local")
+        cluster.await_entries(f"{name}/log", ["remote", "local"])
+        cluster.set_rules(f"{name}-chosen", consistency="ordered")
+        cluster.await_consistency(f"{name}-chosen", "ordered")
         assert readiness(node).status == 200
-    cluster.await_value("default/held", 2)
+    cluster.await_value(f"default/{name}", 2)
 
 
-def test_wait_tokens_and_a_new_write_leader_do_not_count_a_change_that_waits_for_a_lock(cluster):
+def test_wait_tokens_and_a_new_write_leader_do_not_count_a_change_that_waits_for_a_lock(cluster, name):
     node, other, _ = cluster.nodes
     writer, follower = cluster.redis(other, "default"), cluster.redis(node, "default")
-    assert writer("INCR", "counted") == 1
-    with locked(cluster, node, "default/counted"):
-        assert writer("INCR", "counted") == 2
+    assert writer("INCR", name) == 1
+    with locked(cluster, node, f"default/{name}"):
+        assert writer("INCR", name) == 2
         token = other.expect(201, "PUT", "/default/key/any", {"value": 1}, cluster.admin).headers["x-needletail-token"]
-        await_later_write(cluster, other, node, "behind")
+        await_later_write(cluster, other, node, f"{name}-behind")
         read = send(cluster, node, "GET", "/default/key/any", headers=[f"X-Needletail-Token: {token}"])
         assert writer("WAIT", 2, 300) < 2
-        follower.send_only(("INCR", "unlocked"))
+        follower.send_only(("INCR", f"{name}-free"))
         cluster.append(node, "warm/up", 0)
         # A busy machine may have let the read reach its limit of 5 s.
         assert not has_reply(read) or read.read().status == 503
         assert not has_reply(follower)
     assert follower.reply() == 1
-    assert follower("INCR", "counted") == 3
+    assert follower("INCR", name) == 3
 
 
-def test_a_locked_log_gets_its_entries_in_order_and_a_strong_listing_waits_for_them(cluster):
+def test_a_locked_log_gets_its_entries_in_order_and_a_strong_listing_waits_for_them(cluster, name):
     node, other, _ = cluster.nodes
-    cluster.append(node, "inbox/other", 0)
-    with locked(cluster, node, "inbox/held"):
+    cluster.append(node, f"{name}/other", 0)
+    with locked(cluster, node, f"{name}/held"):
         for value in LONG_LOG:
-            cluster.append(other, "inbox/held", value)
-        append = send(cluster, node, "POST", "/inbox/append/held", {"value": "last"})
-        listing = send(cluster, node, "GET", "/inbox/keys", headers=STRONG)
+            cluster.append(other, f"{name}/held", value)
+        append = send(cluster, node, "POST", f"/{name}/append/held", {"value": "last"})
+        listing = send(cluster, node, "GET", f"/{name}/keys", headers=STRONG)
         for value in range(1, 4):
-            cluster.append(node, "inbox/other", value)
+            cluster.append(node, f"{name}/other", value)
         assert not has_reply(append)
     assert "held" in listing.read().json
     assert append.read().status == 201
-    cluster.await_entries("inbox/held", [*LONG_LOG, "last"])
+    cluster.await_entries(f"{name}/held", [*LONG_LOG, "last"])
 
 
-def test_no_append_is_lost_while_short_locks_come_and_go(cluster):
+def test_no_append_is_lost_while_short_locks_come_and_go(cluster, name):
     def lock_briefly(redis, _):
         hold_key(redis, "log", seconds=0.01)
         redis.reply()
         return True
 
-    cluster.append(cluster.nodes[0], "busy/other", 0)
-    cluster.await_consistency("busy", "ordered")
-    lockers = [cluster.redis(node, "busy") for node in cluster.nodes[:2]]
-    with Writers(lockers, lock_briefly, interval_s=0.005), cluster.appending("busy/log", cluster.nodes) as writers:
+    cluster.append(cluster.nodes[0], f"{name}/other", 0)
+    cluster.await_consistency(name, "ordered")
+    lockers = [cluster.redis(node, name) for node in cluster.nodes[:2]]
+    with Writers(lockers, lock_briefly, interval_s=0.005), cluster.appending(f"{name}/log", cluster.nodes) as writers:
         for _ in range(2):
             writers.await_more()
 
 
-def test_a_change_that_waits_for_a_lock_survives_a_crash(cluster):
+def test_a_change_that_waits_for_a_lock_survives_a_crash(cluster, name):
     def last_save_ns():
         return os.stat(os.path.join(other.directory, "cluster")).st_mtime_ns
 
     node, other, _ = cluster.nodes
-    cluster.append(node, "crashed/log", "before")
-    holder = cluster.redis(node, "crashed")
+    cluster.append(node, f"{name}/log", "before")
+    holder = cluster.redis(node, name)
     hold_key(holder, "log", seconds=SCRIPT_S_MAX)
-    cluster.append(other, "crashed/log", "parked")
+    cluster.append(other, f"{name}/log", "parked")
     # Each node saves its position once a second, so the first one would have saved a wrong one by then.
     for _ in range(3):
         saved_ns = last_save_ns()
-        cluster.append(node, "crashed/other", 0)
+        cluster.append(node, f"{name}/other", 0)
         eventually(lambda: last_save_ns() > saved_ns, "the position is not saved")
     node.kill()
     node.start().wait_ready()
-    cluster.await_entries("crashed/log", ["before", "parked"])
+    cluster.await_entries(f"{name}/log", ["before", "parked"])
 
 
 def test_a_node_is_not_ready_while_a_script_holds_all_its_keys(cluster):
@@ -178,17 +184,17 @@ def test_a_node_is_not_ready_while_a_script_holds_all_its_keys(cluster):
 
 
 @pytest.mark.all
-def test_a_node_with_too_many_waiting_changes_is_not_ready_and_does_not_blame_the_majority(cluster):
+def test_a_node_with_too_many_waiting_changes_is_not_ready_and_does_not_blame_the_majority(cluster, name):
     node, other, _ = cluster.nodes
     writer = cluster.redis(other, "default")
     with locked(cluster, node, "default/large"):
         for number in range(LARGE_VALUES):
             assert writer("SET", "large", chr(ord("a") + number) * LARGE_BYTES) == "OK"
         eventually(lambda: "Locks have kept" in readiness(node).json.get("error", ""), "the node stays ready")
-        cluster.append(other, "warm/full", "remote")
+        cluster.append(other, f"warm/{name}", "remote")
         refusal = cluster.try_append(node, "warm/up", 0)
         assert (refusal.status, refusal.json["error"][:21]) == (503, "This node can't apply")
     node.wait_ready()
-    cluster.await_entries("warm/full", ["remote"])
+    cluster.await_entries(f"warm/{name}", ["remote"])
     last = writer("GETRANGE", "large", 0, 0)
     eventually(lambda: node.redis("GETRANGE", "large", 0, 0) == last, "the last value does not arrive")

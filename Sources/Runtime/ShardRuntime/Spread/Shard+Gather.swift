@@ -237,8 +237,9 @@ extension Shard {
         _ step: @escaping (inout Shard, Bool) -> Void
     ) {
         guard writes.isEmpty else {
-            return afterReceivingWrites(writes) {
-                $1 ? $0.whenDataIsFresh(freshness, step) : step(&$0, false)
+            return afterReceivingWrites(writes) { shard, hasAll in
+                guard hasAll else { return step(&shard, false) }
+                shard.afterMergingOnAllShards { $0.whenDataIsFresh(freshness, step) }
             }
         }
         if freshness.contains(.acknowledged) {

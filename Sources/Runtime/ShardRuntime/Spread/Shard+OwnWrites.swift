@@ -71,14 +71,15 @@ extension Shard {
         return true
     }
 
-    /// Calls `step` once this node has the writes that other nodes have named, perhaps at once.
+    /// Calls `step` once this node has the writes that other nodes have named, perhaps at once. Some
+    /// may be parked behind a lock. Work on such a key waits for them by itself, but a scan does not.
     public mutating func afterReceivingWrites(
         _ stamps: [Stamp], _ step: @escaping (inout Shard, _ hasAll: Bool) -> Void
     ) {
         guard let stamp = stamps.first(where: { !hasWrites(upTo: $0) }) else {
             return step(&self, true)
         }
-        queryPeers(.writes(upTo: stamp)) { shard, result in
+        queryPeers(.receivedWrites(upTo: stamp)) { shard, result in
             guard result != nil else { return step(&shard, false) }
             shard.markWritesReceived(upTo: [stamp])
             shard.afterReceivingWrites(stamps, step)

@@ -6,6 +6,8 @@ public struct PeerQuery: Sendable {
     public enum Subject: Sendable {
         /// Waits until this node has the writes of the stamp's origin, up to the stamp.
         case writes(upTo: Stamp)
+        /// The same, but some of them may still be parked behind the locks of their keys.
+        case receivedWrites(upTo: Stamp)
         /// Waits until this node has all writes that the living members have made so far.
         case allWrites
         /// Waits until this node has caught up with a majority, and has what the healthy members
@@ -48,7 +50,9 @@ public struct PeerQuery: Sendable {
         case .writes, .allWrites, .merged: .merged
         // Drafts follow this query, and each of them waits for the parked changes of its own keys.
         case .writesBeforeLog: .received
-        case .strongLogOnAll, .subscribers, .versions, .spread, .clients, .problems: .received
+        case .receivedWrites, .strongLogOnAll, .subscribers, .versions, .spread, .clients,
+            .problems:
+            .received
         }
     }
 }
@@ -134,8 +138,10 @@ final class PeerQueries: ClusterPart {
         var repeatMs = Self.repeatQueryMs
         let isMet: Bool
         switch query.subject {
-        case .writes(let stamp) where stamp.origin == 0: isMet = local.file.committedStamp >= stamp
-        case .writes(let stamp):
+        case .writes(let stamp) where stamp.origin == 0,
+            .receivedWrites(let stamp) where stamp.origin == 0:
+            isMet = local.file.committedStamp >= stamp
+        case .writes(let stamp), .receivedWrites(let stamp):
             // On a full disk, the member's shards would answer only when there is space again.
             request = .requestEnd(id: id, isPrompt: roster.health[stamp.origin] == .diskFull)
             let mark = pending.marks[stamp.origin]
