@@ -5,6 +5,8 @@ extension LogPlan {
     /// journal, a mebibyte takes up to 8 ms. Another client's request may meet several such writes, and
     /// must not wait for 0.1 s.
     static var rewrittenBytesMax: Int { 2 << 20 }
+    /// Copying this much in vain costs less than planning each rewrite twice.
+    fileprivate static var unmeasuredBytesMax: Int { 128 << 10 }
     /// Looking at an entry takes about as long as copying and journaling this many bytes.
     fileprivate static var examinedEntryBytes: Int { 32 }
     /// A mark writes the bytes between two changed entries of a page too, unless they are more.
@@ -261,7 +263,7 @@ extension Keyspace {
             planned.state = old
             return
         }
-        let copies = rewriting == .copy || planned.isCheapToRewrite
+        let copies = rewriting != .measure || old.liveBytes <= LogPlan.unmeasuredBytesMax
         let entryBytes = pages.reduce(0) { $0 + $1.bytes }
         if copies {
             plan.rewriteCostBytes += entryBytes

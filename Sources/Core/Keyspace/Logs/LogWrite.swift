@@ -29,7 +29,8 @@ public struct LogGrowth: Sendable {
 public enum LogRewriting: Sendable {
     case copy
     /// The plan has the sizes of the new pages, but not their entries. It can be checked against the
-    /// limits, and must be made again with `copy` if it has `uncopiedBytes`.
+    /// limits, and must be made again with `copy` if it has `uncopiedBytes`. A small
+    /// inbox is copied at once.
     case measure
     /// A later write does it.
     case postpone

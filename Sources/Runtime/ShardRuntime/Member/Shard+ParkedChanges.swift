@@ -110,10 +110,12 @@ extension Shard {
 
     /// Whether a lock has ended that changes were waiting for, or a step is due.
     var hasUnblockedChanges: Bool {
-        mutating get {
-            guard !peers.parked.isEmpty else { return false }
-            return transactions.locks.firstFreedKey() != nil || peers.parked.dueStep != nil
-        }
+        @inline(always) mutating get { !peers.parked.isEmpty && hasFreedKeyOrDueStep() }
+    }
+
+    @inline(never)
+    private mutating func hasFreedKeyOrDueStep() -> Bool {
+        transactions.locks.firstFreedKey() != nil || peers.parked.dueStep != nil
     }
 
     mutating func mergeUnblockedChanges(until endNs: UInt64) {
