@@ -410,3 +410,17 @@ def test_a_repeated_head_does_not_undo_later_appends(scene):
     ended = scene.restore_in_steps(node, lose_reply_to_head)
     assert ended.returncode == 0, ended.stderr
     assert [entry["value"] for entry in scene.entries(node, "inbox/a")] == [*(e["value"] for e in expected), "later"]
+
+
+def test_a_restore_goes_on_after_it_has_restored_the_end_of_the_admins_logins(scene):
+    entries = scene.fill("chat/room")
+    assert scene.ask(scene.old, "POST", "/logout", {"all": True}).status == 200
+    # More ended logins than one turn restores, so that the request outlasts the revocation.
+    with closing(Connection(scene.old)) as link:
+        for _ in range(1000):
+            token = link.expect(200, "POST", "/auth/admin", {"secret": ADMIN}).json["token"]
+            link.expect(200, "POST", "/logout", {}, token)
+    scene.back_up()
+    ended, (node,) = scene.restore("url")
+    assert ended.returncode == 0, ended.stderr
+    assert scene.entries(node, "chat/room") == entries

@@ -152,7 +152,8 @@ extension Shard {
         then: @escaping (inout Shard, RequestRefusal?) -> Void
     ) {
         var job = restore.job
-        job.author = author
+        // A backup may have the end of the admin's logins, which must not stop its own restore.
+        job.author = job.table == ReservedTable.logins ? author.irrevocable : author
         let finish = { (shard: inout Shard, result: Result<PrefixResult, GatherFailure>) in
             let failure = PrefixResult(result).failure
             then(
