@@ -1,6 +1,8 @@
 """A lock holds up only its own key, also when the key's changes come from another node."""
 
 import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from select import select
 
@@ -198,3 +200,32 @@ def test_a_node_with_too_many_waiting_changes_is_not_ready_and_does_not_blame_th
     cluster.await_entries(f"warm/{name}", ["remote"])
     last = writer("GETRANGE", "large", 0, 0)
     eventually(lambda: node.redis("GETRANGE", "large", 0, 0) == last, "the last value does not arrive")
+
+
+@pytest.mark.all
+def test_an_append_gets_a_reply_although_each_holder_of_its_key_parks_a_new_change(cluster, name):
+    node, *others = cluster.nodes
+    cluster.append(node, f"{name}/log", "first")
+    holders = [cluster.redis(node, name) for _ in range(2)]
+    is_over = threading.Event()
+
+    def lock(holder):
+        while not is_over.is_set():
+            hold_key(holder, "log", seconds=1)
+            holder.reply()
+
+    def write(other):
+        while not is_over.is_set():
+            other.request("POST", f"/{name}/append/log", {"value": 1}, cluster.admin)
+
+    with ThreadPoolExecutor(4) as threads:
+        jobs = [threads.submit(lock, holder) for holder in holders] + [threads.submit(write, o) for o in others]
+        try:
+            for _ in range(3):
+                link = send(cluster, node, "POST", f"/{name}/append/log", {"value": 0})
+                assert select([link.socket], [], [], 25)[0], "the append has waited for more than twice its timeout"
+                assert link.read().status in (201, 503)
+        finally:
+            is_over.set()
+    for job in jobs:
+        job.result()

@@ -81,6 +81,7 @@ extension Shard {
         guard store.isInCluster || !request.writes else { return request.fail(&self, .noMajority) }
         guard !peers.heldRequests.holdIfTableWaits(request) else { return }
         request.deadlineMs = turn.nowMs + StrongRequest.timeoutMs
+        request.mergeDeadlineMs = request.deadlineMs
         request.awaitsMerge = false
         peers.requests.append(request)
         let lastWriteMs = peers.exchange.lastStrongWriteMs.load(ordering: .relaxed)
@@ -162,10 +163,17 @@ extension Shard {
     /// still have to wait.
     mutating func resumeRequestsAwaitingMerges() {
         guard exchange(&peers.hasRequestsAwaitingMerges, with: false) else { return }
+        // The key may be locked again, and get another change, before each draft.
+        let isOverdue = { [nowMs = turn.nowMs] (request: StrongRequest) in
+            request.awaitsMerge && request.mergeDeadlineMs <= nowMs
+        }
+        let overdue = peers.requests.filter(isOverdue)
+        peers.requests.removeAll(where: isOverdue)
         for request in peers.requests where request.awaitsMerge {
             request.awaitsMerge = false
             request.deadlineMs = turn.nowMs + StrongRequest.timeoutMs
         }
+        for request in overdue { failOverdueRequest(request) }
         requestConsensusRound()
     }
 

@@ -60,6 +60,8 @@ package final class StrongRequest {
     /// Counts the request as client memory.
     var held: HeldBytes?
     var deadlineMs: UInt64 = 0
+    /// Until when it may wait for parked changes. A merge moves `deadlineMs`, but not this.
+    var mergeDeadlineMs: UInt64 = 0
     /// The request's result in the shard's last draft; nil: the request was not in that draft.
     var reply: Reply?
 
