@@ -118,3 +118,18 @@ def test_a_batch_stops_and_reports_the_rest_as_errors(node, admin):
     assert reply.status == 200
     assert set(reply.json["offsets"]) == set(keys[:100])
     assert set(reply.json["errors"]) == set(keys[100:])
+
+
+def test_a_write_of_many_keys_that_a_revocation_cuts_short_does_not_answer_200(node, admin):
+    token = make_token("alice", iat=int(time.time()))
+    keys = [f"key{number}" for number in range(10_000)]
+    users.call(node, token, "PUT", "/many/key/first", {"value": 0})
+    count = lambda: users.call(node, admin.token, "GET", "/many/count").json["count"] - 1
+    with closing(Connection(node)) as connection, closing(Connection(node)) as revoker:
+        connection.send(encode_request("POST", "/many/store", dict.fromkeys(keys, 1), token))
+        # Its keys are all checked before the first is written, so no lock can hold it in between.
+        while revoker.request("GET", "/many/key/key0").status != 200:
+            pass
+        revoker.expect(200, "POST", "/token/revoke", {"sub": "alice"}, admin.token)
+        reply = connection.read()
+    assert (reply.status, count() == len(keys)) in [(200, True), (503, False)]

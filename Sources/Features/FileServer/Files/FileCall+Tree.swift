@@ -63,12 +63,10 @@ extension FileCall<FolderPage> {
         _ page: FolderPage, of prefix: [UInt8], after: [UInt8], limit: Int, memory: TransferMemory?,
         on shard: inout Shard
     ) {
-        guard shard.turn.wallMs < endsAtMs else { return fail(.signedOut) }
         let scan = FolderScan(
             table: table, caller: caller, prefix: prefix, isDeep: false, after: after)
-        let next = shard.inbox.makeCallback { (shard, parts: [FolderScan.Found]) in
+        run(scan, on: &shard) { shard, found in
             var page = page
-            let found = FolderScan.merge(parts)
             let records = found.records.prefix(limit - page.entries.count)
             // The JSON of an entry is shorter than this.
             if let refusal = memory?.reserveOrRefuse(1024 * records.count) { return fail(refusal) }
@@ -81,7 +79,6 @@ extension FileCall<FolderPage> {
             }
             reply(.success(page))
         }
-        shard.runOnAllShards(scan) { next($1) }
     }
 }
 
@@ -184,11 +181,9 @@ extension FileCall<Void> {
     }
 
     private func moveFolder(_ from: FilePath, to: FilePath, after: [UInt8], on shard: inout Shard) {
-        guard shard.turn.wallMs < endsAtMs else { return fail(.signedOut) }
         let scan = FolderScan(
             table: table, caller: caller, prefix: from.folderKey, isDeep: true, after: after)
-        let next = shard.inbox.makeCallback { (shard, parts: [FolderScan.Found]) in
-            let found = FolderScan.merge(parts)
+        run(scan, on: &shard) { shard, found in
             // So many moves share one sync, and fit one turn.
             let records = found.records.prefix(64)
             let end = records.count < found.records.count ? records.last?.key : found.end
@@ -210,7 +205,6 @@ extension FileCall<Void> {
             }
             count(&shard, .success(()))
         }
-        shard.runOnAllShards(scan) { next($1) }
     }
 
     private func moveRecord(
@@ -231,5 +225,20 @@ extension FileCall<Void> {
                 }
             }
         }
+    }
+}
+
+extension FileCall {
+    /// Fails the call if its login ends. A revoked caller's scan would pass for the folder's end.
+    fileprivate func run(
+        _ scan: FolderScan, on shard: inout Shard,
+        then: @escaping (inout Shard, FolderScan.Found) -> Void
+    ) {
+        guard shard.turn.wallMs < endsAtMs else { return fail(.signedOut) }
+        let next = shard.inbox.makeCallback { (shard, parts: [FolderScan.Found]) in
+            if shard.store.isRevoked(caller) { return fail(.signedOut) }
+            then(&shard, FolderScan.merge(parts))
+        }
+        shard.runOnAllShards(scan) { next($1) }
     }
 }

@@ -311,7 +311,10 @@ import Wire
     private func finish(on shard: inout Shard) {
         // Later requests need not wait for the disk, as the reply may.
         shard.resumeRequests(pausedBy: ticket)
-        let refusal = refusal ?? (stored == 0 ? failure : nil)
+        // The count alone would not tell the client that a revocation has stopped the request.
+        let caller = unsafe work.caller
+        let isRevoked = shard.store.isRevoked(caller)
+        let refusal = refusal ?? (stored == 0 || isRevoked ? failure : nil)
         if kind == .store {
             reply = LongText(Array("{\"stored\":\(stored)}".utf8))
         } else {
@@ -342,7 +345,7 @@ import Wire
                         format, status: .ok, text: reply, on: &shard)
                 }
                 let topic = unsafe shard.store.displayText(in: work.table, key: [], isKey: false)
-                unsafe shard.describePendingRefusal(of: work.caller, topic: topic, on: connection)
+                shard.describePendingRefusal(of: caller, topic: topic, on: connection)
                 connection.replyBody(
                     format, status: refusal.status, extras: .none, body: .error(refusal.message),
                     on: &shard)
