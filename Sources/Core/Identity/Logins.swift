@@ -342,13 +342,13 @@ public struct Logins: ~Copyable {
         }
     }
 
-    /// Ends a client's login with the verdict `busy`, unless it has had an effect.
-    public mutating func refuse(caller: UInt64) {
-        guard let number = attemptOfCaller[caller], let index = index(of: number) else { return }
-        if case .storing = attempts[index].stage { return }
-        let (name, address) = (attempts[index].name, attempts[index].address)
-        cancel(caller: caller)
-        results.append(LoginResult(caller: caller, verdict: .busy, name: name, address: address))
+    /// Whether `cancel` would still keep a client's login from having an effect.
+    public func canPrevent(caller: UInt64) -> Bool {
+        guard let number = attemptOfCaller[caller], let index = index(of: number) else {
+            return false
+        }
+        if case .storing = attempts[index].stage { return false }
+        return true
     }
 
     // MARK: Work for the caller

@@ -281,11 +281,13 @@ public enum LoginRoute: UInt8 {
         settings.shared.revocations.updatePassword(of: account)
     }
 
-    /// Refuses the logins that wait for a password hash, if their author has been revoked meanwhile.
-    public mutating func refuseLoginsOfRevokedAuthors(in store: inout Store) {
+    /// The clients who wait for a password hash, and whose token has been revoked meanwhile.
+    public func callersWithRevokedAuthors(in store: inout Store) -> [UInt64] {
+        var callers: [UInt64] = []
         for (caller, author) in authors where store.isRevoked(author) {
-            logins.refuse(caller: caller)
+            if logins.canPrevent(caller: caller) { callers.append(caller) }
         }
+        return callers
     }
 
     /// Cancels the request of a client that has disconnected. Its number may be reused at once.
@@ -392,9 +394,12 @@ public enum LoginRoute: UInt8 {
     ) -> [UInt8] {
         let nowS = nowMs / 1000
         let lifetimeS = use == .access ? tokenLifetimeS : Self.refreshLifetimeS
+        // A node of 2.0.0 refuses a token whose `iat` is not after the end of all logins.
+        let firstS = settings.shared.revocations.loggedOutS(of: id) + 1
+        let issuedAtS = min(max(nowS, firstS), nowS + 1)
         return signer.sign(
             Claims(
-                subject: id, name: name, expiresAtS: nowS + lifetimeS, issuedAtS: nowS,
+                subject: id, name: name, expiresAtS: nowS + lifetimeS, issuedAtS: issuedAtS,
                 token: token, login: login, use: use))
     }
 

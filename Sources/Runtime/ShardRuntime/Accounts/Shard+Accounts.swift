@@ -223,8 +223,11 @@ extension Shard {
     /// Call after each revocation.
     mutating func refuseLoginsOfRevokedAuthors() {
         guard let service = accounts.service else { return }
-        unsafe service.unsafeValue.refuseLoginsOfRevokedAuthors(in: &store)
-        if service.value.hasWork { waker.wake() }
+        for number in service.value.callersWithRevokedAuthors(in: &store) {
+            let caller = LoginCaller(number: number)
+            cancelLogin(of: caller)
+            sendLoginReply(LoginReply(unavailable: Outcome.revokedMessage), to: caller)
+        }
     }
 
     /// Sends the replies that are ready. Their number is bounded, because each costs a signature
