@@ -57,7 +57,7 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
     /// Anything shorter can't be a token or a key of ours; the hash reads the last 16 bytes.
     public static let tokenBytesMin = 32
     /// The longest token we issue is under 400 bytes.
-    public static let ownTokenBytesMax = 512 - tokenOffset
+    public static let ownTokenBytesMax = 432
 
     private static let lengthOffset = 80
     private static let tokenOffset = 88

@@ -167,7 +167,9 @@ extension Store {
         if !reach.isDisjoint(with: [.inFolder, .onlyDeletes]) {
             unsafe name = owners.name(of: caller.principal.rawValue).unsafeBuffer
         }
-        return unsafe (name, caller.grants == 0 ? nameless : grants.topics(of: caller.grants))
+        return unsafe (
+            name, caller.grants == 0 ? nameless : credentials.grants.topics(of: caller.grants)
+        )
     }
 }
 
@@ -218,7 +220,8 @@ extension Store {
         let reach = isRevoked(caller) ? .nothing : registry.inherited.writableOwners(for: caller)
         guard reach.contains(.onlyNamed) else { return reach != .nothing }
         return unsafe Grants.overlapsPrefix(
-            grants.topics(of: caller.grants).bytes, for: .write, table: name, prefix: RawSpan())
+            credentials.grants.topics(of: caller.grants).bytes, for: .write, table: name,
+            prefix: RawSpan())
     }
 
     /// Why a signed-in client may not read a table or one of its keys.

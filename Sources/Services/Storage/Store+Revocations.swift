@@ -1,10 +1,11 @@
 public import Keyspace
 
-/// The revocations that are in effect on one shard.
-@usableFromInline struct ShardRevocations {
+/// What one shard knows of credentials: the topics that they name, and which were revoked.
+@usableFromInline struct ShardCredentials: ~Copyable {
+    var grants: GrantCopies
     @usableFromInline let history: RevocationHistory
-    /// The number of the last one.
-    @usableFromInline var count = 0
+    /// The number of the last revocation that is in effect on this shard.
+    @usableFromInline var revocationCount = 0
     /// The caller who was last found valid. A command that looks at several keys gets one verdict,
     /// although another shard may record a revocation meanwhile.
     var lastValid = Caller.nobody
@@ -13,31 +14,31 @@ public import Keyspace
 /// The one place that decides whether a credential has been revoked since it was checked.
 /// `Access` asks for each read and write, so no protocol or feature has to.
 extension Store {
-    @inlinable public var revocationHistory: RevocationHistory { revocations.history }
+    @inlinable public var revocationHistory: RevocationHistory { credentials.history }
 
     @inlinable @inline(__always)
-    public var hasNewRevocations: Bool { revocations.history.count != revocations.count }
+    public var hasNewRevocations: Bool { credentials.history.count != credentials.revocationCount }
 
     /// A shard calls this before it takes input that may have been sent after a revocation's reply.
     public mutating func applyNewRevocations() {
-        revocations.count = revocations.history.count
-        revocations.lastValid = .nobody
+        credentials.revocationCount = credentials.history.count
+        credentials.lastValid = .nobody
     }
 
     /// It takes one comparison, unless the node has had a revocation since the caller was checked.
     @inlinable @inline(__always)
     public mutating func isRevoked(_ caller: Caller) -> Bool {
-        caller.checkedAt < revocations.count && isRevokedByHistory(caller)
+        caller.checkedAt < credentials.revocationCount && isRevokedByHistory(caller)
     }
 
     @inline(never)
     @usableFromInline mutating func isRevokedByHistory(_ caller: Caller) -> Bool {
-        if caller == revocations.lastValid { return false }
+        if caller == credentials.lastValid { return false }
         // Nobody can tell whose a forgotten number was, so any revocation ends it.
         guard owners.keep(caller.principal) else { return true }
         let user = owners.identifier(of: caller.principal.rawValue)
-        if revocations.history.covers(caller, of: user) { return true }
-        revocations.lastValid = caller
+        if credentials.history.covers(caller, of: user) { return true }
+        credentials.lastValid = caller
         return false
     }
 
@@ -45,6 +46,6 @@ extension Store {
     /// that makes many of them.
     public mutating func recheck(_ caller: Caller) -> Caller? {
         if isRevoked(caller) { return nil }
-        return caller.with(checkedAt: max(caller.checkedAt, revocations.count))
+        return caller.with(checkedAt: max(caller.checkedAt, credentials.revocationCount))
     }
 }

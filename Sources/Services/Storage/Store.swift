@@ -29,8 +29,7 @@ public struct Store: ~Copyable {
     /// Whether `keyspace` is a draft of strong requests for the moment. Its changes go nowhere.
     public internal(set) var isDrafting = false
     public var catalog: TableCatalog
-    var grants: GrantCopies
-    @usableFromInline var revocations: ShardRevocations
+    @usableFromInline var credentials: ShardCredentials
     /// nil: this node holds every record.
     public private(set) var mapView: MapView? = nil
 
@@ -70,8 +69,7 @@ public struct Store: ~Copyable {
         self.limits = limits
         ownKeyspace = keyspace
         catalog = TableCatalog(registry, seed: seed)
-        self.grants = GrantCopies(grants)
-        self.revocations = ShardRevocations(history: revocations)
+        credentials = ShardCredentials(grants: GrantCopies(grants), history: revocations)
         transactions = JournalTransactions(shard: shard)
         self.pendingChanges = pendingChanges
         // Topics without subscribers are in nobody's share, so they get only a small part.

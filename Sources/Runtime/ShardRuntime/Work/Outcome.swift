@@ -146,6 +146,7 @@ public import Wire
     /// user that it can't tell from the revoked ones.
     public static var revoked: Outcome { .error(.serviceUnavailable, revokedMessage) }
 
+    /// The text of `revoked`.
     public static var revokedMessage: StaticString {
         "A token or key of this user was revoked while the request waited: try again"
     }

@@ -183,7 +183,7 @@ extension Store {
 
     /// The packed topic lists of a credential; nil if it has none.
     public mutating func topicLists(of caller: Caller) -> [UInt8]? {
-        caller.grants == 0 ? nil : unsafe Array(grants.topics(of: caller.grants))
+        caller.grants == 0 ? nil : unsafe Array(credentials.grants.topics(of: caller.grants))
     }
 
     private mutating func mayHaveHook(in table: TableNumber, key: RawSpan) -> Bool {
