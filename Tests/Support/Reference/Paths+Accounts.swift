@@ -86,6 +86,7 @@ extension Paths {
                     Reply(status: 200, text: "Done.", schema: #"{"type":"object"}"#),
                     .badRequest,
                     .ended, .notAdmin, .error(404, "There is no such user."),
+                    .error(503, "The change may not hold. Repeat it, on any node."),
                 ],
                 sample: Sample(
                     "/admin/users/bob", body: #"{"is_active":false}"#,
@@ -99,6 +100,7 @@ extension Paths {
                     Reply(status: 200, text: "Done.", schema: #"{"type":"object"}"#),
                     .badRequest,
                     .ended, .notAdmin, .error(404, "There is no such user."),
+                    .error(503, "The change may not hold. Repeat it, on any node."),
                 ],
                 sample: Sample(
                     "/admin/users/bob", reply: bob(#""is_active":false,"is_deleted":true"#))),

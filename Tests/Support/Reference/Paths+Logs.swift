@@ -75,7 +75,12 @@ extension Paths {
                         409,
                         "The key holds no log, a closed log, or a log that is not JSON. Or the `Idempotency-Key` had another value, `id` or `quiet`. Or `id` or `quiet` is given, and the log is no inbox. Or the table [refuses its first log](logs.md#ordered-tables)."
                     ),
-                    .changed, .tooLong, .notJSON, .full,
+                    .changed,
+                    .error(
+                        413,
+                        "The value is longer than `--max-value`, or the inbox is [too large to free its replaced entries](logs.md#memory-of-an-inbox)."
+                    ),
+                    .notJSON, .full,
                 ],
                 sample: Sample(
                     "/inbox/append/alice?keep=1000", body: #"{"value":"Your flight is boarding"}"#,

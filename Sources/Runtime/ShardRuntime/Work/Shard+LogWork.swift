@@ -130,7 +130,7 @@ extension Shard {
 
     /// The error for an append to a log that has too much dead space.
     static var tooLargeToRewrite: StaticString {
-        "The log has over 2 MiB, so it can't free the space of its replaced and removed entries: lower keep, or remove more"
+        "The inbox has over 2 MiB of entries, so it can't free those that were replaced or removed: append with a keep that leaves less than 2 MiB"
     }
 
     private static var rewritePostponed: Outcome {
