@@ -78,6 +78,15 @@ import Testing
         #expect(locks.takeNextRunnable()?.transaction == 2)
     }
 
+    @Test func `a lock holds up changes only once its transaction has used it`() {
+        var locks = KeyLocks()
+        locks.lockAhead(KeyLocks.LockSet(keys: [8]), for: 1)
+        let before = [locks.isHeld(8), locks.mustWait(for: .init(keys: [8]))]
+        locks.beginUse(by: 1)
+        let afterwards = locks.isHeld(8)
+        #expect(before == [false, true] && afterwards)
+    }
+
     @Test func `a reserved key holds up new requests for it or for the shard, and no others`() {
         var locks = KeyLocks()
         let all = [KeyLocks.LockSet(keys: [8]), .init(isAll: true), .init(keys: [10])]

@@ -166,6 +166,7 @@ enum CommandMail {
             ?? message.bytes.unsafeBuffer.baseAddress! + MemoryLayout<Message.Command>.stride
         let arguments = unsafe RESPArguments(packed: packed)
         if head.context.ownsLocks {
+            shard.transactions.locks.beginUse(by: head.context.transaction)
             if head.context.step == .estimateCost {
                 shard.turn.isClockDue = true
                 CostEstimate.replyWithEstimate(head, arguments, to: sender, on: &shard)

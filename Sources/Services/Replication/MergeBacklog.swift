@@ -26,6 +26,9 @@ public struct MergeBacklog: ~Copyable {
         return bytes > Self.bytesMax
     }
 
+    /// Whether the holders of locks should end soon, because parked changes take half of the backlog.
+    public var isCrowdedByLocks: Bool { parkedBytes.load(ordering: .relaxed) > Self.bytesMax / 2 }
+
     /// Since when locks have kept a shard from applying any changes; nil: they hold up no shard.
     public var lockStallSinceMs: UInt64? {
         var earliestMs: UInt64?

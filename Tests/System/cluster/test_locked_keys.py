@@ -8,6 +8,7 @@ from select import select
 
 import pytest
 
+from attacks.floods import key_on
 from cluster.ordered import Cluster
 from cluster.probes import done
 from harness.http1 import Connection, encode_request
@@ -122,6 +123,25 @@ def test_wait_tokens_and_a_new_write_leader_do_not_count_a_change_that_waits_for
         assert not has_reply(follower)
     assert follower.reply() == 1
     assert follower("INCR", name) == 3
+
+
+def test_a_transaction_that_still_waits_for_another_shard_holds_up_no_change(cluster, name):
+    other, node, _ = cluster.nodes
+    first, second = key_on(0, name), key_on(1, name)
+    writer, waiter, probe = (cluster.redis(member, "default") for member in (other, node, node))
+
+    def is_first_locked():
+        probe.send_only(("GET", first))
+        if not select([probe.socket], [], [], 1)[0]:
+            return True
+        probe.reply()
+
+    with locked(cluster, node, f"default/{second}"):
+        waiter.send_only(("MULTI",), ("GET", first), ("GET", second), ("EXEC",))
+        eventually(is_first_locked, "the transaction does not take its first lock")
+        assert writer("SET", first, "remote") == "OK"
+        eventually(lambda: writer("WAIT", 2, 1000) == 2, "the change waits for a transaction that has not begun")
+    assert [waiter.reply() for _ in range(4)][-1] == ["remote", None]
 
 
 def test_a_locked_log_gets_its_entries_in_order_and_a_strong_listing_waits_for_them(cluster, name):

@@ -42,6 +42,8 @@ final class RESPTransaction {
     private static var costlyWindowMax: Int { 16 }
     /// How long a transaction may hold its locks and still start further reads.
     private static var readingMsMax: UInt64 { 10_000 }
+    /// The same for a user's, while the changes of other nodes pile up behind locks.
+    private static var hurriedReadingMsMax: UInt64 { 100 }
     /// Slots of the pending replies: a whole command has its number, parts count from `partSlot`,
     /// and a lock grant has `grantSlot`.
     private static var partSlot: Int { 1 << 24 }
@@ -484,8 +486,7 @@ final class RESPTransaction {
     private func sendNextCommand(on shard: inout Shard) -> Bool {
         let entry = queue.entries[next]
         let metadata = entry.metadata
-        let nowMs = shard.turn.nowMs
-        if let refusal = midwayRefusal(of: metadata, in: &shard.store, at: nowMs) {
+        if let refusal = midwayRefusal(of: metadata, on: &shard) {
             return complete(with: RESPText.error(refusal))
         }
         var context = entry.context
@@ -505,20 +506,18 @@ final class RESPTransaction {
 
     /// Why a command of a running MULTI is refused: it does far more than was estimated. A
     /// write is refused only to protect the disk, as when the disk is full.
-    private func midwayRefusal(
-        of metadata: CommandMetadata, in store: inout Store, at nowMs: UInt64
-    )
-        -> StaticString?
+    private func midwayRefusal(of metadata: CommandMetadata, on shard: inout Shard) -> StaticString?
     {
         guard kind == .exec, parts.step == 0, batches == nil, !locks.sets.isEmpty else {
             return nil
         }
-        if metadata.mayJournalMuch, store.isThrottled(caller, isMidway: true) {
+        if metadata.mayJournalMuch, shard.store.isThrottled(caller, isMidway: true) {
             return Store.throttledError
         }
-        guard metadata.flags.contains(.readonly), locks.heldMs(at: nowMs) > Self.readingMsMax else {
-            return nil
-        }
+        guard metadata.flags.contains(.readonly) else { return nil }
+        let mustHurry = caller.isOrdinaryUser && shard.areLocksCrowdingOutChanges
+        let limitMs = mustHurry ? Self.hurriedReadingMsMax : Self.readingMsMax
+        guard locks.heldMs(at: shard.turn.nowMs) > limitMs else { return nil }
         return "ERR the transaction has held its locks for too long and may not read more"
     }
 

@@ -161,6 +161,11 @@ extension Shard {
 
     // MARK: Readiness
 
+    /// Whether so much is parked that the node will soon take no more changes, and no revocations.
+    package var areLocksCrowdingOutChanges: Bool {
+        mutating get { peers.exchange.backlog.isCrowdedByLocks }
+    }
+
     /// Tells the node whether locks keep this shard from applying the changes of all its keys.
     mutating func reportLockStall() {
         var isStalled = hasLocks && transactions.locks.isWholeShardHeld

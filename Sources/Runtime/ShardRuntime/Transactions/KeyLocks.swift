@@ -62,6 +62,9 @@ import Storage
     /// before them has continued. Only these are checked, so that thousands may wait for one key.
     private var candidates: [Int] = []
     private var checked = 0
+    /// The transactions that have their locks here, but have run no command here yet. They may wait
+    /// for other shards for long, and have seen nothing that a merge could contradict.
+    private var idle: Set<UInt64> = []
     /// The keys for which changes of other nodes are parked. No request gets them before those
     /// changes are merged, so the changes wait for one holder, however many requests are in line.
     private var reserved: Set<UInt64> = []
@@ -73,11 +76,25 @@ import Storage
     /// The numbers from the oldest waiting request up to the next unused number.
     var waitingNumbers: Range<Int> { queue.numbers }
 
-    var isWholeShardHeld: Bool { granted.contains { $0.lockSet.isAll } }
+    var isWholeShardHeld: Bool {
+        granted.contains { $0.lockSet.isAll && !idle.contains($0.transaction) }
+    }
 
-    /// Whether a transaction or a long command has this key now.
+    /// Whether a transaction or a long command has this key, and relies on its record by now.
     func isHeld(_ key: UInt64) -> Bool {
-        granted.contains { $0.lockSet.isAll || $0.lockSet.keys.contains(key) }
+        granted.contains {
+            ($0.lockSet.isAll || $0.lockSet.keys.contains(key)) && !idle.contains($0.transaction)
+        }
+    }
+
+    /// Like `lock`, for a transaction that calls `beginUse` before it looks at a record.
+    mutating func lockAhead(_ lockSet: LockSet, for transaction: UInt64) {
+        lock(lockSet, for: transaction)
+        idle.insert(transaction)
+    }
+
+    package mutating func beginUse(by transaction: UInt64) {
+        if !idle.isEmpty { idle.remove(transaction) }
     }
 
     /// Whether a request has to wait for a lock, or for a request that came earlier.
@@ -112,6 +129,7 @@ import Storage
             if !reserved.isEmpty { freed += reservedKeys(in: one.lockSet) }
         }
         granted.removeAll { $0.transaction == transaction }
+        idle.remove(transaction)
         updateIsEmpty()
     }
 
@@ -338,7 +356,7 @@ extension Shard {
                     lockSet: lockSet, transaction: transaction, caller: caller, ticket: ticket,
                     message: nil))
         }
-        transactions.locks.lock(lockSet, for: transaction)
+        transactions.locks.lockAhead(lockSet, for: transaction)
         commandServer?.locksWereGranted(lockSet, to: caller, ticket: ticket, on: &self)
     }
 
@@ -369,7 +387,7 @@ extension Shard {
             } else if let step = next.step {
                 step.invoke(&self)
             } else {
-                transactions.locks.lock(next.lockSet, for: next.transaction)
+                transactions.locks.lockAhead(next.lockSet, for: next.transaction)
                 commandServer?.locksWereGranted(
                     next.lockSet, to: next.caller, ticket: next.ticket, on: &self)
                 continue
