@@ -191,9 +191,7 @@ enum CommandMail {
             guard shard.replyMemory.admits(message.count, for: Tenant(head.context.caller)) else {
                 return head.refuse(from: sender, with: RedisError.outOfClientMemory, on: &shard)
             }
-            let lockSet = CommandLocks.lockSet(
-                head.metadata, arguments, context: head.context, on: shard)
-            return shard.queueBehindLock(message, lockSet: lockSet, from: sender)
+            return head.queueBehindLock(message, arguments, from: sender, on: &shard)
         }
         if head.context.ownsLocks, !wasDeferred, !shard[.redis].deferredCommands.isEmpty,
             shard[.redis].deferredCommands.defers(
@@ -375,6 +373,22 @@ extension Message.Command {
         }
         freeArguments(on: &shard)
         Blocking.serveBlockedClients(on: &shard)
+    }
+
+    @inline(never)
+    fileprivate func queueBehindLock(
+        _ message: MessageView, _ arguments: RESPArguments, from sender: Int, on shard: inout Shard
+    ) {
+        let lockSet = CommandLocks.lockSet(metadata, arguments, context: context, on: shard)
+        guard
+            metadata.flags.contains(.write)
+                || ClusterCommands.isReadModifyWrite(metadata, arguments)
+        else {
+            return shard.queueBehindLock(message, lockSet: lockSet, from: sender, withoutLease: nil)
+        }
+        shard.queueBehindLock(message, lockSet: lockSet, from: sender) { shard, _ in
+            refuse(from: sender, with: Shard.lostLeaseInRESP, on: &shard)
+        }
     }
 
     fileprivate func freeArguments(on shard: inout Shard) {

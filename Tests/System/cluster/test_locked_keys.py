@@ -87,6 +87,23 @@ def await_later_write(cluster, writer, node, key):
     eventually(lambda: cluster.value(node, f"default/{key}") == "later", "a lock holds up the change of another key")
 
 
+def queue(cluster, node, *commands):
+    """Sends commands of which the last one waits for a lock. Its reply is left unread."""
+    redis = cluster.redis(node, "default")
+    redis.send_only(("PING",), *commands)
+    for _ in commands:
+        redis.reply()
+    return redis
+
+
+def queue_request(cluster, node, method, path, body):
+    """Like `send`, on a connection that the node has accepted already."""
+    link = send(cluster, node, "GET", "/ready")
+    link.read()
+    link.send(encode_request(method, path, body, cluster.admin))
+    return link
+
+
 def readiness(node):
     return node.request("GET", "/ready")
 
@@ -142,6 +159,50 @@ def test_a_transaction_that_still_waits_for_another_shard_holds_up_no_change(clu
         assert writer("SET", first, "remote") == "OK"
         eventually(lambda: writer("WAIT", 2, 1000) == 2, "the change waits for a transaction that has not begun")
     assert [waiter.reply() for _ in range(4)][-1] == ["remote", None]
+
+
+def test_the_write_lease_moves_while_reads_wait_for_a_lock(cluster, name):
+    node, other, _ = cluster.nodes
+    assert done(node, "INCR", name) == 1
+    with locked(cluster, node, f"default/{name}"):
+        transaction = queue(cluster, node, ("MULTI",), ("GET", name), ("EXEC",))
+        read = queue(cluster, node, ("GET", name))
+        assert node.redis("INCR", f"{name}-free") == 1
+        assert other.redis("INCR", f"{name}-free") == 2
+        assert node.redis("INCR", f"{name}-free") == 3
+    assert transaction.reply() == ["1"]
+    assert read.reply() == "1"
+
+
+def test_writes_that_wait_for_a_lock_let_the_lease_go_and_never_run_without_it(cluster, name):
+    node, other, _ = cluster.nodes
+    assert done(node, "INCR", name) == 1
+    with locked(cluster, node, f"default/{name}"):
+        patch = queue_request(cluster, node, "PATCH", f"/default/key/{name}", {"value": {"a": 1}})
+        writers = [
+            queue(cluster, node, ("INCR", name)),
+            queue(cluster, node, ("SET", name, 9)),
+            queue(cluster, node, ("MULTI",), ("INCR", name), ("EXEC",)),
+            queue(cluster, node, ("EVAL", "return redis.call('INCR', KEYS[1])", 1, name)),
+        ]
+        assert node.redis("INCR", f"{name}-free") == 1
+        assert other.redis("INCR", name) == 2
+    for writer in writers:
+        with pytest.raises(Refusal, match="TRYAGAIN Another node became the write leader"):
+            writer.reply()
+    refusal = patch.read()
+    assert (refusal.status, refusal.json["error"][:12]) == (503, "Another node")
+    assert writers[0]("INCR", name) == 3
+
+
+def test_a_plain_http_write_that_waits_for_a_lock_needs_no_lease(cluster, name):
+    node, other, _ = cluster.nodes
+    with locked(cluster, node, f"default/{name}"):
+        put = queue_request(cluster, node, "PUT", f"/default/key/{name}", {"value": "plain"})
+        assert done(node, "INCR", f"{name}-free") == 1
+        assert other.redis("INCR", f"{name}-free") == 2
+    assert put.read().status == 201
+    cluster.await_value(f"default/{name}", "plain")
 
 
 def test_a_locked_log_gets_its_entries_in_order_and_a_strong_listing_waits_for_them(cluster, name):

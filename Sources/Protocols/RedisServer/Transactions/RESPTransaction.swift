@@ -106,7 +106,7 @@ final class RESPTransaction {
     func start(hasEarlierMail: Bool = false, on shard: inout Shard) {
         slotID = shard[.redis].coordinator.add(self)
         if kind != .watch {
-            if shard.store.isInCluster { writes.pinLease(in: &shard.peers) }
+            writes.pinLease(for: id, on: &shard)
             locks = TransactionLocks(shardCount: shard.shardCount)
         }
         // The transaction's messages have a line of their own, so they could overtake.
@@ -133,7 +133,8 @@ final class RESPTransaction {
         writes.markLong()
         slotID = shard[.redis].coordinator.add(self)
         registerWriter(on: &shard)
-        if shard.store.isInCluster { writes.pinLease(in: &shard.peers) }
+        writes.pinLease(for: id, on: &shard)
+        writes.setWait(sinceMs: nil, in: &shard.peers)
         advance(on: &shard)
     }
 
@@ -343,7 +344,8 @@ final class RESPTransaction {
 
     /// True: the transaction may run now. Otherwise it has ended, or waits without its locks.
     private func admit(on shard: inout Shard) -> Bool {
-        if let refusal = refusal(in: &shard.store) {
+        let hasLostLease = writes.hasLostLease(in: &shard.peers)
+        if let refusal = hasLostLease ? Shard.lostLeaseInRESP : refusal(in: &shard.store) {
             let lead = kind == .exec ? "EXECABORT Transaction discarded because of: " : ""
             end(reply: RESPText.error("\(lead)\(refusal)"), on: &shard)
             return false
@@ -356,6 +358,7 @@ final class RESPTransaction {
                 self, of: caller.principal, isLong: writes.isLong, during: pause)
         else {
             stage = .running
+            writes.setWait(sinceMs: nil, in: &shard.peers)
             queue.makeIrrevocable()
             estimate = CostEstimate()
             registerWriter(on: &shard)
@@ -717,6 +720,8 @@ final class RESPTransaction {
             script = nil
             // It is admitted anew, and may then have to wait for a snapshot.
             unregisterWriter(on: &shard)
+            let nowMs = shard.turn.nowMs
+            writes.setWait(sinceMs: nowMs, in: &shard.peers)
             releaseLocks(on: &shard)
             stage = .locking
             locks.coverEverything(shardCount: shard.shardCount)

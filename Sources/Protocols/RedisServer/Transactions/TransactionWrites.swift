@@ -17,8 +17,8 @@ struct TransactionWrites {
     private(set) var isLong = false
     /// It is counted in `OpenTransactions` as a writer.
     private var isCounted = false
-    /// Not 0: the lease stays on this node until the transaction ends. See `GroupWaiters.round`.
-    private var leaseRound: UInt32 = 0
+    /// The transaction's id, if it relies on the write lease.
+    private var leaseHolder: UInt64?
     /// The position of the transaction's last record in the journal of each participant.
     private var lastPositions: [TransactionEnd.Participant] = []
 
@@ -65,13 +65,28 @@ struct TransactionWrites {
         return true
     }
 
-    /// Keeps this node the cluster's write leader until the transaction ends, if it writes.
-    mutating func pinLease(in peers: inout Peers) {
-        if areExpected { leaseRound = peers.groupWaiters.beginTransaction() }
+    /// Keeps this node the cluster's write leader until the transaction ends, if it writes. A
+    /// transaction that waits long before it runs can lose the lease.
+    mutating func pinLease(for id: UInt64, on shard: inout Shard) {
+        guard areExpected, shard.store.isInCluster else { return }
+        leaseHolder = id
+        let nowMs = shard.turn.nowMs
+        shard.peers.groupWaiters.beginTransaction(id, at: nowMs)
+    }
+
+    /// nil: the transaction runs.
+    func setWait(sinceMs: UInt64?, in peers: inout Peers) {
+        guard let leaseHolder else { return }
+        peers.groupWaiters.setWait(ofTransaction: leaseHolder, sinceMs: sinceMs)
+    }
+
+    func hasLostLease(in peers: inout Peers) -> Bool {
+        guard let leaseHolder else { return false }
+        return !peers.groupWaiters.hasTransaction(leaseHolder)
     }
 
     func unpinLease(in peers: inout Peers) {
-        if leaseRound != 0 { peers.groupWaiters.endTransaction(of: leaseRound) }
+        if let leaseHolder { peers.groupWaiters.endTransaction(leaseHolder) }
     }
 }
 

@@ -82,8 +82,34 @@ extension Shard {
         _ work: TableWork, for tenant: Tenant, ticket: UInt64, from shard: Int? = nil
     ) {
         let message = unsafe makeWorkMessage(work, ticket: ticket, for: tenant)
-        queueBehindLock(
-            message.view, lockSet: KeyLocks.LockSet(keys: [work.hash]), from: shard ?? shardIndex)
+        queueWorkBehindLock(message.view, from: shard ?? shardIndex)
+    }
+
+    @inline(never)
+    private mutating func queueWorkBehindLock(_ message: MessageView, from sender: Int) {
+        let head = message.head(as: Message.Work.self)
+        let lockSet = KeyLocks.LockSet(keys: [head.hash])
+        guard head.work != .get else {
+            return queueBehindLock(message, lockSet: lockSet, from: sender, withoutLease: nil)
+        }
+        queueBehindLock(message, lockSet: lockSet, from: sender) { shard, message in
+            shard.resumeWorkWithoutLease(message, from: sender)
+        }
+    }
+
+    /// A plain write needs no lease, but the group of a spread table may have left with it. Work
+    /// that awaits no reply has not asked for the lease, and nobody would notice its refusal.
+    private mutating func resumeWorkWithoutLease(_ message: MessageView, from sender: Int) {
+        let head = message.head(as: Message.Work.self)
+        let isConditional = head.ifMatchCount >= 0 || head.argument == .ifNoneMatch
+        guard head.ticket != PendingReplies.noTicket,
+            head.work.isReadModifyWrite(isConditional: isConditional) || store.isSpread(head.table)
+        else { return handleMessage(message, from: sender) }
+        refuseWrite(message, from: sender, with: .error(.serviceUnavailable, Self.lostLease))
+    }
+
+    private mutating func refuseWrite(_ message: MessageView, from shard: Int, with why: Outcome) {
+        unsafe refuseWork(message, from: shard, with: why)
     }
 
     /// Queues a read-modify-write until this node is the write leader (the one node of the cluster
@@ -101,7 +127,7 @@ extension Shard {
         whenWriteLeader(of: group) { shard, refusal in
             shard.clientMemory.release(message.count, from: tenant)
             guard let refusal else { return shard.dispatchMessage(message, to: target) }
-            unsafe shard.refuseWork(message.view, from: shard.shardIndex, with: .refused(refusal))
+            shard.refuseWrite(message.view, from: shard.shardIndex, with: .refused(refusal))
         }
     }
 
@@ -427,7 +453,7 @@ extension Shard {
             if hasLocks, case let hash = message.head(as: Message.Work.self).hash,
                 mustWaitForLock(hash)
             {
-                queueBehindLock(message, lockSet: KeyLocks.LockSet(keys: [hash]), from: shard)
+                queueWorkBehindLock(message, from: shard)
             } else {
                 runMailedWork(message, from: shard, hasWaited: false)
             }

@@ -11,6 +11,15 @@ package struct GroupWaiters {
         let run: (inout Shard, WriteBlock?) -> Void
     }
 
+    /// A writing transaction that keeps the leases on this node.
+    private struct Transaction {
+        let round: UInt32
+        /// nil: it has its locks, and runs.
+        var waitingSinceMs: UInt64?
+
+        func waits(since timeMs: UInt64) -> Bool { waitingSinceMs.map { $0 < timeMs } ?? false }
+    }
+
     var open: GroupSet = []
     var requested: GroupSet = []
     var slow: GroupSet = []
@@ -20,7 +29,7 @@ package struct GroupWaiters {
     /// Counts the barriers that have closed a lease. Other leases stay open meanwhile, so a barrier
     /// waits only for the transactions of earlier rounds.
     private(set) var round: UInt32 = 1
-    private var transactions: [UInt32: Int] = [:]
+    private var transactions: [UInt64: Transaction] = [:]
 
     var stepCount: Int { steps.count }
 
@@ -34,13 +43,24 @@ package struct GroupWaiters {
         return steps.filter { groups.has($0.group) }
     }
 
-    package mutating func beginTransaction() -> UInt32 {
-        transactions[round, default: 0] += 1
-        return round
+    package mutating func beginTransaction(_ id: UInt64, at nowMs: UInt64) {
+        transactions[id] = Transaction(round: round, waitingSinceMs: nowMs)
     }
 
-    package mutating func endTransaction(of round: UInt32) {
-        transactions[round] = transactions[round].flatMap { $0 > 1 ? $0 - 1 : nil }
+    /// nil: the transaction runs, so it keeps the lease until it ends or waits again.
+    package mutating func setWait(ofTransaction id: UInt64, sinceMs: UInt64?) {
+        invariant(hasTransaction(id), "a transaction goes on without the lease")
+        transactions[id]?.waitingSinceMs = sinceMs
+    }
+
+    package mutating func endTransaction(_ id: UInt64) { transactions[id] = nil }
+
+    /// False: it has lost the lease.
+    package func hasTransaction(_ id: UInt64) -> Bool { transactions[id] != nil }
+
+    mutating func takeLeaseFromWaitingTransactions(before timeMs: UInt64) {
+        guard transactions.values.contains(where: { $0.waits(since: timeMs) }) else { return }
+        transactions = transactions.filter { !$0.value.waits(since: timeMs) }
     }
 
     /// Returns the round that has ended.
@@ -50,7 +70,7 @@ package struct GroupWaiters {
     }
 
     func hasOpenTransactions(upToRound end: UInt32) -> Bool {
-        transactions.keys.contains { Int32(bitPattern: end &- $0) >= 0 }
+        transactions.values.contains { Int32(bitPattern: end &- $0.round) >= 0 }
     }
 }
 

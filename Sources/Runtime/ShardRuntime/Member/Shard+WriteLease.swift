@@ -15,7 +15,7 @@ package struct LeaseWaiters {
         /// The messages of other shards that waited for their turn, up to this number, have run.
         /// The barrier goes on with its `groups` if it has any, and else with the locks.
         case mailRun(upTo: UInt64, groups: GroupSet?)
-        /// The requests that waited for locks, up to this number, have run.
+        /// The writes that waited for locks, up to this number, have run or lost the lease.
         case unlocked(Int)
         /// The long writes that began until this time have ended.
         case finished(sinceMs: UInt64)
@@ -55,6 +55,18 @@ extension Shard {
     private static var receiptWaitMs: Int64 { 10_000 }
     /// After this time, changes count as unconfirmed, and the caller tries again.
     private static var majorityWaitMs: Int64 { 2000 }
+
+    /// A write that has waited longer for its keys no longer keeps the lease from another node.
+    /// Otherwise the line for one key would hold up the writes of all keys.
+    private static var lockWaitMs: UInt64 { 1000 }
+    /// The error for such a write, when its turn comes.
+    package static var lostLease: StaticString {
+        "Another node became the write leader while the key was locked, so nothing was changed: try again"
+    }
+    /// The same in RESP.
+    package static var lostLeaseInRESP: StaticString {
+        "TRYAGAIN Another node became the write leader while a key was locked, so nothing was changed"
+    }
 
     /// What `Outcome.Body.moved` is in RESP.
     package static var notHereReply: String { "-TRYAGAIN \(WriteBlock.moved.message)\r\n" }
@@ -297,9 +309,11 @@ extension Shard {
     }
 
     private mutating func isBarrierReached(_ condition: inout LeaseWaiters.Condition) -> Bool {
+        let overdueMs = turn.nowMs - min(turn.nowMs, Self.lockWaitMs)
         switch condition {
         case .closed(let round, let isCommon):
             publishMailboxes()
+            peers.groupWaiters.takeLeaseFromWaitingTransactions(before: overdueMs)
             if isCommon, peers.leaseWaiters.pinCount > 0 { return false }
             let end = store.mapView == nil ? peers.groupWaiters.round : round
             return !peers.groupWaiters.hasOpenTransactions(upToRound: end) && !hasMailBacklog()
@@ -309,7 +323,9 @@ extension Shard {
             condition = groups.map { .idle($0) } ?? .unlocked(waitingEnd)
             return isBarrierReached(&condition)
         case .unlocked(let end):
-            guard transactions.locks.waitingNumbers.lowerBound >= end else { return false }
+            // A transaction that writes was awaited by its coordinator, at the barrier `closed`.
+            transactions.locks.takeLeaseFromWrites(before: overdueMs)
+            guard !transactions.locks.hasLeasedWrite(below: end) else { return false }
             // Under a map the leases that stay open admit more long writes.
             condition = .finished(sinceMs: store.mapView == nil ? .max : turn.nowMs)
             return isBarrierReached(&condition)

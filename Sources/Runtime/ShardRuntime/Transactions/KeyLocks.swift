@@ -43,6 +43,10 @@ import Storage
         /// Both are nil for a request for a lock.
         let message: OwnedMessage?
         var step: Callback<(inout Shard) -> Void>?
+        /// Set if the message may write. It gets the message if the write lease has left meanwhile.
+        var withoutLease: Callback<(inout Shard, MessageView) -> Void>?
+        var sinceMs: UInt64 = 0
+        fileprivate(set) var hasLostLease = false
     }
 
     /// While a request waits for the whole shard, this many others may still lock keys, because its
@@ -70,6 +74,8 @@ import Storage
     private var reserved: Set<UInt64> = []
     /// Reserved keys whose holders have ended, oldest first.
     private var freed: ArraySlice<UInt64> = []
+    /// The waiting messages that keep the write lease here, by number, and since when they wait.
+    private var leasedWrites: [Int: UInt64] = [:]
 
     /// Whether nothing is locked and nothing waits. Each request checks this, so it is cached.
     @usableFromInline private(set) var isEmpty = true
@@ -117,10 +123,20 @@ import Storage
         invariant(!waiter.lockSet.isEmpty, "a request waits for no key")
         isEmpty = false
         let number = queue.append(waiter)
+        if waiter.withoutLease != nil { leasedWrites[number] = waiter.sinceMs }
         if waiter.lockSet.isAll { shardQueue.append(number) }
         for key in waiter.lockSet.keys.all {
             keys[key | 1, default: KeyQueue(number)].append(number)
         }
+    }
+
+    /// Whether a write with a lower number waits, and keeps the write lease on this node.
+    func hasLeasedWrite(below end: Int) -> Bool { leasedWrites.keys.contains { $0 < end } }
+
+    /// The writes that began to wait before this time keep their place, but lose the lease.
+    mutating func takeLeaseFromWrites(before timeMs: UInt64) {
+        guard leasedWrites.values.contains(where: { $0 < timeMs }) else { return }
+        leasedWrites = leasedWrites.filter { $0.value >= timeMs }
     }
 
     mutating func release(_ transaction: UInt64) {
@@ -159,10 +175,13 @@ import Storage
         while checked < candidates.count {
             let number = candidates[checked]
             checked += 1
-            guard let one = queue[number], mayContinue(number, lockSet: one.lockSet) else {
+            guard var one = queue[number], mayContinue(number, lockSet: one.lockSet) else {
                 continue
             }
             queue.remove(number)
+            if one.withoutLease != nil {
+                one.hasLostLease = leasedWrites.removeValue(forKey: number) == nil
+            }
             if one.lockSet.isAll { shardQueue.removeAll { $0 == number } }
             for key in one.lockSet.keys.all where keys[key | 1]?.first == number {
                 let hasOthers = keys[key | 1]?.removeFirst() ?? false
@@ -382,7 +401,11 @@ extension Shard {
             if let message = next.message {
                 clientMemory.releaseBuffer(message.count)
                 transactions.skipsLockCheck = true
-                handleMessage(message.view, from: next.caller)
+                if next.hasLostLease, let withoutLease = next.withoutLease {
+                    withoutLease.invoke(&self, message.view)
+                } else {
+                    handleMessage(message.view, from: next.caller)
+                }
                 transactions.skipsLockCheck = false
             } else if let step = next.step {
                 step.invoke(&self)
@@ -449,14 +472,17 @@ extension Shard {
     }
 
     /// Keeps a message until its keys are unlocked. Its bytes count as memory held for a client.
+    /// A write must have `withoutLease`, which gets the message if the lease has left by its turn.
     package mutating func queueBehindLock(
-        _ message: MessageView, lockSet: KeyLocks.LockSet, from shard: Int
+        _ message: MessageView, lockSet: KeyLocks.LockSet, from shard: Int,
+        withoutLease: ((inout Shard, MessageView) -> Void)?
     ) {
         let copy = OwnedMessage(copying: message)
         clientMemory.holdBuffer(message.count)
         transactions.locks.enqueue(
             KeyLocks.Waiter(
-                lockSet: lockSet, transaction: 0, caller: shard, ticket: 0, message: copy))
+                lockSet: lockSet, transaction: 0, caller: shard, ticket: 0, message: copy,
+                withoutLease: withoutLease.map { Callback($0) }, sinceMs: turn.nowMs))
     }
 }
 

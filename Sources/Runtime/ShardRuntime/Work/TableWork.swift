@@ -150,9 +150,15 @@ public import Storage
 
     /// Whether it is a write whose effect depends on the record that it finds.
     var isReadModifyWrite: Bool {
-        unsafe kind == .patch || kind == .append || kind == .logStep || kind == .deleteEntry
-            || kind == .mark
-            || (kind != .get && (ifMatch != nil || ifNoneMatch != nil))
+        unsafe kind.isReadModifyWrite(isConditional: ifMatch != nil || ifNoneMatch != nil)
+    }
+}
+
+extension TableWork.Kind {
+    @inline(always)
+    func isReadModifyWrite(isConditional: Bool) -> Bool {
+        self == .patch || self == .append || self == .logStep || self == .deleteEntry
+            || self == .mark || (self != .get && isConditional)
     }
 }
 
