@@ -89,7 +89,7 @@ extension Shard {
     private mutating func queueWorkBehindLock(_ message: MessageView, from sender: Int) {
         let head = message.head(as: Message.Work.self)
         let lockSet = KeyLocks.LockSet(keys: [head.hash])
-        guard head.work != .get else {
+        guard head.work.isWrite else {
             return queueBehindLock(message, lockSet: lockSet, from: sender, withoutLease: nil)
         }
         queueBehindLock(message, lockSet: lockSet, from: sender) { shard, message in

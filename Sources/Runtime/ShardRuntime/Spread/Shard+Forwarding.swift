@@ -100,7 +100,7 @@ extension Shard {
         let name =
             unsafe table.map { unsafe KeyName(table: $0, key: Array(work.key)) }
             ?? keyName(of: work)
-        let isWrite = work.kind != .get && work.kind != .check && work.kind != .subscribers
+        let isWrite = work.kind.isWrite
         let request = unsafe Forwarding.Request(
             bytes: packWork(work, addsTable: table == nil, token: token), ticket: ticket,
             caller: work.caller, isWrite: isWrite)

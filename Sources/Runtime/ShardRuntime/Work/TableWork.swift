@@ -155,6 +155,8 @@ public import Storage
 }
 
 extension TableWork.Kind {
+    var isWrite: Bool { self != .get && self != .check && self != .subscribers }
+
     @inline(always)
     func isReadModifyWrite(isConditional: Bool) -> Bool {
         self == .patch || self == .append || self == .logStep || self == .deleteEntry
