@@ -4,7 +4,7 @@ import os
 import ssl
 import struct
 import subprocess
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 
@@ -154,6 +154,10 @@ def test_browsers_that_do_not_fit_are_refused_and_give_way_to_records(home):
 
         for number in range(700):
             s.redis("SET", f"filler{number}", "x" * 50_000)
+            # Until the browsers are closed, they must not keep out a request of their own address.
+            # The closing itself may hit its connection.
+            with suppress(ConnectionError):
+                assert s.node.request("GET", "/default/key/k").status == 200
         until(lambda: s.redis("PING") and "subscribers closed" in s.node.log(), "no listener gives way", s.node)
         s.write("third")
         assert browsers[0].receives(b"third") is True

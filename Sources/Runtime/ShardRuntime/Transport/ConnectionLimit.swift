@@ -58,7 +58,10 @@ package struct ConnectionLimit {
     }
 
     mutating func acquire(_ amount: Int, for tenant: Tenant, asSubscriber: Bool) -> Bool {
-        guard leavesRoomForHash(amount, for: tenant, in: asSubscriber ? subscribers : all) else {
+        guard
+            leavesRoomForHash(amount, for: tenant, in: asSubscriber ? subscribers : all)
+                || !asSubscriber && fitsReserve(amount)
+        else {
             all.name.counters.countRefusal(isUnfair: false)
             return false
         }
@@ -71,6 +74,12 @@ package struct ConnectionLimit {
     private func leavesRoomForHash(_ amount: Int, for tenant: Tenant, in pool: Pool) -> Bool {
         hashBytes == 0 || pool.hasCapacity(amount + hashBytes, for: tenant)
             || pool.isWithinShare(amount, for: tenant)
+    }
+
+    /// When the limit shrinks, subscribers have the room of the hash until they are closed. They must
+    /// not keep a writer out meanwhile.
+    private func fitsReserve(_ amount: Int) -> Bool {
+        all.count - subscribers.count + amount <= reserve / 2
     }
 
     /// The limit of sessions can shrink faster than one shard evicts. A tenant within its share then
