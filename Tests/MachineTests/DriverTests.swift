@@ -279,6 +279,25 @@ import Testing
         for pair in pairs { pair.peer.close() }
     }
 
+    /// Each of the six has enough input to fill all buffers three times.
+    @Test(arguments: DriverKind.allCases)
+    func `a short request does not wait until floods are read`(_ kind: DriverKind) throws {
+        let rig = try DriverRig(kind, sockets: 8, buffers: 8)
+        defer { rig.end() }
+        let pairs = (0..<7).map { _ in Peer.pair() }
+        for (index, pair) in pairs.enumerated() {
+            rig.listen(UInt32(index), fd: pair.ours)
+        }
+        let flood = [UInt8](repeating: UInt8(ascii: "f"), count: 100_000)
+        for pair in pairs.prefix(6) { pair.peer.say(flood) }
+        for _ in 0..<2 { rig.turn() }
+        pairs[6].peer.say("request")
+        #expect(rig.until { rig.received[6] != nil })
+        let receivedBytes = rig.received.values.reduce(0) { $0 + $1.count }
+        #expect(receivedBytes < 3 * flood.count)
+        for pair in pairs { pair.peer.close() }
+    }
+
     /// Those that wait are armed again a few at a time. If the first few have nothing to say, the
     /// others' bytes must not have to wait for something else to happen.
     @Test(arguments: DriverKind.allCases)

@@ -52,6 +52,9 @@ import Safety
     /// See `Driver.setSendsInSlices`.
     var sendsInSlices = false
     private var parked: IndexQueue
+    /// All buffers are offered, and they are not enough. Then each receive takes only one: a few
+    /// multishot receives would take them all, and the sockets behind those would be parked again.
+    private var isShortOfBuffers = false
     private var longSends: LongSends
     private var localCompletions: CompletionList
     private var batch: CompletionList
@@ -343,7 +346,12 @@ import Safety
 
     mutating func waitForCompletions(timeoutNs: UInt64?) -> UnsafeBufferPointer<Completion> {
         batch.removeAll()
-        if parked.count > 0 { offerSpareBuffers(buffersOffered) }
+        if parked.count > 0 {
+            isShortOfBuffers = buffersOffered == limits.receiveBufferCount
+            offerSpareBuffers(buffersOffered)
+        } else if !isBehind {
+            isShortOfBuffers = false
+        }
         publishReturnedBuffers()
         rearmParkedReceives()
         while let index = unsafe longSends.nextPostponed(in: endpoints.base) { startSend(index) }
@@ -572,7 +580,7 @@ import Safety
 
     private mutating func armReceive(_ index: UInt32, isSingle: Bool = false) {
         let sqe = unsafe nextSubmission()
-        if features.contains(.multishotReceive), !isSingle {
+        if features.contains(.multishotReceive), !isSingle, !isShortOfBuffers {
             unsafe io_uring_prep_recv_multishot(sqe, endpoints[Int(index)].fd, nil, 0, 0)
         } else {
             unsafe io_uring_prep_recv(
