@@ -92,7 +92,7 @@ final class UnpackedBackup {
         directory.parts = [(path, disk, nil)]
         let reserved = [ReservedTable.cleared, ReservedTable.settings].map(ReservedTable.name)
         var gaps = BackupGaps()
-        try directory.readRecords(only: [Array(Tables.filesName)] + reserved, begin: {}) {
+        try directory.readParts(only: [Array(Tables.filesName)] + reserved, begin: {}) {
             space, table, item in
             guard case .record(let bytes) = item else { return }
             let record = BackupRecord(bytes)
@@ -114,7 +114,7 @@ final class UnpackedBackup {
         directory.parts = [(path, disk, nil)]
         for pass in 0..<passCount {
             let groups = GroupSet { $0 % passCount == pass }
-            try directory.readRecords(onlyHeadsOf: groups) { space, table, item in
+            try directory.readParts(onlyHeadsOf: groups) { space, table, item in
                 guard case .head(let bytes, let log) = item else { return }
                 visit(space, table, BackupRecord(bytes), log)
             }
@@ -122,8 +122,31 @@ final class UnpackedBackup {
     }
 
     /// Visits each living record once, the node's own tables first. `begin` runs before the first.
-    /// A rule or a revocation may come again. The later record replaces the first.
-    func readRecords(
+    func readRecords(begin: () throws -> Void = {}, _ visit: Visit) throws {
+        guard parts.count > 1 else { return try readParts(begin: begin, visit) }
+        // A rule may have changed between two parts. A running node that got the older one first
+        // would trim the logs by it.
+        let names = [ReservedTable.settings, ReservedTable.logins].map(ReservedTable.name(of:))
+        var newest: [[UInt8]: [[UInt8]: [UInt8]]] = [:]
+        try readParts(only: names) { _, table, item in
+            guard case .record(let bytes) = item else { return }
+            newest[table, default: [:]][BackupRecord(bytes).key] = bytes
+        }
+        try readParts {
+            try begin()
+            for name in names {
+                for bytes in (newest[name] ?? [:]).values {
+                    try visit(.shared, name, .record(bytes))
+                }
+            }
+        } _: { space, table, item in
+            if space != .shared || !names.contains(table) { try visit(space, table, item) }
+        }
+    }
+
+    /// Visits the records of one part after the other. A rule or a revocation comes again if a later
+    /// part has a newer one.
+    private func readParts(
         only tables: [[UInt8]]? = nil, onlyHeadsOf groups: GroupSet? = nil,
         begin: () throws -> Void = {}, _ visit: Visit
     ) throws {
@@ -138,7 +161,7 @@ final class UnpackedBackup {
             let loader = try loading.loadReadOnly()[0]
             defer { _ = loader.take() }
             if index == 0 {
-                rules += loader.value.found.rules
+                if tables == nil { rules += loader.value.found.rules }
                 try begin()
             }
             try Self.readRecords(

@@ -5,7 +5,9 @@ Lists, counts, files, hooks, backups and restores. The tests share one cluster, 
 
 import json
 import os
+import pathlib
 import re
+import struct
 import subprocess
 import threading
 import time
@@ -300,6 +302,53 @@ def entries(node, table="chat"):
         offset = page.headers["stream-next-offset"]
         if "stream-up-to-date" in page.headers:
             return found
+
+
+def crc32c(data, crc):
+    crc ^= 0xFFFFFFFF
+    for byte in data:
+        crc ^= byte
+        for _ in range(8):
+            crc = crc >> 1 ^ (0x82F63B78 if crc & 1 else 0)
+    return crc ^ 0xFFFFFFFF
+
+
+def split_backup(whole):
+    """Each outer block without its checksum, and the backup of the node that follows it. See formats.md."""
+    parts, start = [], 24
+    while start < len(whole):
+        end = start + 8 + struct.unpack_from("<I", whole, start + 4)[0]
+        length = struct.unpack_from("<Q", whole, end + 16)[0] if end + 4 < len(whole) else 0
+        parts.append((whole[start:end], whole[end + 4 : end + 4 + length]))
+        start = end + 4 + length
+    return parts
+
+
+def join_backup(parts):
+    length = 24 + sum(len(block) + 4 + len(backup) for block, backup in parts)
+    whole, crc = b"", 0
+    for block, backup in [(b"ntl-bak\n" + struct.pack("<IQ", 2, length), b""), *parts]:
+        crc = crc32c(block, crc)
+        whole += block + struct.pack("<I", crc) + backup
+    return whole
+
+
+def test_a_restore_never_applies_a_rule_that_a_later_part_of_the_backup_replaces(scene):
+    def parts_with(keep_for):
+        ask(scene.nodes[0], 200, "PUT", "/changing", {"keep_for": keep_for}, scene.admin)
+        scene.run("backup", f"http://{scene.nodes[0].address}", f"{keep_for}.backup")
+        with open(f"{scene.home}/{keep_for}.backup", "rb") as file:
+            return split_backup(file.read())
+
+    # As if the rule had changed after the first part.
+    earlier, later = parts_with("777d"), parts_with("888d")
+    with open(scene.home + "/mixed.backup", "wb") as file:
+        file.write(join_backup(earlier[:1] + later[1:]))
+    folder = pathlib.Path(scene.home, "mixed")
+    with Node(binary(), str(folder), env=scene.cluster.env, shards=1, port=free_port()).wait_ready() as single:
+        scene.run("restore", "mixed.backup", f"http://127.0.0.1:{single.port}")
+        journal = b"".join(path.read_bytes() for path in folder.rglob("*") if path.is_file())
+    assert b'"888d"' in journal and b'"777d"' not in journal
 
 
 def test_a_backup_of_one_node_has_the_whole_cluster_and_restores_into_a_directory_or_a_cluster(scene):
