@@ -627,7 +627,7 @@ class TestHooks:
         held = next(key for number in range(100) if group_of(key := f"{name}-{number}") % 2 == 1)
         with closing(sender.connect()) as script:
             # The sender parks the change of this key while a script holds it, and sends the later ones.
-            hold_key(script, held, seconds=4.5)
+            hold_key(script, held, seconds=4.5, reads=True)
             cluster.change(other, "PUT", f"/default/key/{held}", {"value": "held"})
             write_for_many_checkpoints([topic for key in KEYS for topic in (f"{table}/{key}", name)])
             sender.kill()

@@ -62,9 +62,14 @@ class Redis(Link):
         return dict(zip(items[::2], items[1::2])) if kind == b"%" else items
 
 
-def hold_key(redis, key, seconds):
-    """Begins a script that keeps the key locked. Its reply is left unread."""
+def hold_key(redis, key, seconds, reads=False):
+    """Begins a script that keeps the key locked. Its reply is left unread.
+
+    On a node with several shards, other nodes' changes of the key wait only for a script that `reads` it.
+    """
     script = """local began = redis.call('TIME')
         repeat local now = redis.call('TIME') until now[1] - began[1] + (now[2] - began[2]) / 1e6 > ARGV[1] + 0"""
+    if reads:
+        script = "redis.call('EXISTS', KEYS[1]) " + script
     redis.send_only(("PING",), ("EVAL_RO", script, 1, key, seconds))
     assert redis.reply() == "PONG"

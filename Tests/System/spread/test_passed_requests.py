@@ -132,10 +132,18 @@ def test_a_token_holds_up_only_its_own_client(cluster):
     with ExitStack() as stack:
         # Each shard of the first node has its own queue, and one of these shares that of `waiting`.
         waiting, *bystanders = [stack.enter_context(link(node)) for _ in range(9)]
-        script = stack.enter_context(closing(Redis(replica)))
+        script, probe = (stack.enter_context(closing(Redis(replica))) for _ in range(2))
+
+        def is_held():
+            probe.send_only(("EXISTS", held))
+            if not select([probe.socket], [], [], 0.5)[0]:
+                return True
+            probe.reply()
+
         # The replica can't confirm the token before the script ends.
-        hold_key(script, held, seconds=30)
+        hold_key(script, held, seconds=30, reads=True)
         try:
+            until(is_held, "the script does not lock its key")
             written = writer.expect(201, "PUT", f"/default/key/{held}", {"value": 1}, cluster.token)
             token = "X-Needletail-Token: " + written.headers["x-needletail-token"]
             read = encode_request("GET", path, None, cluster.token, [token])
