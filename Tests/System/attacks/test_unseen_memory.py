@@ -52,7 +52,8 @@ def http(client):
 
 
 def http2(client):
-    requests = b"".join(head(2 * number + 1, b"GET", b"/default/key/long") for number in range(50))
+    # With many more streams, the pool `reply_blocks` would close the connections first.
+    requests = b"".join(head(2 * number + 1, b"GET", b"/default/key/long") for number in range(12))
     unknown_kind = 0x77
     return client.say(preface() + requests), frame(unknown_kind, 0, 0, bytes(1000))
 
@@ -93,6 +94,7 @@ def test_clients_that_read_no_replies_leave_little_in_the_kernel(home, begin, ha
         until(lambda: "pool=unread_input" in scene.node.log(), "the pool has closed nobody", scene.node)
         # After 30 s, the node would close all of them for reading nothing.
         until(lambda: unread_bytes(*ports) <= POOL_BYTES, "the kernel holds too much", seconds=20, pause=0.05)
+        assert {pool for pool, count in scene.refusals().items() if count} == {"unread_input"}
 
 
 def receive_buffer_of(link):
