@@ -7,6 +7,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
+import jwt
 import pytest
 
 from harness import ftp, until
@@ -306,6 +307,19 @@ def test_a_logout_ends_a_login_from_before_the_clock_was_set_back(scene):
     later = log_in()
     node.advance_clock(30 * 60)
     assert [is_accepted(node, early), is_accepted(node, later)] == [False, True]
+
+
+def test_the_token_from_a_change_of_password_is_dated_after_the_logins_that_it_ends(scene):
+    """A node of 2.0.0, as during an upgrade, tells them apart only by `iat`."""
+
+    def issued_at(reply):
+        return jwt.decode(reply.json["token"], options={"verify_signature": False})["iat"]
+
+    node = scene.start()
+    login = ask(node, 200, "POST", "/auth/ann", {"secret": "hers alone"}, None)
+    secrets = {"secret": "hers alone", "new_secret": "hers once more"}
+    change = ask(node, 200, "POST", "/password", secrets, login.json["token"])
+    assert issued_at(login) < issued_at(change) <= time.time() + 1
 
 
 def a_backend_revokes_only_users(scene, nodes):
