@@ -12,9 +12,9 @@ from attacks.floods import key_on
 from cluster.ordered import Cluster
 from cluster.probes import done
 from harness.http1 import Connection, encode_request
-from harness.members import LONG_TIMEOUT_S, eventually
+from harness.members import LONG_TIMEOUT_S, eventually, log_in
 from harness.pauses import Writers
-from harness.resp import Refusal, hold_key
+from harness.resp import SPIN_SCRIPT, Redis, Refusal, hold_key
 from harness.strong import STRONG
 
 pytestmark = pytest.mark.usefixtures("network")
@@ -29,7 +29,7 @@ LARGE_BYTES, LARGE_VALUES = 4_000_000, 20
 
 @pytest.fixture(scope="module")
 def three_nodes(network, tmp_path_factory):
-    with Cluster(str(tmp_path_factory.mktemp("locked"))) as cluster:
+    with Cluster(str(tmp_path_factory.mktemp("locked")), "--scripts", "everyone") as cluster:
         # The tests lock keys on the first node, where all keys share a shard.
         for shards in [1, 2, 1]:
             cluster.add(shards)
@@ -281,6 +281,32 @@ def test_a_node_with_too_many_waiting_changes_is_not_ready_and_does_not_blame_th
     cluster.await_entries(f"warm/{name}", ["remote"])
     last = writer("GETRANGE", "large", 0, 0)
     eventually(lambda: node.redis("GETRANGE", "large", 0, 0) == last, "the last value does not arrive")
+
+
+@pytest.mark.all
+def test_a_users_transaction_may_read_only_briefly_while_changes_pile_up_behind_a_lock(cluster, name):
+    node, other, _ = cluster.nodes
+    writer = cluster.redis(other, "default")
+    log_in(node, name, "a secret")
+
+    def late_read():
+        """The value, or the error."""
+        with closing(Redis(node)) as user:
+            user("AUTH", name, "a secret")
+            user.pipeline(("MULTI",), ("EVAL_RO", SPIN_SCRIPT, 1, name, 0.2), ("GET", name))
+            try:
+                return user("EXEC")[1]
+            except Refusal as refusal:
+                return str(refusal)
+
+    cluster.put(node, f"default/{name}", "read")
+    with locked(cluster, node, f"default/{name}-large"):
+        assert late_read() == "read"
+        # This is more than half of what a node lets wait.
+        for number in range(LARGE_VALUES // 2):
+            assert writer("SET", f"{name}-large", chr(ord("a") + number) * LARGE_BYTES) == "OK"
+        eventually(lambda: "may not read more" in late_read(), "the transaction goes on reading")
+    eventually(lambda: late_read() == "read", "the transaction still may not read")
 
 
 @pytest.mark.all

@@ -2,6 +2,10 @@
 
 from .http1 import Link
 
+#: Runs for as many seconds as its first argument says.
+SPIN_SCRIPT = """local began = redis.call('TIME')
+    repeat local now = redis.call('TIME') until now[1] - began[1] + (now[2] - began[2]) / 1e6 > ARGV[1] + 0"""
+
 
 class Refusal(AssertionError):
     """An error reply."""
@@ -67,9 +71,6 @@ def hold_key(redis, key, seconds, reads=False):
 
     On a node with several shards, other nodes' changes of the key wait only for a script that `reads` it.
     """
-    script = """local began = redis.call('TIME')
-        repeat local now = redis.call('TIME') until now[1] - began[1] + (now[2] - began[2]) / 1e6 > ARGV[1] + 0"""
-    if reads:
-        script = "redis.call('EXISTS', KEYS[1]) " + script
+    script = "redis.call('EXISTS', KEYS[1]) " + SPIN_SCRIPT if reads else SPIN_SCRIPT
     redis.send_only(("PING",), ("EVAL_RO", script, 1, key, seconds))
     assert redis.reply() == "PONG"
