@@ -30,8 +30,8 @@ public final class RevocationHistory: Sendable {
         }
     }
 
-    /// How many revocations of one user are told apart. The oldest one beyond that counts as the end
-    /// of all logins, so a connection that is older still has to sign in again.
+    /// The most revocations that the history keeps for one user. Beyond that, it merges the oldest
+    /// two into an end of all logins. Connections from before those two must then sign in again.
     static let eventsOfUserMax = 256
 
     private struct Entry {
