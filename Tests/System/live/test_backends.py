@@ -1,5 +1,7 @@
 """An application's backend, and how it signs its users out."""
 
+import base64
+import json
 import subprocess
 import threading
 import time
@@ -7,7 +9,6 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
-import jwt
 import pytest
 
 from harness import ftp, until
@@ -313,7 +314,8 @@ def test_the_token_from_a_change_of_password_is_dated_after_the_logins_that_it_e
     """A node of 2.0.0, as during an upgrade, tells them apart only by `iat`."""
 
     def issued_at(reply):
-        return jwt.decode(reply.json["token"], options={"verify_signature": False})["iat"]
+        claims = reply.json["token"].split(".")[1]
+        return json.loads(base64.urlsafe_b64decode(claims + "=="))["iat"]
 
     node = scene.start()
     login = ask(node, 200, "POST", "/auth/ann", {"secret": "hers alone"}, None)
