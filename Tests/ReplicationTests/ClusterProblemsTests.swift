@@ -28,7 +28,7 @@ extension ProblemListWriters {
                 of: node.core, health: node.health, catchUp: node.catchUp, leases: node.leases,
                 serving: node.serving, moves: node.moves, logWatch: node.logWatch,
                 monitor: node.monitor, streams: node.streams, regrouping: node.regrouping,
-                audits: AuditCounts(), problems: [:])
+                audits: AuditCounts(), strongLog: StrongLogCounts(), problems: [:])
             node.clusterProblems.report(view)
             return Dictionary(uniqueKeysWithValues: problems.all.map { ($0.problem, $0.message) })
         }

@@ -263,6 +263,7 @@ public struct MetricsText {
         addCounter(
             "needletail_cluster_moved_bytes", "Bytes copied to this node for group moves.",
             value: cluster.movedBytes)
+        add(cluster.strongLog)
         let mapView = cluster.mapView
         addGauge(
             "needletail_cluster_map_number", "Version of the cluster map; 0 without one.",
@@ -280,6 +281,27 @@ public struct MetricsText {
         addGauge(
             "needletail_cluster_groups_unreachable", "Groups without a live replica.",
             value: mapView?.orphans.count ?? 0)
+    }
+
+    private mutating func add(_ strongLog: StrongLogCounts) {
+        addCounter(
+            "needletail_cluster_strong_log_rounds",
+            "Rounds that this node has appended to the strong log.", value: strongLog.rounds)
+        addCounter(
+            "needletail_cluster_strong_log_writes",
+            "Records written in the rounds that this node has appended.", value: strongLog.writes)
+        addCounter(
+            "needletail_cluster_strong_log_bytes",
+            "Bytes of the writes in the rounds that this node has appended.", value: strongLog.bytes
+        )
+        addCounter(
+            "needletail_cluster_strong_log_repeated_drafts",
+            "Times that this node drafted a round again because another node appended first.",
+            value: strongLog.repeatedDrafts)
+        addCounter(
+            "needletail_cluster_strong_log_fences",
+            "Times that this node's shards waited for new rules, credentials or hooks to take effect.",
+            value: strongLog.fences)
     }
 
     private mutating func addPools() {

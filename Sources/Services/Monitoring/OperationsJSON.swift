@@ -128,6 +128,7 @@ public struct OperationsJSON {
         guard let cluster = snapshot.cluster else { return nil }
         let alive = cluster.nodes.count(where: \.isAlive)
         let lagMs = cluster.nodes.map(\.lagMs).max() ?? 0
+        let strongLog = cluster.strongLog
         return JSONText([
             "total_replications": cluster.sent, "merged": cluster.merged,
             "queue_size": cluster.unstored, "successful_replicas": alive - 1,
@@ -135,6 +136,10 @@ public struct OperationsJSON {
             "average_ack_time_ms": cluster.appends.averageMs,
             "retries_in_progress": cluster.appends.isRetrying ? 1 : 0,
             "max_replication_lag_ms": lagMs,
+            "strong_log": JSONText([
+                "rounds": strongLog.rounds, "writes": strongLog.writes, "bytes": strongLog.bytes,
+                "repeated_drafts": strongLog.repeatedDrafts, "fences": strongLog.fences,
+            ]),
         ])
     }
 

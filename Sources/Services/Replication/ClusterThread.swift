@@ -210,7 +210,8 @@ final class ClusterThread: ClusterPart {
         let view = ClusterView(
             of: core, health: health, catchUp: catchUp, leases: leases, serving: serving,
             moves: moves, logWatch: logWatch, monitor: monitor, streams: streams,
-            regrouping: regrouping, audits: audits.counts, problems: problems.rowsOfOthers)
+            regrouping: regrouping, audits: audits.counts, strongLog: strong.counts,
+            problems: problems.rowsOfOthers)
         problems.report(view)
         view.publish(in: exchange)
     }

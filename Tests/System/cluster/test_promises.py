@@ -10,6 +10,7 @@ import re
 import signal
 import socket
 import subprocess
+import time
 from contextlib import closing
 from functools import partial
 
@@ -21,12 +22,13 @@ from cluster.probes import make_key, peak_mib, refused
 from cluster.redis_collections import NAMES, Collections, sent_bytes
 from cluster.rounds import FAULTS, chosen_faults, strike_in_rounds
 from cluster.streams import connect, share_entries
+from cluster.strong_counts import counting, current_counts, prometheus_counts
 from harness import MEASURING, TOP
 from harness.http1 import Connection, encode_request
 from harness.members import ADMIN, LONG_TIMEOUT_S, Redis, await_replication, eventually, log_in, parallel_map
 from harness.node import binary
 from harness.resp import Refusal
-from harness.strong import EVENTUAL, STRONG, Strong, make_strong
+from harness.strong import EVENTUAL, STRONG, Strong, await_majority, make_strong
 from harness.subscribers import Socket, Stream
 
 pytestmark = pytest.mark.in_order
@@ -407,6 +409,66 @@ def test_no_command_changes_a_strong_table_without_agreement(nodes):
         assert "strong and ordered tables" in refused(nodes[1], *command)
     assert redis.error(("SELECT", 0), ["MULTI"], ("SELECT", 9), ("DEL", "n"), ["EXEC"]) == "EXECABORT"
     assert refused(nodes[1], "PUBLISH", "__cluster__:topology", "a false map").split()[0] == "NOPERM"
+
+
+# The metrics of the strong log
+
+
+def test_a_node_counts_the_rounds_that_it_appends_with_their_writes_and_bytes(nodes):
+    make_strong(nodes[0])
+    await_majority(nodes)
+    redis, started = Strong(nodes[2]), time.monotonic()
+    with counting(*nodes) as (*others, own):
+        for number in range(10):
+            redis("SET", f"counted{number}", "x" * 1000)
+            redis("GET", f"counted{number}")
+        redis("MSET", *[part for number in range(10) for part in (f"{{counted}}{number}", "x" * 1000)])
+    # Each request takes one round. An idle node adds at most one a second.
+    assert 21 <= own["rounds"] <= 22 + time.monotonic() - started
+    assert (own["writes"], own["fences"]) == (20, 0)
+    # A record also has its key and its metadata.
+    assert 20 * 1000 < own["bytes"] < 20 * 1100
+    assert [(other["writes"], other["bytes"]) for other in others] == [(0, 0), (0, 0)]
+    # Only the others' idle rounds can come first. One may be under way at each end of the measurement.
+    assert own["repeated_drafts"] <= sum(other["rounds"] for other in others) + 2
+
+
+def test_nodes_that_compete_count_repeated_drafts_and_each_write_once(nodes):
+    make_strong(nodes[0])
+    await_majority(nodes)
+    clients, replies = [Strong(node) for node in nodes], []
+
+    def repeated_drafts():
+        return sum(node.metric("cluster_strong_log_repeated_drafts_total") for node in nodes)
+
+    def compete():
+        replies.append(parallel_map(lambda redis: redis("INCR", "contested"), clients))
+        return repeated_drafts() >= before + 5
+
+    with counting(*nodes) as growths:
+        before = repeated_drafts()
+        eventually(compete, "no node repeats its drafts")
+    assert sum(growth["repeated_drafts"] for growth in growths) >= 5
+    assert [growth["writes"] for growth in growths] == [len(replies)] * 3
+
+
+def test_every_node_counts_one_fence_for_a_change_of_rules(nodes):
+    admin = make_strong(nodes[0])
+    await_majority(nodes)
+    with counting(*nodes) as growths:
+        for rule in "admin", "owner":
+            nodes[1].expect(200, "PUT", "/fenced", {"read": rule}, admin)
+            # A node that is behind could apply both changes with one fence.
+            await_majority(nodes)
+    assert [(growth["fences"], growth["writes"]) for growth in growths] == [(2, 0), (2, 2), (2, 0)]
+
+
+def test_the_counters_of_the_strong_log_are_the_same_in_both_formats_and_are_documented(nodes):
+    before, text, after = current_counts(nodes[1]), prometheus_counts(nodes[1]), current_counts(nodes[1])
+    assert before.keys() == text.keys() and before <= text <= after
+    with open(os.path.join(TOP, "docs/reference/operations.md")) as file:
+        page = file.read()
+    assert [name for name in text if f"`needletail_cluster_strong_log_{name}_total`" not in page] == []
 
 
 # Prefixes, and the admin's list of connections

@@ -24,6 +24,7 @@ final class ShardFeed: Hosted {
     /// Clients of this node must wait for the first full copy.
     private(set) var isClosed = false
     private var guardOrder = GuardOrder<HeldMessage>()
+    private(set) var fenceCount: UInt64 = 0
     /// The log's stamp that the shards were last told, and when they may be told another.
     private var announced = (stamp: Stamp(rawValue: 0), dueMs: Int64(0))
     private var barriers: [UInt64: (left: Int, next: Callback<() -> Void>)] = [:]
@@ -117,6 +118,7 @@ final class ShardFeed: Hosted {
     }
 
     private func sendFence(_ number: UInt64) {
+        fenceCount += 1
         exchange.sendToAllShards(.fence(number, stamp: local.journal.guardStamp))
         guardOrder.didSendLog(upTo: local.journal.next.committedStamp, fence: number)
     }

@@ -59,6 +59,7 @@ public struct ClusterView: Sendable {
     public private(set) var unstored = 0
     public private(set) var appends = AppendMetrics()
     public private(set) var audits = AuditCounts()
+    public private(set) var strongLog = StrongLogCounts()
     public private(set) var merged: UInt64 = 0
     public private(set) var sent: UInt64 = 0
     public private(set) var sentBytes: UInt64 = 0
@@ -73,7 +74,8 @@ public struct ClusterView: Sendable {
     init(
         of core: MemberCore, health: OwnHealth, catchUp: CatchUp, leases: Leases, serving: Serving,
         moves: Moves, logWatch: LogWatch, monitor: EngineMonitor, streams: EngineStreams,
-        regrouping: Regrouping, audits: AuditCounts, problems: [Origin: String]
+        regrouping: Regrouping, audits: AuditCounts, strongLog: StrongLogCounts,
+        problems: [Origin: String]
     ) {
         let (local, roster) = (core.local, core.roster)
         nodes = local.membership.members.map { member in
@@ -122,6 +124,8 @@ public struct ClusterView: Sendable {
         unstored = local.replica?.unstored.count ?? 0
         appends = core.chain.appends
         self.audits = audits
+        self.strongLog = strongLog
+        self.strongLog.fences = core.shards.fenceCount
         merged = local.journal.mergedCount
         sent = core.chain.sentCount
         sentBytes = core.chain.sentBytes

@@ -8,9 +8,9 @@ import Synchronization
 /// The log in which all members agree on strong writes. The shards draft them, the engine's log
 /// orders them, and every node merges them from there. See docs/internals/decisions/0029.
 public final class StrongLog: ClusterPart {
-    /// The shards keep the requests. The group's only operation is a round, and its reply names
-    /// the shards whose drafts are in the proposal.
-    private typealias Group = StrongGroup<Void, [Int]>
+    /// The shards keep the requests. The group's only operation is a round, and its reply has
+    /// the drafts that are in the proposal.
+    private typealias Group = StrongGroup<Void, DraftRounds.Combined>
 
     static let subject = "s.strong"
     /// Space for the largest value plus some small ones. This size fits in one engine message.
@@ -34,6 +34,8 @@ public final class StrongLog: ClusterPart {
     /// waiting.
     private var waitingSince: UInt64?
     private var claimedAt: UInt64?
+    /// The shards have been asked for drafts since `waitingSince` was set.
+    private var hasDrafted = false
     /// The ticket of the last append.
     private var lastTicket: UInt64 = 0
     private(set) var lastMessageMs: Int64 = 0
@@ -43,6 +45,7 @@ public final class StrongLog: ClusterPart {
     private var recordedSequence: UInt64 = 0
     /// The last sequence of the log that each member has on its disk.
     private var synced: [Origin: UInt64] = [:]
+    private(set) var counts = StrongLogCounts()
 
     init(_ core: MemberCore, watch: LogWatch, regrouping: Regrouping, moves: Moves) {
         self.core = core
@@ -96,6 +99,7 @@ public final class StrongLog: ClusterPart {
         let isIdle = nowMs - lastMessageMs >= Self.idleMs + 200 * Int64(rank ?? 0)
         if waitingSince == nil, isIdle || rounds.isWanted || moves.wantsRound {
             waitingSince = sequence
+            hasDrafted = false
             group.submit((), ticket: 0)
         }
         // On copies, because the closure calls other parts.
@@ -122,7 +126,7 @@ public final class StrongLog: ClusterPart {
         // A new hook begins with the millisecond after its round, whichever node appends next.
         let stampMs = entries.contains(where: \.isGuard) ? max(wallMs, round.timeMs + 1) : wallMs
         entries.append(Entry(endingProposalAt: stamps.next(at: stampMs), timeMs: round.timeMs))
-        return .init(entries: entries, replies: [round.shards])
+        return .init(entries: entries, replies: [round])
     }
 
     private func beginRound() {
@@ -146,6 +150,9 @@ public final class StrongLog: ClusterPart {
         let agreedMs = local.journal.agreedTimeMs
         let timeMs = agreedMs - wallMs <= HybridClock.driftMaxMs ? max(wallMs, agreedMs) : wallMs
         rounds.begin(number, on: sequence, timeMs: timeMs)
+        // Another node's proposal came first, while the shards drafted or while ours was in flight.
+        if hasDrafted { counts.repeatedDrafts += 1 }
+        hasDrafted = true
         exchange.sendToAllShards(
             .draft(
                 number: number, after: local.file.committedStamp, atMs: timeMs,
@@ -173,13 +180,14 @@ public final class StrongLog: ClusterPart {
                 waitingSince = nil
                 lastMessageMs = nowMs
                 shards.flush()
-                guard case .completed(let drafters) = outcome else {
+                guard case .completed(let round) = outcome else {
                     exchange.sendToAllShards(.verdict(isCommitted: false))
                     continue
                 }
+                counts.recordAppend(of: round)
                 exchange.committedStamp.store(
                     local.file.committedStamp.rawValue, ordering: .releasing)
-                for shard in drafters { exchange.send(.verdict(isCommitted: true), to: shard) }
+                for shard in round.shards { exchange.send(.verdict(isCommitted: true), to: shard) }
             }
         }
     }
