@@ -8,6 +8,7 @@ OPTIONS = {
     "--seconds": (int, "how long an attack, a flood or a run with faults lasts"),
     "--size": (int, "the number of clients, keys or MiB in a test that prints a figure"),
     "--faults": (str, "the only faults that strike a cluster, with commas between them"),
+    "--chores": (str, "the only chores of a rehearsal, as in announce,kill"),
     "--seeds": (int, "how many seeds the test of histories plays, from NEEDLETAIL_SEED on"),
     "--without": (str, "the operations, faults and rounds that its plans lack, with commas between them"),
     "--promise": (str, "the promise that a shortened plan must still break, in place of the worst one"),

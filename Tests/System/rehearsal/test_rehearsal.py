@@ -1,0 +1,160 @@
+"""Full and busy nodes do everything that the guides describe, and then every inbox equals the model."""
+
+import json
+import re
+from contextlib import closing
+
+import pytest
+
+from harness.http1 import Connection, encode_request
+
+from .chores import Rehearsal, wait_for
+from .machines import BACKEND
+from .model import difference
+from .report import p99, table
+from .sizes import SHORT, SIZES
+
+pytestmark = pytest.mark.root
+
+PAGES_AT_ONCE = 50
+
+
+def rehearse(rehearsal, only=None):
+    """The backups come before the erasures and the lower `keep`, as `Model.backed_up` demands."""
+    chores = ["do_nothing", "take_snapshot", "announce", "kill", "back_up", "back_up_over_a_slow_link"]
+    chores += ["check_directory", "restore_into_a_folder", "restore_to_a_url", "renew_certificate", "restart"]
+    chores += ["audit", "replace_node"] if rehearsal.size.is_cluster else []
+    chores += ["erase_users", "lower_keep"]
+    try:
+        for name in chores:
+            if not only or name in only.split(","):
+                getattr(rehearsal, name)()
+    finally:
+        rehearsal.end_traffic()
+        print("\n" + table(rehearsal.rows), flush=True)
+
+
+def pages(machine, users):
+    """Yields each user with the page of the whole inbox."""
+    with closing(Connection(machine.origin(), machine.timeout_s)) as http:
+        for first in range(0, len(users), PAGES_AT_ONCE):
+            some = users[first : first + PAGES_AT_ONCE]
+            http.send(
+                b"".join(encode_request("GET", f"/inbox/entries/{user}?limit=1000", None, BACKEND) for user in some)
+            )
+            for user in some:
+                reply = http.read()
+                assert reply.status in (200, 404), reply
+                yield user, json.loads(reply.body) if reply.status == 200 else {"entries": [], "unread": 0}
+
+
+def check_inboxes(machine, model, count):
+    wrong = dict.fromkeys(range(count))
+
+    def are_right():
+        nonlocal wrong
+        found = ((user, difference(page, model.inbox(user))) for user, page in pages(machine, list(wrong)))
+        wrong = {user: reason for user, reason in found if reason}
+        # Only a lower `keep` may still be on its way.
+        still_long = re.compile(rf"it has \d+ entries, not {model.keep}")
+        assert [(user, reason) for user, reason in wrong.items() if not still_long.match(reason)][:3] == []
+        return not wrong
+
+    wait_for(are_right, f"{machine.name} does not trim all inboxes")
+
+
+def check_restored(machine, model, count, backup):
+    machine.enter_service()
+    for user, page in pages(machine, range(count)):
+        reasons = [difference(page, inbox) for inbox in model.backed_up(user, backup.began, backup.ended)]
+        assert None in reasons, f"the inbox of {user}, restored from the {backup.chore}: {reasons[0]}"
+    machine.kill()
+
+
+def await_nothing_missing(missing, what):
+    try:
+        wait_for(lambda: not missing(), what, seconds=120)
+    except AssertionError:
+        raise AssertionError(f"{what}: {len(found := missing())} users, such as {found[:3]}") from None
+
+
+def check_deliveries(rehearsal):
+    """Entries that were replaced or read since then may have been skipped, so only the others count."""
+    model = rehearsal.model
+    entries = {user: model.new_entries(user) for user in model.writes}
+
+    def missing_on_screens():
+        wanted = ((user, model.new_entries(user, since), seen) for user, since, seen in rehearsal.browsers.results())
+        return [(user, lost) for user, new, seen in wanted if (lost := {offset for offset, _ in new} - set(seen))]
+
+    def missing_emails():
+        emails, _ = rehearsal.receivers.results()
+        unread = ((user, {offset for offset, state in new if state == "unread"}) for user, new in entries.items())
+        return [(user, lost) for user, offsets in unread if (lost := offsets - emails[user])]
+
+    def missing_pushes():
+        _, pushes = rehearsal.receivers.results()
+        return [user for user in rehearsal.push_users if len(pushes[user]) < len(entries.get(user, ()))]
+
+    await_nothing_missing(missing_on_screens, "browsers lack entries")
+    await_nothing_missing(missing_emails, "the webhook lacks entries")
+    await_nothing_missing(missing_pushes, "the push service lacks entries")
+    rehearsal.browsers.stop()
+
+
+def check_outcome(rehearsal):
+    size, model = rehearsal.size, rehearsal.model
+    check_deliveries(rehearsal)
+    for row in rehearsal.rows:
+        assert not (row.leaves_nodes_running and row.failures), f"{row.chore}: {row.failures[:3]}"
+    for machine in rehearsal.machines:
+        check_inboxes(machine, model, size.inboxes)
+        machine.forbid_log_lines("unexplained.memory|memory_low|entries lost", f"{machine.name} has complained")
+    for machine in rehearsal.machines:
+        machine.kill()
+    for machine, backup in rehearsal.restored:
+        check_restored(machine, model, size.inboxes, backup)
+
+
+def missed_bars(rehearsal):
+    """A sentence for each figure that is worse than we promise."""
+    size, missed = rehearsal.size, []
+
+    def judge(row, what, figure, bar):
+        if figure > bar:
+            missed.append(f"{row.chore}: {what} is {figure:,.2f}, and should be at most {bar:,}")
+
+    for row in rehearsal.rows:
+        if row.leaves_nodes_running and not size.is_cluster:
+            judge(row, "the p99 of a push in ms", p99(row.push_ms), 20 if row.chore == "announcement" else 5)
+        if size is SIZES["large"]:
+            judge(row, "an inbox in KB", row.data_bytes / size.inboxes / 1000, 15)
+            judge(row, "the peak of memory by the data", row.peak_bytes / row.data_bytes, 1.2)
+            judge(row, "the start in s", row.start_s, 10)
+            seconds_max = {"announcement": 10, "backup": 90, "restore into a folder": 90}
+            judge(row, "the time in s", row.seconds, seconds_max.get(row.chore, row.seconds))
+        if size.is_cluster and row.chore == "none":
+            judge(row, "the p99 of a write in ms", p99(row.write_ms), 25)
+        if row.chore == "replace a node":
+            judge(row, "the start in s", row.start_s, 120)
+            failures = [reason for node, reason in row.failures if node != rehearsal.replaced.name]
+            judge(row, f"the number of failures on other nodes, such as {failures[:1]},", len(failures), 0)
+    return missed
+
+
+@pytest.mark.early
+def test_a_full_node_in_1_gb_does_its_chores_beside_traffic(home, pytestconfig):
+    with Rehearsal(home, SHORT) as rehearsal:
+        rehearse(rehearsal.open(), pytestconfig.getoption("--chores"))
+        check_outcome(rehearsal)
+
+
+@pytest.mark.measure
+@pytest.mark.parametrize("name", SIZES)
+def test_no_chore_disturbs_a_bystander(home, pytestconfig, name):
+    with Rehearsal(home, SIZES[name]) as rehearsal:
+        rehearse(rehearsal.open(), pytestconfig.getoption("--chores"))
+        missed = missed_bars(rehearsal)
+        print(*missed, sep="\n", flush=True)
+        check_outcome(rehearsal)
+    assert missed == []
