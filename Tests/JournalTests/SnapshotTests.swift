@@ -1,7 +1,8 @@
-import Journal
 import Keyspace
 import Simulation
 import Testing
+
+@testable import Journal
 
 @Suite("A snapshot") struct SnapshotTests {
     /// Takes a snapshot of these samples, dealt to shards by slot, and makes it count.
@@ -116,5 +117,29 @@ import Testing
         try Self.take(try Scribe(disk), samples)
         let bytes = samples.reduce(0) { $0 + $1.value.utf8.count }
         #expect(disk.contents(of: FileNames.snapshot).count < bytes / 3)
+    }
+
+    @Test func `a large one spends no time on the words of its later blocks`() throws {
+        func prose(_ number: Int) -> Sample {
+            var sample = Sample(number)
+            sample.value = String(repeating: "the north wind and the sun ", count: 20)
+            return sample
+        }
+        // These hardly compress, so they fill the first 16 MiB.
+        var random = Random(seed: 6)
+        let noise = (0..<20).map { number in
+            var sample = Sample(1000 + number)
+            let bytes = (0..<1 << 20).map { _ in UInt8(random.below(128)) }
+            sample.value = String(decoding: bytes, as: UTF8.self)
+            return sample
+        }
+        let samples = (0..<100).map(prose) + noise + (100..<200).map(prose)
+        let disk = SimulatedDisk(seed: 6)
+        try Self.take(try Scribe(disk), samples, rowsMax: 100)
+        #expect(try recovered(disk) == [samples])
+        let blocks = try SnapshotSource.open(disk).footer.blocks
+        let proseBytes = UInt32(100 * prose(0).value.utf8.count)
+        #expect(try #require(blocks.first).rawBytes < proseBytes / 2)
+        #expect(try #require(blocks.last).rawBytes > proseBytes)
     }
 }

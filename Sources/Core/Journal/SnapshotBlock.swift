@@ -58,4 +58,8 @@ enum SnapshotBlock {
     /// For a block that `WordCoding` has shrunk to two fifths. `level` would save another sixth, and
     /// take over three times as long to unpack.
     static let proseLevel: Int32 = -1
+    /// From this place in a snapshot on, time matters more than space. Blocks then get no
+    /// `WordCoding`, and `fastLevel`. For inboxes that takes a third of the time, and a tenth more space.
+    static let fastFromOffset: UInt64 = 16 << 20
+    static let fastLevel: Int32 = 1
 }

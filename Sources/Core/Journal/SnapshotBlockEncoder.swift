@@ -68,7 +68,7 @@ struct SnapshotBlockEncoder: ~Copyable {
     mutating func encode(
         _ rows: SnapshotRows, key: UInt32, at offset: UInt64
     ) -> (bytes: UnsafeRawBufferPointer, entry: SnapshotFooter.Block) {
-        let (rawCount, level) = encodeColumns(rows)
+        let (rawCount, level) = encodeColumns(rows, isFast: offset >= SnapshotBlock.fastFromOffset)
         let bound = ZSTD_compressBound(rawCount)
         packed.ensureCapacity(SnapshotBlock.headBytes + bound)
         let base = unsafe packed.base
@@ -108,7 +108,9 @@ struct SnapshotBlockEncoder: ~Copyable {
     }
 
     /// Returns the length of the block, and the level at which to compress it.
-    private mutating func encodeColumns(_ rows: SnapshotRows) -> (bytes: Int, level: Int32) {
+    private mutating func encodeColumns(_ rows: SnapshotRows, isFast: Bool) -> (
+        bytes: Int, level: Int32
+    ) {
         let count = rows.records
         var counts = Counts()
         numbers.ensureCapacity(count * 6)
@@ -127,6 +129,7 @@ struct SnapshotBlockEncoder: ~Copyable {
         raw.ensureCapacity(bytes)
         let at = writeNames(counts)
         writeColumns(rows, from: at, counts: counts, end: bytes)
+        if isFast { return (bytes, SnapshotBlock.fastLevel) }
         let valuesAt = bytes - counts.valueBytes
         guard counts.valueBytes <= WordCoding.bytesMax,
             let shorter = wordCoding.encode(raw, range: valuesAt..<bytes, into: &coded)
