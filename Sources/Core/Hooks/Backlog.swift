@@ -15,7 +15,7 @@ public struct Backlog: Sendable {
     /// The topics of the hooks that this backlog serves.
     public var topics: Set<UInt64> = []
     private var queue = FairQueue<Subject>(.hookQueue, capacity: 0)
-    private var triggers: [Subject: Entry] = [:]
+    private var triggers = SubjectMap<Entry>()
     public var missed = MissedChanges()
     /// What the present scan looks for; nil: all changes.
     public var sought: MissedChanges?
@@ -76,7 +76,7 @@ public struct Backlog: Sendable {
         queue.pool.release(Self.triggerBytes + subject.text.count, from: entry.tenant)
         isTakenEarlier = entry.period != period
         if isTakenEarlier { earlierCount -= 1 }
-        if queue.isEmpty { triggers = [:] }
+        if queue.isEmpty { triggers = SubjectMap() }
         return entry.trigger
     }
 }

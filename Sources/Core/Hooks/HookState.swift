@@ -20,7 +20,7 @@ final class HookState: Scheduled {
     var waitMs: Int64 = 0
     var parallel = DeliveryQueue.inFlightPerHookMax
     var lane: Lane
-    var deliveries: [Subject: PendingDelivery] = [:]
+    var deliveries = SubjectMap<PendingDelivery>()
     /// The deliveries that wait for their time.
     var waiting = Schedule<PendingDelivery>()
     /// Those that wait for their owner's turn. Its pool has the memory of all deliveries of a webhook.
