@@ -55,6 +55,9 @@ public struct Unpacker: Sendable {
         return bytes[offset..<offset + count]
     }
 
+    @specialized(where T == UInt8)
+    @specialized(where T == UInt32)
+    @specialized(where T == UInt64)
     public mutating func read<T: FixedWidthInteger>(_ type: T.Type) -> T {
         var value: T = 0
         for (index, byte) in readSlice(MemoryLayout<T>.size).enumerated() {

@@ -51,7 +51,7 @@ extension Store {
     mutating func hook(number: UInt64) -> StoredHook? {
         guard let record = unsafe keyspace.record(withHash: number, at: wallMs),
             unsafe record.table == ReservedTable.hooks,
-            case .hook(let id) = unsafe HookRecord(record.key),
+            case .hook(let id) = unsafe HookRecord(Array(record.key)),
             let hook = unsafe Hook(encoded: Array(record.value))
         else { return nil }
         return unsafe StoredHook(id: id, number: number, hook: hook, stamp: record.stamp)

@@ -79,7 +79,7 @@ public enum HookRecord {
         }
     }
 
-    public init?(_ key: some Collection<UInt8>) {
+    public init?(_ key: [UInt8]) {
         let name = key.dropFirst(Self.tag.count + 1)
         let id = Array(name.prefix { $0 != UInt8(ascii: "/") })
         let digest = Array(name.dropFirst(id.count + 1))
