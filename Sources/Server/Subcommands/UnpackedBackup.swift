@@ -9,8 +9,8 @@ import Machine
 import Safety
 import Storage
 
-/// A backup in a scratch folder, with a node's directory for each of its parts. It reads one part
-/// at a time, so it needs about the memory of one node.
+/// A backup in a scratch folder, with a node's directory for each of its parts. It reads a part
+/// in several passes, so it needs only a share of one node's memory.
 final class UnpackedBackup {
     /// A record in the journal's format.
     enum Item {
@@ -24,9 +24,20 @@ final class UnpackedBackup {
     /// The parts of a log come under the table of their head.
     typealias Visit = (_ space: Space, _ table: [UInt8], _ item: Item) throws -> Void
 
-    /// A restore into a directory may run beside the old node, so it loads only this share of the
-    /// records at a time.
-    private static let passCount = 8
+    /// What is loaded in one pass over a part.
+    private enum Pass {
+        /// The node's own tables, without the parts of logs.
+        case ownTables
+        case tables([[UInt8]])
+        /// The users' records and logs in these groups.
+        case groups(GroupSet)
+        /// The same, but only the heads of logs are visited.
+        case heads(GroupSet)
+    }
+
+    /// A restore may run beside the old node or the new one, so it loads an eighth of the groups at
+    /// a time.
+    private static let shares = (0..<8).map { share in GroupSet { $0 % 8 == share } }
 
     private let folder: String
     /// The label is nil in the backup of a node that has all records.
@@ -92,7 +103,7 @@ final class UnpackedBackup {
         directory.parts = [(path, disk, nil)]
         let reserved = [ReservedTable.cleared, ReservedTable.settings].map(ReservedTable.name)
         var gaps = BackupGaps()
-        try directory.readParts(only: [Array(Tables.filesName)] + reserved, begin: {}) {
+        try directory.readParts(.tables([Array(Tables.filesName)] + reserved)) {
             space, table, item in
             guard case .record(let bytes) = item else { return }
             let record = BackupRecord(bytes)
@@ -112,9 +123,8 @@ final class UnpackedBackup {
     ) throws {
         let directory = UnpackedBackup(in: path)
         directory.parts = [(path, disk, nil)]
-        for pass in 0..<passCount {
-            let groups = GroupSet { $0 % passCount == pass }
-            try directory.readParts(onlyHeadsOf: groups) { space, table, item in
+        for groups in shares {
+            try directory.readParts(.heads(groups)) { space, table, item in
                 guard case .head(let bytes, let log) = item else { return }
                 visit(space, table, BackupRecord(bytes), log)
             }
@@ -123,16 +133,21 @@ final class UnpackedBackup {
 
     /// Visits each living record once, the node's own tables first. `begin` runs before the first.
     func readRecords(begin: () throws -> Void = {}, _ visit: Visit) throws {
-        guard parts.count > 1 else { return try readParts(begin: begin, visit) }
+        try readOwnTables(begin: begin, visit)
+        for groups in Self.shares { try readParts(.groups(groups), visit) }
+    }
+
+    private func readOwnTables(begin: () throws -> Void, _ visit: Visit) throws {
+        guard parts.count > 1 else { return try readParts(.ownTables, begin: begin, visit) }
         // A rule may have changed between two parts. A running node that got the older one first
         // would trim the logs by it.
         let names = [ReservedTable.settings, ReservedTable.logins].map(ReservedTable.name(of:))
         var newest: [[UInt8]: [[UInt8]: [UInt8]]] = [:]
-        try readParts(only: names) { _, table, item in
+        try readParts(.tables(names)) { _, table, item in
             guard case .record(let bytes) = item else { return }
             newest[table, default: [:]][BackupRecord(bytes).key] = bytes
         }
-        try readParts {
+        try readParts(.ownTables) {
             try begin()
             for name in names {
                 for bytes in (newest[name] ?? [:]).values {
@@ -146,34 +161,35 @@ final class UnpackedBackup {
 
     /// Visits the records of one part after the other. A rule or a revocation comes again if a later
     /// part has a newer one.
-    private func readParts(
-        only tables: [[UInt8]]? = nil, onlyHeadsOf groups: GroupSet? = nil,
-        begin: () throws -> Void = {}, _ visit: Visit
-    ) throws {
+    private func readParts(_ pass: Pass, begin: () throws -> Void = {}, _ visit: Visit) throws {
         var guardStamps: [RecordName: Stamp] = [:]
         for (index, part) in parts.enumerated() {
             var loading = Loading(
                 part.disk, in: part.path, keyspace: Keyspace.Settings(seed: Randomness.uint64()),
                 parseSettings: TableSettingsBody.readStored, isAdminHook: Hook.isOfAdmin(encoded:),
-                log: Logger(level: tables == nil && groups == nil ? .info : .warn, format: .text))
-            loading.onlyTables = tables
-            loading.onlyLogsOf = groups
+                log: Logger(level: .warn, format: .text))
+            switch pass {
+            case .ownTables: loading.onlyTables = ReservedTable.namesWithoutLogs
+            case .tables(let names): loading.onlyTables = names
+            case .groups(let groups), .heads(let groups): loading.onlyGroups = groups
+            }
             let loader = try loading.loadReadOnly()[0]
             defer { _ = loader.take() }
             if index == 0 {
-                if tables == nil { rules += loader.value.found.rules }
+                if case .ownTables = pass { rules += loader.value.found.rules }
                 try begin()
             }
             try Self.readRecords(
-                of: loader.value.keyspace, loading: loading, label: part.label, isFirst: index == 0,
-                guardStamps: &guardStamps, visit)
+                of: loader.value.keyspace, loading: loading, in: pass, label: part.label,
+                isFirst: index == 0, guardStamps: &guardStamps, visit)
         }
     }
 
     private static func readRecords(
-        of keyspace: borrowing Keyspace, loading: Loading, label: PartLabel?, isFirst: Bool,
-        guardStamps: inout [RecordName: Stamp], _ visit: Visit
+        of keyspace: borrowing Keyspace, loading: Loading, in pass: Pass, label: PartLabel?,
+        isFirst: Bool, guardStamps: inout [RecordName: Stamp], _ visit: Visit
     ) throws {
+        let visitsOnlyHeads = if case .heads = pass { true } else { false }
         var tables = Tables(seed: 0)
         loading.registry.refreshCopy(&tables)
         var map = Placement(number: 0, replicas: 0, groups: [])
@@ -192,6 +208,8 @@ final class UnpackedBackup {
 
         for table in 0..<TableNumber(tables.count)
         where table != ReservedTable.logs && table != ReservedTable.cleared {
+            // A user's table may have the name of one of the node's own.
+            if case .ownTables = pass, table >= ReservedTable.count { break }
             let info = tables[table]
             let name = unsafe tables.name(of: table).map { unsafe Array($0) } ?? []
             let isSpread =
@@ -207,7 +225,7 @@ final class UnpackedBackup {
                     contentTypes: loading.contentTypes)
             }
             func emit(_ record: Record) throws {
-                guard loading.onlyLogsOf == nil else { return }
+                guard !visitsOnlyHeads else { return }
                 let entry = unsafe encode(record)
                 if isGuard {
                     let name = RecordName(table: table, key: BackupRecord(entry.value).key)
@@ -228,7 +246,7 @@ final class UnpackedBackup {
                 let head = BackupRecord(unsafe encode(record).value)
                 let log = unsafe keyspace.restoredLog(
                     of: record, placeholderStatus: DurableStatus.unfinished.rawValue)
-                if loading.onlyLogsOf == nil, let (placeholder, parts) = log.placeholder {
+                if !visitsOnlyHeads, let (placeholder, parts) = log.placeholder {
                     try visit(
                         info.space, name, .placeholder(head.replaced(byPlaceholder: placeholder)))
                     for kind in [LogParts.Kind.anchor, .page, .side] {

@@ -46,6 +46,9 @@ public enum ReservedTable {
 
     public static func name(of table: TableNumber) -> [UInt8] { Array("\(names[Int(table)])".utf8) }
 
+    /// The names of those that have the node's own state. The parts of logs are its users' data.
+    public static var namesWithoutLogs: [[UInt8]] { (0..<count).filter { $0 != logs }.map(name) }
+
     /// Gives the reserved tables their numbers. Called before any other table gets one.
     public static func register(in tables: inout Tables) {
         for (index, name) in names.enumerated() {

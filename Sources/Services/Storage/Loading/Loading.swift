@@ -39,8 +39,9 @@ public struct Loading: Sendable {
     public var signals: Signals?
     /// The names of the tables to load; nil: all.
     public var onlyTables: [[UInt8]]?
-    /// Loads only what it takes to read the logs of these groups; nil: there is no such limit.
-    public var onlyLogsOf: GroupSet?
+    /// Loads only the records and logs of these groups, without the node's own tables; nil: there is
+    /// no such limit.
+    public var onlyGroups: GroupSet?
     /// What the cluster file says of the journals; nil: the node is no member of a cluster.
     public var memberEnds: JournalEnds?
 
@@ -265,23 +266,23 @@ public struct Loading: Sendable {
     ) throws(JournalFailure) {
         let shard = loader.number
         let count = recovery.estimatedRecordCount(for: shard, of: shardCount, verdicts: verdicts)
-        loader.keyspace.beginLoading(expecting: count * (onlyLogsOf ?? .all).count / Slot.groups)
-        let parts = ReservedTable.name(of: ReservedTable.logs)
+        loader.keyspace.beginLoading(expecting: count * (onlyGroups ?? .all).count / Slot.groups)
+        let own = ReservedTable.namesWithoutLogs
         let cleared = ReservedTable.name(of: ReservedTable.cleared)
         try recovery.readRecords(
             disk, for: shard, of: shardCount, verdicts: verdicts, incomplete: incomplete,
-            withSlots: onlyLogsOf != nil, skipped: { unsafe loader.skip($0, at: nowMs) }
+            withSlots: onlyGroups != nil, skipped: { unsafe loader.skip($0, at: nowMs) }
         ) { record in
             let name = unsafe record.table
             if let onlyTables, !onlyTables.contains(where: { unsafe name.elementsEqual($0) }) {
                 return
             }
             // The record of a clearing covers all groups, whichever it lies in.
-            if let onlyLogsOf, unsafe !name.elementsEqual(cleared) {
-                let isReserved = unsafe record.space == .shared && name.first == UInt8(ascii: "_")
-                guard onlyLogsOf.has(slot: record.slot),
-                    unsafe !isReserved || name.elementsEqual(parts)
-                else { return }
+            if let onlyGroups, unsafe !name.elementsEqual(cleared) {
+                guard onlyGroups.has(slot: record.slot) else { return }
+                if record.space == .shared, own.contains(where: { unsafe name.elementsEqual($0) }) {
+                    return
+                }
             }
             unsafe loader.apply(record, at: nowMs)
         }
