@@ -30,8 +30,10 @@ def rehearse(rehearsal, only=None):
             if not only or name in only.split(","):
                 getattr(rehearsal, name)()
     finally:
-        rehearsal.end_traffic()
-        print("\n" + table(rehearsal.rows), flush=True)
+        # A write would wait for ever for a node that has crashed.
+        if all(machine.is_running and machine.is_in_service.value for machine in rehearsal.machines):
+            rehearsal.end_traffic()
+            print("\n" + table(rehearsal.rows), flush=True)
 
 
 def pages(machine, users):

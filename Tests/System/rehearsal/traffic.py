@@ -196,30 +196,32 @@ class Writers(Part):
 
 
 class Bystander(Part):
-    """A user who measures how long a notification takes from the backend to the screen."""
+    """Users who measure how long a notification takes from the backend to the screen."""
 
     RATE = 100
-    #: Enough inboxes to have some on each shard.
-    INBOXES = 8
+    #: Each waits for one notification before the next is sent. With fewer users, one slow push would delay the next ones.
+    USERS = 5
+    #: Enough inboxes for each to have some on every shard.
+    INBOXES = 4
 
     def __init__(self, machines):
         super().__init__()
         self.machines, self.times, self.failures = machines, [], []
-        self._spawn(self._work)
+        for user in range(self.USERS):
+            self._spawn(self._work, user)
 
     def results(self):
         return self.times, self.failures
 
-    def _work(self):
+    def _work(self, user):
         backend, stream = Caller(self.machines, 0, self.failures), None
-        topics = [f"inbox/bystander/{number}" for number in range(self.INBOXES)]
         token, value = make_token("bystander", TOKEN_S, read=["inbox/bystander/*"]), notification("bystander")
-        for serial, due in enumerate(self._ticks(1 / self.RATE)):
-            path = "/" + topics[serial % self.INBOXES].replace("/", "/append/", 1) + f"?{RETENTION}&id=news"
+        for serial, due in enumerate(self._ticks(self.USERS / self.RATE, user / self.RATE)):
+            path = f"/inbox/append/bystander/{user}/{serial % self.INBOXES}?{RETENTION}&id=news"
             try:
                 # In a cluster the user listens on another node than the backend writes to.
                 while not stream or not stream.machine.is_in_service.value:
-                    stream = self._listen(token)
+                    stream = self._listen(user, token)
                 offset = backend.call(201, "POST", path, {"value": value}, BACKEND).json["offset"]
                 while (message := stream.message()) and offset not in message[1]:
                     pass
@@ -230,10 +232,10 @@ class Bystander(Part):
                 self.failures.append((time.monotonic(), stream and stream.machine.name, f"the bystander: {error!r}"))
                 stream = None
 
-    def _listen(self, token):
+    def _listen(self, user, token):
         if machine := balanced(self.machines, 1):
             with suppress(OSError, AssertionError):
-                stream = Stream(machine.origin(), "/inbox/subscribe?prefix=bystander/", token, timeout=LONG_TIMEOUT_S)
+                stream = Stream(machine.origin(), f"/inbox/subscribe?prefix=bystander/{user}/", token, timeout=LONG_TIMEOUT_S)
                 stream.machine = machine
                 return stream
         time.sleep(RETRY_S)
