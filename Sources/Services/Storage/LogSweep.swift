@@ -52,10 +52,15 @@ public struct LogSweep {
     /// The pages that were written since they last hastened the sweep.
     var pageCount = 0
 
-    static var anchorsPerSlice: Int { 128 }
+    /// On a full node each anchor costs 8 µs of cache misses, and a request may meet a slice on
+    /// two shards.
+    static var anchorsPerSlice: Int { 32 }
     /// About 4 MiB.
     static var hasteningPages: Int { 256 }
-    public static var slicePauseMs: Int64 { 10 }
+    /// A node that gets writes sweeps all the time, so this keeps the sweep to a fortieth of a shard.
+    static var slicePauseMs: Int64 { 10 }
+    /// The pause after a slice that had work, as all have after a lower `keep`.
+    public static var workingPauseMs: Int64 { 2 }
     public static var roundPauseMs: Int64 { 1000 }
     /// One node cleans a log up. In every n-th round, the others do so too.
     static var takeoverRounds: Int { 8 }

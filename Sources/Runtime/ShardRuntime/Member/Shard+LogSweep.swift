@@ -162,7 +162,7 @@ extension Shard {
         } else if !peers.logCleanup.remaining.isEmpty || store.keyspace.hasEndedLogs {
             store.rescheduleLogSweep(atMs: turn.wallMs)
         } else if store.isSweeping {
-            store.rescheduleLogSweep(atMs: turn.wallMs + LogSweep.slicePauseMs)
+            store.rescheduleLogSweep(atMs: turn.wallMs + LogSweep.workingPauseMs)
         }
     }
 
