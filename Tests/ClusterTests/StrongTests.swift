@@ -113,4 +113,10 @@ import Testing
         #expect(Trim.firstToKeep(synced: [9, 2, 7], members: 3, waitsForAll: false) == 7)
         #expect(Trim.firstToKeep(synced: [9, 2, 7], members: 4, waitsForAll: false) == 2)
     }
+
+    @Test func `the log waits for a dead member while that is cheaper than a copy`() {
+        #expect(Trim.waitsForDeadMember(untrimmedBytes: 100 << 20, dataBytes: 1 << 30))
+        #expect(!Trim.waitsForDeadMember(untrimmedBytes: 300 << 20, dataBytes: 1 << 30))
+        #expect(!Trim.waitsForDeadMember(untrimmedBytes: 32 << 20, dataBytes: 10 << 20))
+    }
 }

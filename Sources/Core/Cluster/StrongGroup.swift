@@ -375,6 +375,12 @@ public struct StrongGroup<Operation: Sendable, Reply: Sendable>: Sendable {
 
 /// Computes which old messages of a group's subject may be trimmed.
 public enum Trim {
+    /// Whether the log is kept for a member that is dead. When it returns, it reads what it has
+    /// missed much faster than it would take a copy, as long as that is a small part of the data.
+    public static func waitsForDeadMember(untrimmedBytes: Int, dataBytes: Int) -> Bool {
+        untrimmedBytes < dataBytes / 4
+    }
+
     /// The first message to keep. A majority has synced all earlier ones, and a member that lacks
     /// them must take a copy. `synced` holds each living member's last synced sequence. Returns nil
     /// if no majority is alive.

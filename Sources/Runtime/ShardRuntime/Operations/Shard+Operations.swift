@@ -6,6 +6,7 @@ public import Monitoring
 import Pools
 import Replication
 import Storage
+import Synchronization
 
 /// Collects the node's metrics, and publishes those of this shard.
 extension Shard {
@@ -101,6 +102,9 @@ extension Shard {
             metrics.published.recordPeak(bytes: metrics.counters.keyspaceBytes)
         }
         metrics.counters.keyspaceBytes = bytes
+        if shardIndex == 0 {
+            peers.exchange.dataBytes.store(memory.bytes * shardCount, ordering: .relaxed)
+        }
         // Until a user is forgotten, they have a record and a number. Both count against `--max-memory`.
         let users = store.keyspace.recordCount(of: ReservedTable.owners)
         if users > 0, accounts.roundDueMs == nil { scheduleTimedRound() }

@@ -16,7 +16,7 @@ public final class StrongLog: ClusterPart {
     /// Space for the largest value plus some small ones. This size fits in one engine message.
     public static let proposalBytesMax = Keyspace.clusterValueBytesMax + (1 << 20)
     static let trimEveryBytes = 32 << 20
-    /// Above this size, a live but lagging member no longer prevents trimming the log.
+    /// Above this size, a member that lags or is dead no longer prevents trimming the log.
     private static let untrimmedBytesMax = 1 << 30
     /// An idle log gets an empty proposal this often. The proposal allows tombstones to be dropped,
     /// and shows a member whether it has missed the last message.
@@ -285,6 +285,13 @@ public final class StrongLog: ClusterPart {
         let own = local.journal.written.committed.sequence
         let living = roster.living
         let waitsForAll = local.journal.untrimmedBytes < Self.untrimmedBytesMax
+        if waitsForAll, living.count < others.count,
+            Trim.waitsForDeadMember(
+                untrimmedBytes: local.journal.untrimmedBytes,
+                dataBytes: exchange.dataBytes.load(ordering: .relaxed))
+        {
+            return
+        }
         guard local.journal.untrimmedBytes >= Self.trimEveryBytes,
             var first = Trim.firstToKeep(
                 synced: [own] + living.map { synced[$0] ?? 0 }, members: others.count + 1,
