@@ -41,6 +41,8 @@ int machine_allowed_cpus(void) {
     return CPU_COUNT_S(sizeof mask, &mask.set);
 }
 
+int machine_current_cpu(void) { return sched_getcpu(); }
+
 int machine_has_name(int fd) {
     struct statx status;
     if (statx(fd, "", AT_EMPTY_PATH, STATX_NLINK, &status) != 0) return -1;

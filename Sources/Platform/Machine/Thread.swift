@@ -84,6 +84,15 @@ public struct Thread: ~Copyable {
         }
     }
 
+    /// The processor on which the calling thread runs at this moment; nil if the kernel doesn't say.
+    public static var currentCPU: Int? {
+        let cpu = machine_current_cpu()
+        return cpu >= 0 ? Int(cpu) : nil
+    }
+
+    /// Lets another thread run that waits for the calling thread's processor.
+    public static func yieldProcessor() { sched_yield() }
+
     /// The calling thread's name, as tools like `top -H` show it.
     public static var currentName: String {
         unsafe withUnsafeTemporaryAllocation(of: CChar.self, capacity: nameBytesMax + 1) { name in

@@ -17,6 +17,7 @@ package struct Scheduling: ~Copyable {
     var connections = WaitingConnections()
     var mail = WaitingMail()
     var pause = QuotaPause()
+    var sharing = ProcessorSharing()
     /// An estimate of the kernel's time between the turns, while there is a CPU quota.
     var kernelNs: UInt64 = 0
     /// The scheduler knows only its numbers. Each belongs to a connection or to a pending reply,

@@ -50,6 +50,22 @@ extension Shard {
         scheduling.isActive = turn.isBusy
     }
 
+    /// Between two turns of a shard that has more work: lets another shard run, if both are busy on
+    /// one processor.
+    @inline(never)
+    mutating func yieldProcessorIfShared() {
+        guard scheduling.sharing.endsSlice(afterTurn: turn.number, startedAtNs: turn.startNs),
+            let processor = Thread.currentCPU
+        else { return }
+        let shouldYield = scheduling.sharing.shouldYield(
+            shard: shardIndex, on: processor, lastShards: nodeState.lastBusyShards,
+            atNs: turn.startNs)
+        guard shouldYield else { return }
+        // Otherwise the replies of the last turn would wait for the other shard's slice.
+        transport.driver.submitQueuedSends()
+        Thread.yieldProcessor()
+    }
+
     /// Whether a few events are all the work that earlier turns have left.
     private var isOnlyBroadcasting: Bool {
         !hasPausableWork && (1...4).contains(streamServer.queuedEventCount(in: states))

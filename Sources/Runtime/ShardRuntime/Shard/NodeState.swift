@@ -63,6 +63,7 @@ package import Synchronization
     let checks: NodeChecks
     package let presentKeys = PresentKeys()
     package let quota = SharedQuota()
+    let lastBusyShards = ProcessorSharing.LastShards()
     package let options = LiveOptions()
     /// In a cluster: how often shard 0 has got agreed accounts.
     let accountChanges = Atomic<UInt64>(0)

@@ -19,6 +19,7 @@ extension Shard {
         updateKeyspaceMetrics()
         while !pollShutdownIsDone() {
             let sleepMs = prepareToSleep()
+            if sleepMs == 0, shardCount > 1 { yieldProcessorIfShared() }
             let completions = unsafe transport.driver.waitForCompletions(timeoutMs: sleepMs)
             let batch = unsafe completions.span
 
