@@ -30,6 +30,24 @@ import Testing
         #expect(try holds("broadcast", 900))
     }
 
+    @Test(arguments: [
+        (quietMs: 4.0, lost: 0.0, hasQuota: false, processors: 2, verdict: Verdict.pass),
+        (13, 0, false, 2, .fail), (4, 1, false, 2, .fail), (13, 0, true, 2, .pass),
+        (13, 0, false, 1, .unjudged), (4, 1, false, 1, .fail),
+    ])
+    func `a quiet topic beside a flood is judged, although the flood fills the generator`(
+        _ quietMs: Double, _ lost: Double, _ hasQuota: Bool, _ processors: Int, _ verdict: Verdict
+    ) throws {
+        var flood = Report(command: "busy", target: "", label: "")
+        flood.add(Report.Latency("delivery", histogram { _ in 80 }))
+        flood.add(Report.Latency("quiet topic", histogram { _ in quietMs }))
+        flood.add("quiet_lost", lost, unit: .count, note: "")
+        flood.counters = MachineCounters(quotaCores: hasQuota ? 0.25 : nil)
+        flood.bottlenecks = [.processor(running: 0.95, waiting: 0.05)]
+        let line = Verdicts.Line(try promise("quiet"), beside: flood, processors: processors)
+        #expect(Verdicts(lines: [line]).verdict(for: line) == verdict)
+    }
+
     @Test func `one lost entry in a million fails, and does not read as all of them`() throws {
         #expect(try holds("drops", 100))
         #expect(try !holds("drops", 99.9999))

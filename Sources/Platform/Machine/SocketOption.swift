@@ -14,6 +14,12 @@ public enum SocketOption {
         unsafe setsockopt(fd, SOL_SOCKET, name, &limit, socklen_t(MemoryLayout<timeval>.size))
     }
 
+    /// Closing the socket will reset the connection, and free its buffers and its port at once.
+    public static func enableResetOnClose(of fd: Int32) {
+        var never = linger(l_onoff: 1, l_linger: 0)
+        unsafe setsockopt(fd, SOL_SOCKET, SO_LINGER, &never, socklen_t(MemoryLayout<linger>.size))
+    }
+
     /// The outcome of a connect that did not block: 0 or an `errno`.
     public static func takeError(of fd: Int32) -> Int32 { read(SO_ERROR, of: fd) ?? 0 }
 

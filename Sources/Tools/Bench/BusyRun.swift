@@ -1,3 +1,5 @@
+import Machine
+
 /// Runs `busy`: one topic gets all the writes that it can take. Beside it, other clients use a
 /// quiet topic and read a record.
 struct BusyRun {
@@ -28,6 +30,7 @@ struct BusyRun {
             quietReport.latency("by the kernel") ?? quietReport.latency("delivery"),
             as: "quiet topic")
         report.add(readReport.latency("latency"), as: "GET")
+        report.add(quietReport.latency("own lateness"), as: "quiet lateness")
         report.refusals += (quietReport.refusals + readReport.refusals).map {
             "beside the busy topic, \($0)"
         }
@@ -42,7 +45,10 @@ struct BusyRun {
 
     private static func startSideRun(_ settings: Settings) -> SideRun {
         SideRun(name: "beside") {
-            Result { () throws(RunError) in try Bench.runWorkload(settings) }
+            // The run's threads inherit this. They stand for clients on other machines, which would
+            // not wait for a processor behind the node and the readers of the flood.
+            Thread.setSchedulingPolicy(.urgent)
+            return Result { () throws(RunError) in try Bench.runWorkload(settings) }
         }
     }
 

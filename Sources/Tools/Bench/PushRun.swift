@@ -185,6 +185,7 @@ struct PushRun {
             plan.writers = settings.publishes ? settings.writers : 0
             plan.isWebSocket = settings.isWebSocket
             plan.isBusy = settings.command == .busy
+            plan.isFlooded = settings.isFlood
             plan.stoppedFrom = settings.subscribers - settings.stopped
             plan.http2Streams = settings.http2Streams
             plan.receivesMessages = settings.sendsMessages

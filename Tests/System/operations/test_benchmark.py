@@ -270,6 +270,17 @@ def test_other_commands_blame_too_few_connections(home):
             result.expect_own_limit("--connections")
 
 
+def test_the_subscribers_of_a_run_leave_no_ports_in_use(home):
+    """After three runs with 5,000 subscribers, each connect would search for a port, and delay the generator."""
+    subscribers = 200
+    with started_node(home) as node:
+        result = Result("push", url(node), "--user", "me", "--subscribers", str(subscribers), *BRIEF)
+        result.expect(result.json["metrics"]["subscribers_at_end"] == subscribers, "subscribers are missing")
+        remote_addresses = [line.split()[2] for line in Path("/proc/net/tcp").read_text().splitlines()]
+        # The few other connections, such as the writer's, end in the usual way.
+        assert sum(address.endswith(f":{node.port:04X}") for address in remote_addresses) < subscribers / 2
+
+
 @pytest.mark.gate
 @pytest.mark.measure
 def test_a_rate_gets_the_connections_that_it_needs(home):

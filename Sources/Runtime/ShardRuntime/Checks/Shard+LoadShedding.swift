@@ -116,7 +116,7 @@ extension Shard {
         else { return false }
         metrics.counters.connectionsRefused &+= 1
         recordActivity(.refused, event: ActivityEvent(from: peer), because: Self.sheddingReason)
-        KernelBuffers.enableResetOnClose(of: fd)
+        SocketOption.enableResetOnClose(of: fd)
         Glibc.close(fd)
         return true
     }

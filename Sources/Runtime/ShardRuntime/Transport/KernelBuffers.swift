@@ -69,12 +69,6 @@ package enum KernelBuffers {
         setOption(of: fd, level: Int32(IPPROTO_TCP), name: TCP_KEEPIDLE, value: 60)
     }
 
-    /// Closing the socket will reset the connection, and free its buffers at once.
-    static func enableResetOnClose(of fd: Int32) {
-        var never = linger(l_onoff: 1, l_linger: 0)
-        unsafe setsockopt(fd, SOL_SOCKET, SO_LINGER, &never, socklen_t(MemoryLayout<linger>.size))
-    }
-
     private static func setOption(of fd: Int32, level: Int32, name option: Int32, value: Int32) {
         var value = value
         unsafe setsockopt(fd, level, option, &value, socklen_t(MemoryLayout<Int32>.size))

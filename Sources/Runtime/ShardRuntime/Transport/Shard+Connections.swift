@@ -330,7 +330,7 @@ extension Shard {
     public mutating func abortConnection(_ connection: Connection) {
         guard connection.state == .open || connection.state == .lingering else { return }
         if transport.hasSocket(connection) {
-            KernelBuffers.enableResetOnClose(of: transport.fd(of: connection))
+            SocketOption.enableResetOnClose(of: transport.fd(of: connection))
         }
         close(connection)
     }

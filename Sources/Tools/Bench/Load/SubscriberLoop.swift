@@ -26,6 +26,9 @@ import Synchronization
         var isWebSocket = false
         /// Millions of events come: they are skimmed, and only the first subscriber's are timed.
         var isBusy = false
+        /// Reading fills a processor. Real readers would not take it from the server, so the thread
+        /// gives way to it.
+        var isFlooded = false
         /// Subscribers of all threads from this number on stop reading while events are written.
         var stoppedFrom = Int.max
         /// The streams on each socket of HTTP/2; nil: HTTP/1.1.
@@ -199,8 +202,14 @@ import Synchronization
         ids = .zeroes(plan.subscribers * SubscribeRequest.idBytesMax)
     }
 
+    /// Resets the connections, because an orderly close would keep their ports for a minute. Once
+    /// half of the ports are taken, Linux searches for milliseconds in each connect(2). The
+    /// `HandshakeProbe` of a later run would then make that run's requests late.
     deinit {
-        for link in 0..<plan.links where links[link].fd >= 0 { close(links[link].fd) }
+        for link in 0..<plan.links where links[link].fd >= 0 {
+            SocketOption.enableResetOnClose(of: links[link].fd)
+            close(links[link].fd)
+        }
         close(epollFD)
     }
 
@@ -248,6 +257,7 @@ import Synchronization
     }
 
     mutating func run(startNs: UInt64) {
+        if plan.isFlooded { Thread.setSchedulingPolicy(.background) }
         fromNs = startNs + plan.warmupNs
         untilNs = fromNs + plan.durationNs
         var processorAtStart = ProcessorTime()

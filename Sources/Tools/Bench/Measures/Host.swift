@@ -3,9 +3,11 @@ import Machine
 
 /// The machine that runs the generator.
 enum Host {
+    static var processorCount: Int { sysconf(Int32(_SC_NPROCESSORS_ONLN)) }
+
     /// It has no name and no address, so people can publish it.
     static var description: String {
-        var parts = [TextFormat.counted(Double(sysconf(Int32(_SC_NPROCESSORS_ONLN))), "processor")]
+        var parts = [TextFormat.counted(Double(processorCount), "processor")]
         if let model = readField(inFile: "/proc/cpuinfo", named: "model name") {
             parts[0] += " (\(model))"
         }

@@ -29,6 +29,7 @@ extension Page {
         "handshake": "A TCP handshake meanwhile",
         "own read delay": "How late the generator read an event",
         "quiet topic": "A push on another topic meanwhile",
+        "quiet lateness": "How late the generator sent a write to that topic",
         "GET": "A GET by another client meanwhile",
         "others' GET": "A GET by another client meanwhile",
         "live again": "From the restart until a subscriber is live again",

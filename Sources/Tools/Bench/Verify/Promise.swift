@@ -7,7 +7,7 @@ struct Promise: Sendable {
     var template: String
     /// The maximum that passes, in `unit`; of a percentage, the minimum. If it is nil, only the
     /// workload must be complete.
-    let promised: Double?
+    var promised: Double?
     /// Shown beside the promise, and never judged.
     let aim: Double
     let unit: Unit
@@ -65,6 +65,9 @@ struct Promise: Sendable {
         Promise(
             name: "busy", template: "a busy topic reaches {subscribers} subscribers", promised: 100,
             aim: 100, unit: .percent, subscribers: 1_000),
+        Promise(
+            name: "quiet", template: "push p99 beside a flood to {subscribers}", promised: pushMs,
+            aim: 1, unit: .ms, subscribers: 1_000),
         Promise(
             name: "drops", template: "log entries that arrive despite outages", promised: 100,
             aim: 100, unit: .percent, subscribers: 1_000),

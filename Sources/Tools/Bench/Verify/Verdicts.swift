@@ -193,6 +193,20 @@ extension Verdicts.Line {
             counters: report.counters, load: report.load)
     }
 
+    /// The p99 of the quiet topic beside a flood. Under a CPU quota it is only shown.
+    init(_ promise: Promise, beside flood: Report, processors: Int = Host.processorCount) {
+        var promise = promise
+        if flood.counters?.quotaCores != nil { promise.promised = nil }
+        let lost = flood.metricOrZero("quiet_lost")
+        let quiet = flood.latency("quiet topic")
+        self.init(
+            promise: promise, measured: quiet?["p99"].map { Double($0) / 1e6 },
+            remark: lost > 0 ? "\(TextFormat.counted(lost, "event")) did not arrive" : "",
+            isComplete: lost <= 0, latencies: quiet.map { [$0] } ?? [], counters: flood.counters)
+        // Reading the flood always fills a processor. That excuses the node only if it has no other.
+        if processors == 1, isComplete { bottlenecks = flood.bottlenecks }
+    }
+
     init(_ promise: Promise, failure: RunError) {
         self.init(promise: promise, measured: nil, remark: failure.message, isComplete: false)
     }

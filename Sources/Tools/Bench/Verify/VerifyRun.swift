@@ -86,6 +86,8 @@ struct VerifyRun {
         }
         let promises = Promise.table.filter(isSelected)
         let files = Bench.raiseDescriptorLimit()
+        // `busy` and `quiet` judge the same flood.
+        var flood: Report?
         for (index, whole) in promises.enumerated() {
             let wanted = min(whole.subscribers, settings.isSmoke ? Self.smokeSubscribers : .max)
             var promise = whole
@@ -94,7 +96,8 @@ struct VerifyRun {
             printProgress("\(index + 1) of \(promises.count): \(promise.summary)")
             do throws(RunError) {
                 let before = node.counterSource.read()
-                var line = try measure(promise, on: &node, token: token, secret: secret)
+                var line = try measure(
+                    promise, on: &node, token: token, secret: secret, flood: &flood)
                 // Where a run has its own counters, they leave out the opening of its subscribers.
                 line.counters =
                     line.counters ?? before.flatMap { node.counterSource.read()?.since($0) }
@@ -197,7 +200,8 @@ struct VerifyRun {
     // MARK: Promises
 
     private func measure(
-        _ promise: Promise, on node: inout NodeProcess, token: String, secret: String
+        _ promise: Promise, on node: inout NodeProcess, token: String, secret: String,
+        flood: inout Report?
     ) throws(RunError) -> Verdicts.Line {
         switch promise.name {
         case "memory":
@@ -214,7 +218,11 @@ struct VerifyRun {
             return try measurePush(
                 promise, on: node, token: token, subscribers: promise.subscribers)
         case "broadcast": return try measureBroadcast(promise, on: node, token: token)
-        case "busy": return try measureBusyTopic(promise, on: node, token: token)
+        case "busy": return try measureBusyTopic(promise, on: node, token: token, flood: &flood)
+        case "quiet":
+            if let flood { return Verdicts.Line(promise, beside: flood) }
+            let workload = makeBusyWorkload(for: promise, on: node, token: token)
+            return Verdicts.Line(promise, beside: try runFlood(of: workload))
         case "storm": return try measureStorm(promise, on: &node, token: token)
         case "browsers":
             try node.restartWithTLS()
@@ -322,26 +330,40 @@ struct VerifyRun {
         return line
     }
 
-    /// At a paced rate every message arrives. In a flood, each subscriber gets each accepted
-    /// message or a `lagged` that counts it.
-    private func measureBusyTopic(
-        _ promise: Promise, on node: NodeProcess, token: String
-    ) throws(RunError) -> Verdicts.Line {
+    private func makeBusyWorkload(for promise: Promise, on node: NodeProcess, token: String)
+        -> Settings
+    {
         var workload = makeWorkload(for: node, command: .busy, token: token)
         workload.table = "verify-busy"
         workload.subscribers = promise.subscribers
         workload.isProse = false
         workload.useBusyTopic()
         workload.useMessages()
-        let paced = try runWorkload(workload)
-        var fault = describeFaults(in: paced, subscribers: promise.subscribers)
-        if paced.metric("arrived") != 100 { fault = fault ?? "paced messages were left out" }
+        return workload
+    }
+
+    private func runFlood(of paced: Settings) throws(RunError) -> Report {
+        var workload = paced
         workload.isFlood = true
         // A `lagged` for the warm-up would excuse a loss after it.
         workload.warmupMs = 0
         var flood = try runWorkload(workload)
         // A flood is meant to meet refusals.
         flood.refusals = []
+        return flood
+    }
+
+    /// At a paced rate every message arrives. In a flood, each subscriber gets each accepted
+    /// message or a `lagged` that counts it.
+    private func measureBusyTopic(
+        _ promise: Promise, on node: NodeProcess, token: String, flood saved: inout Report?
+    ) throws(RunError) -> Verdicts.Line {
+        let workload = makeBusyWorkload(for: promise, on: node, token: token)
+        let paced = try runWorkload(workload)
+        var fault = describeFaults(in: paced, subscribers: promise.subscribers)
+        if paced.metric("arrived") != 100 { fault = fault ?? "paced messages were left out" }
+        let flood = try runFlood(of: workload)
+        saved = flood
         fault =
             fault
             ?? describeFaults(in: flood, subscribers: promise.subscribers).map {
