@@ -24,8 +24,6 @@ LOWER_KEEP = 40
 PUSH_SHARE = 10
 #: The traffic beside a shorter chore is measured for this long, so that a p99 means something.
 MEASURED_S_MIN = 3
-#: For what would run on another machine: it takes only the processor time that nothing else wants.
-ELSEWHERE = ["chrt", "--idle", "0"] if MEASURING else []
 
 
 def wait_for(condition, what, seconds=CHORE_TIMEOUT_S):
@@ -44,6 +42,8 @@ class Rehearsal(ExitStack):
         self.restored = []
         self.push_users = range(0, size.browsers, PUSH_SHARE)
         self.leavers = range(size.inboxes - size.leavers, size.inboxes)
+        #: Launches what would run on another machine. It takes only idle processor time, of which a cluster leaves none.
+        self.elsewhere = ["chrt", "--idle", "0"] if MEASURING and not size.is_cluster else []
 
     def open(self):
         """Starts the nodes and the application."""
@@ -65,15 +65,18 @@ class Rehearsal(ExitStack):
             machine.seeds = self.machines
         self._await_copies()
 
-        def start(make, is_timing=False):
-            return self.enter_context(in_own_process(make, client_cpus, is_timing))
+        def start(make, priority="low"):
+            return self.enter_context(in_own_process(make, client_cpus, priority))
+
+        # Clients that take times must not wait for a processor. But a cluster leaves none idle, and they would starve it.
+        timing = "normal" if size.is_cluster else "real-time"
 
         self.receivers = start(Receivers)
         self._put_hooks()
         self.browsers = start(lambda: Browsers(self.machines, size.browsers))
         wait_for(self.browsers.are_back, "the browsers do not connect")
-        self.writers = start(lambda: Writers(self.machines, size), is_timing=True)
-        self.bystander = start(lambda: Bystander(self.machines), is_timing=True)
+        self.writers = start(lambda: Writers(self.machines, size), timing)
+        self.bystander = start(lambda: Bystander(self.machines, size), timing)
         self.backend = self.enter_context(Client(self.first.url, BACKEND, verify=self.first.tls))
         return self
 
@@ -84,9 +87,10 @@ class Rehearsal(ExitStack):
         self.browsers.stay()
         writes, write_times, failures = self.writers.results()
         push_times, more_failures = self.bystander.results()
+        failures += more_failures + self.browsers.failures_so_far()
         self.model.add(writes)
         for row in self.rows:
-            row.take(push_times, write_times, failures + more_failures)
+            row.take(push_times, write_times, failures)
 
     # The chores of every size.
 
@@ -135,14 +139,14 @@ class Rehearsal(ExitStack):
 
     def restore_into_a_folder(self):
         """As in the production guide, the old node still runs meanwhile."""
-        spare = self._add_machine(11, ELSEWHERE)
+        spare = self._add_machine(11, self.elsewhere)
         with self._chore("restore into a folder"):
             self.first.run("restore", f"{self.home}/nightly.backup", spare.directory)
         self.restored.append((spare, self.backup_row))
 
     def restore_to_a_url(self):
         """The row has the memory of the new machine."""
-        spare = self._add_machine(12, ELSEWHERE)
+        spare = self._add_machine(12, self.elsewhere)
         spare.enter_service()
         with self._chore("restore to a URL", [spare]):
             spare.run("restore", f"{self.home}/far.backup", spare.url)
@@ -190,11 +194,15 @@ class Rehearsal(ExitStack):
             self.backend.revoke(user)
             self.backend.delete("inbox", str(user))
 
-        with self._chore(f"erase {len(self.leavers)} users"), ThreadPoolExecutor(20) as threads:
+        token = user_token(self.leavers[0])
+        # On Linux, `nice` changes only the calling thread. These stand for a backend on another machine.
+        threads = ThreadPoolExecutor(20, initializer=os.nice, initargs=[10 * MEASURING])
+        with self._chore(f"erase {len(self.leavers)} users"), threads:
             list(threads.map(erase, self.leavers))
             self.model.erased.update(self.leavers)
             for machine in self.machines:
                 self._take_snapshot(machine)
+        self.machines[-1].expect(401, "GET", f"/inbox/entries/{self.leavers[0]}", token=token)
 
     # The chores of a cluster.
 

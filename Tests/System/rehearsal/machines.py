@@ -7,6 +7,7 @@ import shutil
 import ssl
 import subprocess
 import time
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -17,7 +18,7 @@ from harness.members import ADMIN, LONG_TIMEOUT_S, Member
 from harness.node import Node, binary
 from harness.subscribers import SIGNING_KEY, make_token
 
-from .model import GROUP_USERS, KEEP, fill_entry, fill_rounds
+from .model import GROUP_USERS, KEEP, fill_entry, fill_rounds, filled
 
 TOKEN_S = 86400
 BACKEND = make_token("backend", TOKEN_S, needletail="backend", read=["inbox/*"], write=["inbox/*"])
@@ -66,6 +67,7 @@ class Machine(Member):
         self.commands = []
         #: Whether the load balancer sends clients here. The processes of the clients share it.
         self.is_in_service = multiprocessing.get_context("fork").RawValue("b", False)
+        self.start_count = multiprocessing.get_context("fork").RawValue("i", 0)
 
     @staticmethod
     def make_certificate(folder):
@@ -88,6 +90,7 @@ class Machine(Member):
                 return self.request("GET", "/ready").status == 200
 
         began = time.monotonic()
+        self.start_count.value += 1
         self.start()
         until(is_ready, f"{self.name} does not become ready", seconds=CHORE_TIMEOUT_S, pause=0.05)
         self.is_in_service.value = True
@@ -139,7 +142,8 @@ class Machine(Member):
 
 def filled_folder(inboxes):
     """The directory of a stopped node with full inboxes. It is made once, and kept for further runs."""
-    folder = Path(TOP, ".build", "rehearsal", str(inboxes))
+    contents = zlib.crc32(repr([RETENTION, GROUP_USERS, *map(filled, range(32))]).encode())
+    folder = Path(TOP, ".build", "rehearsal", f"{inboxes}-{contents:08x}")
     if folder.exists() and time.time() - folder.stat().st_mtime < FOLDER_LIFE_S:
         return folder
     partial = f"{folder}.partial"

@@ -32,6 +32,11 @@ class Size:
     def is_cluster(self):
         return self.nodes > 1
 
+    @property
+    def write_interval_s(self):
+        """How often each of the clients' threads writes. If a write took longer, the next ones would queue in the test."""
+        return 0.25 if self.is_cluster else 0.05
+
 
 # The system would have the rest of the machine's 1 GB.
 SMALL = Size(20_000, 5_000, 1, "600MiB", 300, 2_500_000, machine_bytes=850 * MIB, has_one_processor=True)

@@ -1,7 +1,6 @@
 """Full and busy nodes do everything that the guides describe, and then every inbox equals the model."""
 
 import json
-import re
 from contextlib import closing
 
 import pytest
@@ -9,14 +8,16 @@ import pytest
 from harness.http1 import Connection, encode_request
 
 from .chores import Rehearsal, wait_for
-from .machines import BACKEND
-from .model import difference
+from .machines import BACKEND, OPERATOR
+from .model import KEEP, difference
 from .report import p99, table
 from .sizes import SHORT, SIZES
+from .traffic import user_token
 
 pytestmark = pytest.mark.root
 
 PAGES_AT_ONCE = 50
+COMPLAINTS = "unexplained.memory|memory_low|log lost entries"
 
 
 def rehearse(rehearsal, only=None):
@@ -25,9 +26,11 @@ def rehearse(rehearsal, only=None):
     chores += ["check_directory", "restore_into_a_folder", "restore_to_a_url", "renew_certificate", "restart"]
     chores += ["audit", "replace_node"] if rehearsal.size.is_cluster else []
     chores += ["erase_users", "lower_keep"]
+    chosen = only.split(",") if only else chores
+    assert set(chosen) <= set(chores), f"the chores are {chores}"
     try:
         for name in chores:
-            if not only or name in only.split(","):
+            if name in chosen:
                 getattr(rehearsal, name)()
     finally:
         # A write would wait for ever for a node that has crashed.
@@ -51,16 +54,20 @@ def pages(machine, users):
 
 
 def check_inboxes(machine, model, count):
-    wrong = dict.fromkeys(range(count))
+    untrimmed = range(count)
 
     def are_right():
-        nonlocal wrong
-        found = ((user, difference(page, model.inbox(user))) for user, page in pages(machine, list(wrong)))
-        wrong = {user: reason for user, reason in found if reason}
-        # Only a lower `keep` may still be on its way.
-        still_long = re.compile(rf"it has \d+ entries, not {model.keep}")
-        assert [(user, reason) for user, reason in wrong.items() if not still_long.match(reason)][:3] == []
-        return not wrong
+        nonlocal untrimmed
+        users, untrimmed = untrimmed, []
+        for user, page in pages(machine, users):
+            # A lower `keep` may still be on its way.
+            if model.keep < KEEP and len(page["entries"]) > model.keep:
+                untrimmed.append(user)
+            else:
+                assert not (reason := difference(page, model.inbox(user))), (
+                    f"the inbox of {user} on {machine.name}: {reason}"
+                )
+        return not untrimmed
 
     wait_for(are_right, f"{machine.name} does not trim all inboxes")
 
@@ -70,6 +77,9 @@ def check_restored(machine, model, count, backup):
     for user, page in pages(machine, range(count)):
         reasons = [difference(page, inbox) for inbox in model.backed_up(user, backup.began, backup.ended)]
         assert None in reasons, f"the inbox of {user}, restored from the {backup.chore}: {reasons[0]}"
+    machine.expect(200, "GET", "/hooks/unread", token=OPERATOR)
+    machine.expect(200, "GET", "/hooks/phone", token=user_token(0))
+    machine.forbid_log_lines(COMPLAINTS, f"{machine.name} has complained")
     machine.kill()
 
 
@@ -111,7 +121,7 @@ def check_outcome(rehearsal):
         assert not (row.leaves_nodes_running and row.failures), f"{row.chore}: {row.failures[:3]}"
     for machine in rehearsal.machines:
         check_inboxes(machine, model, size.inboxes)
-        machine.forbid_log_lines("unexplained.memory|memory_low|entries lost", f"{machine.name} has complained")
+        machine.forbid_log_lines(COMPLAINTS, f"{machine.name} has complained")
     for machine in rehearsal.machines:
         machine.kill()
     for machine, backup in rehearsal.restored:
@@ -123,12 +133,12 @@ def missed_bars(rehearsal):
     size, missed = rehearsal.size, []
 
     def judge(row, what, figure, bar):
-        if figure > bar:
+        if not figure <= bar:
             missed.append(f"{row.chore}: {what} is {figure:,.2f}, and should be at most {bar:,}")
 
     for row in rehearsal.rows:
         if row.leaves_nodes_running and not size.is_cluster:
-            judge(row, "the p99 of a push in ms", p99(row.push_ms), 20 if row.chore == "announcement" else 5)
+            judge(row, "the p99 of a push in ms", p99(row.push_ms), 20 if "announcement" in row.chore else 5)
         if size is SIZES["large"]:
             judge(row, "an inbox in KB", row.data_bytes / size.inboxes / 1000, 15)
             judge(row, "the peak of memory by the data", row.peak_bytes / row.data_bytes, 1.2)
@@ -137,6 +147,7 @@ def missed_bars(rehearsal):
             judge(row, "the time in s", row.seconds, seconds_max.get(row.chore, row.seconds))
         if size.is_cluster and row.chore == "none":
             judge(row, "the p99 of a write in ms", p99(row.write_ms), 25)
+            judge(row, "the p99 of a push in ms", p99(row.push_ms), 25)
         if row.chore == "replace a node":
             judge(row, "the start in s", row.start_s, 120)
             failures = [reason for node, reason in row.failures if node != rehearsal.replaced.name]

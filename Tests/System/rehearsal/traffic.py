@@ -30,8 +30,8 @@ RETRY_S = 0.05
 
 
 @contextmanager
-def in_own_process(make, cpus=None, is_timing=False):
-    """A proxy of the object that `make` returns. A process that takes times must not wait for a processor itself."""
+def in_own_process(make, cpus=None, priority="low"):
+    """A proxy of the object that `make` returns. While times count, its `priority` is "low", "normal" or "real-time"."""
 
     class Process(BaseManager):
         pass
@@ -41,9 +41,9 @@ def in_own_process(make, cpus=None, is_timing=False):
         gc.disable()
         if cpus:
             os.sched_setaffinity(0, cpus)
-        if MEASURING and is_timing:
+        if MEASURING and priority == "real-time":
             os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
-        elif MEASURING:
+        elif MEASURING and priority == "low":
             os.nice(10)
         return make()
 
@@ -140,7 +140,6 @@ class Caller:
 class Writers(Part):
     """Backends that append, and users who read a page and mark something in it. One thread makes all writes of a user."""
 
-    WRITES_PER_THREAD = 20
     #: One notification in four has one of these ids, and so may replace an older one.
     LIKED_POSTS = 3
 
@@ -148,7 +147,7 @@ class Writers(Part):
         super().__init__()
         self.machines, self.size = machines, size
         self.writes, self.failures, self.times = [], [], []
-        self.count = size.write_rate // self.WRITES_PER_THREAD
+        self.count = int(size.write_rate * size.write_interval_s)
         for number in range(self.count):
             self._spawn(self._work, number)
 
@@ -158,7 +157,7 @@ class Writers(Part):
 
     def _work(self, number):
         dice, caller = random.Random(f"{SEED}/{number}"), Caller(self.machines, number, self.failures)
-        interval_s = 1 / self.WRITES_PER_THREAD
+        interval_s = self.size.write_interval_s
         for serial, due in enumerate(self._ticks(interval_s, interval_s * number / self.count)):
             # What was due during an outage is not sent afterwards.
             if due < caller.failed_at:
@@ -199,15 +198,13 @@ class Bystander(Part):
     """Users who measure how long a notification takes from the backend to the screen."""
 
     RATE = 100
-    #: Each waits for one notification before the next is sent. With fewer users, one slow push would delay the next ones.
-    USERS = 5
     #: Enough inboxes for each to have some on every shard.
     INBOXES = 4
 
-    def __init__(self, machines):
+    def __init__(self, machines, size):
         super().__init__()
-        self.machines, self.times, self.failures = machines, [], []
-        for user in range(self.USERS):
+        self.machines, self.size, self.times, self.failures = machines, size, [], []
+        for user in range(int(self.RATE * size.write_interval_s)):
             self._spawn(self._work, user)
 
     def results(self):
@@ -216,7 +213,7 @@ class Bystander(Part):
     def _work(self, user):
         backend, stream = Caller(self.machines, 0, self.failures), None
         token, value = make_token("bystander", TOKEN_S, read=["inbox/bystander/*"]), notification("bystander")
-        for serial, due in enumerate(self._ticks(self.USERS / self.RATE, user / self.RATE)):
+        for serial, due in enumerate(self._ticks(self.size.write_interval_s, user / self.RATE)):
             path = f"/inbox/append/bystander/{user}/{serial % self.INBOXES}?{RETENTION}&id=news"
             try:
                 # In a cluster the user listens on another node than the backend writes to.
@@ -235,7 +232,9 @@ class Bystander(Part):
     def _listen(self, user, token):
         if machine := balanced(self.machines, 1):
             with suppress(OSError, AssertionError):
-                stream = Stream(machine.origin(), f"/inbox/subscribe?prefix=bystander/{user}/", token, timeout=LONG_TIMEOUT_S)
+                stream = Stream(
+                    machine.origin(), f"/inbox/subscribe?prefix=bystander/{user}/", token, timeout=LONG_TIMEOUT_S
+                )
                 stream.machine = machine
                 return stream
         time.sleep(RETRY_S)
@@ -259,6 +258,15 @@ class Browser:
         self.link.send(preface() + head(1, b"GET", path.encode(), fields))
         self.link.socket.setblocking(False)
         self.text, self.is_following = b"", False
+        self.machine, self.start_count = machine, machine.start_count.value
+
+    def has_lost_running_node(self):
+        """Call it when the stream has ended. True if no stop of its node explains that."""
+        return (
+            self.is_following
+            and self.machine.is_in_service.value
+            and self.machine.start_count.value == self.start_count
+        )
 
     def read(self):
         """Raises OSError when the stream has ended."""
@@ -305,7 +313,7 @@ class Browsers(Part):
         self.poller, self.open = select.epoll(), {}
         #: Each browser without a connection, and when it wants one.
         self.away = dict.fromkeys(self.all, 0)
-        self.leaving_per_s = self.LEAVING_PER_S
+        self.leaving_per_s, self.failures = self.LEAVING_PER_S, []
         self._spawn(self._connect)
         self._spawn(self._read)
 
@@ -314,6 +322,9 @@ class Browsers(Part):
         self.raise_error()
         following = sum(browser.is_following for browser in list(self.open.values()))
         return following >= len(self.all) - self.leaving_per_s * (self.AWAY_S + 1)
+
+    def failures_so_far(self):
+        return self.failures
 
     def stay(self):
         self.leaving_per_s = 0
@@ -340,8 +351,11 @@ class Browsers(Part):
             for descriptor, _ in self.poller.poll(RETRY_S):
                 try:
                     self.open[descriptor].read()
-                except OSError:
-                    self._close(self.open[descriptor], dice.random())
+                except OSError as error:
+                    browser = self.open[descriptor]
+                    if browser.has_lost_running_node():
+                        self.failures.append((time.monotonic(), browser.machine.name, f"a browser: {error!r}"))
+                    self._close(browser, dice.random())
             if self.leaving_per_s and time.monotonic() >= next_leaving:
                 next_leaving = time.monotonic() + 1 / self.LEAVING_PER_S
                 browser = dice.choice(self.all)
