@@ -26,8 +26,8 @@ import Synchronization
         var isWebSocket = false
         /// Millions of events come: they are skimmed, and only the first subscriber's are timed.
         var isBusy = false
-        /// Reading fills a processor. Real readers would not take it from the server, so the thread
-        /// gives way to it.
+        /// Reading fills a processor. A single thread then stays on one, or the kernel would keep
+        /// moving it onto those of a server on the same machine.
         var isFlooded = false
         /// Subscribers of all threads from this number on stop reading while events are written.
         var stoppedFrom = Int.max
@@ -257,7 +257,7 @@ import Synchronization
     }
 
     mutating func run(startNs: UInt64) {
-        if plan.isFlooded { Thread.setSchedulingPolicy(.background) }
+        if plan.isFlooded, plan.threads == 1 { Host.keepThreadOnItsProcessor() }
         fromNs = startNs + plan.warmupNs
         untilNs = fromNs + plan.durationNs
         var processorAtStart = ProcessorTime()

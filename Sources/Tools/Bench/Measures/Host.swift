@@ -5,6 +5,11 @@ import Machine
 enum Host {
     static var processorCount: Int { sysconf(Int32(_SC_NPROCESSORS_ONLN)) }
 
+    /// If the kernel refuses, only timing is affected.
+    static func keepThreadOnItsProcessor() {
+        if let processor = Thread.currentCPU { try? Thread.pin(cpu: processor) }
+    }
+
     /// It has no name and no address, so people can publish it.
     static var description: String {
         var parts = [TextFormat.counted(Double(processorCount), "processor")]
