@@ -93,4 +93,6 @@ def tables_of(history, settings, keys):
             appends[table_of(effect.topic)].append(effect)
     names = {one.subject for one in history.effects if isinstance(one, Change) and one.name == "consistency"}
     names |= {*keys_by_table, *map(table_of, history.registers)}
+    # The history of a backup lacks the later changes, but its copies are asked for their tables too.
+    names |= {subject for copy in history.copies for subject, name in copy.settings if name == "consistency"}
     return {name: Table(name, keys_by_table[name], appends[name], settings, history) for name in sorted(names)}

@@ -559,6 +559,12 @@ def test_a_restore_keeps_a_table_private(shown, promises):
     assert broken([PRIVATE, rule(at(50), read="public")], None, backups=backups) == promises
 
 
+@pytest.mark.parametrize(("shown", "promises"), [("eventual", []), ("strong", ["backup"])])
+def test_a_restore_lacks_the_later_rule_of_a_table_without_keys(shown, promises):
+    backups = restores(None, None, [{("empty", "consistency"): shown}] * 2)
+    assert broken([Change(at(50), "empty", "consistency", "strong")], None, backups=backups) == promises
+
+
 @pytest.mark.parametrize(("issued_at", "promises"), [(20, ["backup"]), (30, [])])
 def test_a_backup_must_know_only_the_credentials_that_came_before_it(issued_at, promises):
     backups = restores(None, None, [{("bob", "signed_in"): False}] * 2)
