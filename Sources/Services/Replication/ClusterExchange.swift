@@ -216,8 +216,6 @@ public final class ClusterExchange: @unchecked Sendable {
     let files = Guarded<OwnFiles?>(nil)
     /// `ProblemCheck`: a sync of this member's disk has waited so long that it is not ready to serve.
     public let isDiskStalled = Atomic(false)
-    /// Shard 0: the memory of this node's records, estimated from its own.
-    public let dataBytes = Atomic(0)
 
     public init(shardWakers: [Waker], cluster: ClusterFile?) throws(SystemError) {
         self.shardWakers = shardWakers

@@ -12,6 +12,9 @@ public struct MergeBacklog: ~Copyable {
     public let mergingBytes = Atomic(0)
     /// The memory of the changes that wait for the locks of their keys.
     public let parkedBytes = Atomic(0)
+    /// The memory of the records that are applied, as shard 0 estimates it from its own. A copy of
+    /// the node would have to merge as much.
+    public let appliedBytes = Atomic(0)
     /// Since when locks have held up each shard, by the monotonic clock, or 0.
     private let lockStallsSinceMs: ImmortalArray<Atomic<UInt64>>
     private let shardCount: Int

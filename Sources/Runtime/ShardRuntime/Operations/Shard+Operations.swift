@@ -103,7 +103,7 @@ extension Shard {
         }
         metrics.counters.keyspaceBytes = bytes
         if shardIndex == 0 {
-            peers.exchange.dataBytes.store(memory.bytes * shardCount, ordering: .relaxed)
+            peers.exchange.backlog.appliedBytes.store(memory.bytes * shardCount, ordering: .relaxed)
         }
         // Until a user is forgotten, they have a record and a number. Both count against `--max-memory`.
         let users = store.keyspace.recordCount(of: ReservedTable.owners)

@@ -288,7 +288,7 @@ public final class StrongLog: ClusterPart {
         if waitsForAll, living.count < others.count,
             Trim.waitsForDeadMember(
                 untrimmedBytes: local.journal.untrimmedBytes,
-                dataBytes: exchange.dataBytes.load(ordering: .relaxed))
+                dataBytes: exchange.backlog.appliedBytes.load(ordering: .relaxed))
         {
             return
         }
