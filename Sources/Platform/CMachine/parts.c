@@ -63,6 +63,7 @@ enum {
     // (Linux 6.12 and later). A slice that nobody asked for is some milliseconds, and what can be
     // asked for begins at the first of these.
     prompt_slice = 100 * 1000,
+    short_slice = 250 * 1000,
     background_slice = 20 * 1000 * 1000,
     // A tenth of what a thread of no niceness gets, where both want all.
     background_nice = 10,
@@ -76,6 +77,9 @@ int machine_set_scheduling(int how) {
     if (how == MACHINE_PROMPTLY) {
         if (is_realtime) now.priority += 1;
         else now.runtime = prompt_slice;
+    } else if (how == MACHINE_IN_SHORT_SLICES) {
+        if (is_realtime) return 0;
+        now.runtime = short_slice;
     } else {
         // Who was started with less than a fair share (SCHED_IDLE) takes no more here.
         if (is_realtime) {

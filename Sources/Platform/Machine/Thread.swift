@@ -59,6 +59,8 @@ public struct Thread: ~Copyable {
     /// The scheduling policy of a thread that shares a processor.
     public enum SchedulingPolicy: Sendable {
         case fair
+        /// The same share of the processor, in slices of 250 µs. A yield gives up only the rest of one.
+        case shortSlices
         /// For short, urgent work: the thread runs as soon as it wakes.
         case urgent
         /// For long work: the thread runs when the processor is otherwise idle.
@@ -69,6 +71,7 @@ public struct Thread: ~Copyable {
     public static func setSchedulingPolicy(_ policy: SchedulingPolicy) {
         switch policy {
         case .fair: break
+        case .shortSlices: _ = machine_set_scheduling(Int32(MACHINE_IN_SHORT_SLICES))
         case .urgent: _ = machine_set_scheduling(Int32(MACHINE_PROMPTLY))
         case .background: _ = machine_set_scheduling(Int32(MACHINE_IN_BACKGROUND))
         }

@@ -54,6 +54,8 @@ enum {
     MACHINE_PROMPTLY = 1,
     // Much work, when nobody else wants to.
     MACHINE_IN_BACKGROUND = 2,
+    // A fair share, in short slices: it runs soon after it wakes, and a yield costs it little.
+    MACHINE_IN_SHORT_SLICES = 3,
 };
 // The kernel may refuse, which changes nothing but times.
 int machine_set_scheduling(int how);

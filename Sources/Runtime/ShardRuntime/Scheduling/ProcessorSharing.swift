@@ -9,6 +9,10 @@ import Synchronization
 ///
 /// A shard yields only where it has just seen another busy shard. A yield to another program would
 /// give that program a whole tick, and the kernel would not give the time back.
+///
+/// Newer kernels charge a thread that yields for the rest of its slice, which is some milliseconds
+/// by default. So each shard asks for slices of `sliceNs`, or its yields would starve it on a busy
+/// machine.
 struct ProcessorSharing {
     /// For each processor, the shard that was last busy on it. All shards of a node share this.
     struct LastShards {

@@ -62,6 +62,8 @@ package struct ShardStart: @unchecked Sendable {
 
     /// A shard's whole life, on its own thread.
     package func runShard(reportingTo report: ShardLatch) {
+        // See `ProcessorSharing`.
+        Thread.setSchedulingPolicy(.shortSlices)
         do throws(SystemError) {
             let limits = DriverLimits(
                 socketsMax: slotCount, receiveBufferCount: settings.capacities.receiveBuffers)
