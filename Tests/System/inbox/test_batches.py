@@ -1,7 +1,8 @@
 """POST /TABLE/append"""
 
 import itertools
-from contextlib import closing
+import socket
+from contextlib import closing, suppress
 
 from harness import until
 from harness.faults import HANG, Faults
@@ -9,6 +10,7 @@ from harness.http1 import Connection, encode_request
 from harness.members import LONG_TIMEOUT_S
 from harness.node import Node, binary
 from harness.receiver import Receiver
+from harness.subscribers import Stream
 
 from .sites import BACKEND, OPTIONS, QUOTA_BYTES, ROOT, SECRETS, Site, user
 
@@ -44,6 +46,16 @@ class Batches:
             ]
         for key in new_keys:
             assert site.entries(key) == [{"offset": second["offsets"][key], "value": {"title": "second"}}]
+
+    def test_a_batch_does_not_overtake_the_earlier_appends_of_its_connection(self, site):
+        """In a cluster they need several drafts."""
+        key = site.key()
+        singles = [encode_request("POST", site.path("append", key), {"value": "x" * 30_000}, BACKEND)] * 60
+        batch = encode_request("POST", f"/{site.table}/append", {"keys": [key], "value": "last"}, BACKEND)
+        with closing(Connection(site.node, LONG_TIMEOUT_S)) as http:
+            http.send(b"".join([*singles, batch]))
+            offsets = [http.read().json["offset"] for _ in singles] + [http.read().json["offsets"][key]]
+        assert offsets == sorted(offsets)
 
     def test_a_batch_takes_the_parameters_of_a_single_append(self, site):
         keys = site.keys()
@@ -243,3 +255,33 @@ def test_batches_that_wait_for_the_disk_leave_reply_slots_to_other_clients(home)
         site.append("bystander", 1)
         faults.disarm("sync")
         assert {len(connection.read().json["offsets"]) for connection in connections} == {600}
+
+
+def test_a_push_does_not_wait_for_the_link_behind_the_events_of_a_batch(home):
+    """The link needs 8 s for all of them."""
+    with (
+        Node(binary(), home + "/data", *OPTIONS, "--bandwidth", "1Mbit", env=SECRETS, shards=1) as node,
+        Site(node.wait_ready()) as site,
+    ):
+
+        def listen(key):
+            path, token = site.path("subscribe", key) + "?from=end", user(key, read=[f"{site.table}/{key}"])
+            stream = site.enter_context(closing(Stream(node, path, token, timeout=LONG_TIMEOUT_S)))
+            next(event for event in stream.events() if event["event"] == "following")
+            return stream
+
+        def has_event(stream):
+            with suppress(BlockingIOError):
+                return b"Appended" in stream.socket.recv(1 << 16, socket.MSG_PEEK)
+
+        keys = site.keys(400)
+        streams, bystander = list(map(listen, keys)), listen("bystander")
+        for stream in streams:
+            stream.socket.setblocking(False)
+        backend = site.enter_context(closing(Connection(node, LONG_TIMEOUT_S)))
+        backend.send(encode_request("POST", f"/{site.table}/append", {"keys": keys, "value": "x" * 2000}, BACKEND))
+        until(lambda: has_event(streams[30]), "the batch does not begin", node, LONG_TIMEOUT_S)
+        site.append("bystander", "urgent")
+        assert next(bystander.events())["value"] == "urgent"
+        assert not has_event(streams[-1])
+        assert len(backend.read().json["offsets"]) == len(keys)

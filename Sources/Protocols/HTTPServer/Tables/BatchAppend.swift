@@ -33,6 +33,8 @@ final class BatchAppend {
     /// A batch that has met 503 for this long gives up its other keys, each of which could wait as
     /// long. Its client repeats them, perhaps at another node. Our clients wait 5 s at first.
     private static var unavailableTimeoutMs: UInt64 { 3000 }
+    /// About what an event takes on the link besides its value: key, ids, frames and packet headers.
+    private static var eventOverheadBytes: Int { 400 }
 
     private let table: TableNumber
     private let caller: Caller
@@ -44,6 +46,8 @@ final class BatchAppend {
     /// Counts the body, the check of the keys and the reply.
     private let held: HeldBytes
     private let ticket: UInt64
+    /// Later requests wait until the batch ends, but earlier ones may still be under way.
+    private let isOnlyPendingRequest: Bool
 
     private var phase = Phase.readingKeys
     private var inFlight = 0
@@ -53,6 +57,8 @@ final class BatchAppend {
     private var unavailableSinceMs: UInt64?
     /// Since when the shard has had no capacity for the next key.
     private var busySinceMs: UInt64?
+    /// The appends since the batch has last looked at the link.
+    private var unpacedCount = 0
     private var reply = BatchReply()
     /// Ends the batch before anything is stored.
     private var refusal: RequestRefusal?
@@ -121,6 +127,7 @@ final class BatchAppend {
         rateSubject =
             shard.accounts.rates.countsAll
             ? RateLimits.rateSubject(of: request, from: connection, on: &shard) : nil
+        isOnlyPendingRequest = connection.pendingCount == 0
         ticket = shard.enqueuePendingReply(connection, format: format, in: slot, pauses: true)
     }
 
@@ -152,8 +159,22 @@ final class BatchAppend {
 
     private func scheduleStep(on shard: inout Shard) {
         isStepScheduled = true
+        if let pauseMs = takeLinkPauseMs(on: &shard) {
+            return shard.after(ms: pauseMs, scheduleStep)
+        }
         items.beginStep()
         shard.scheduleWork(.job(step), as: .bulk, for: held.tenant)
+    }
+
+    /// Each append may become a short send to a subscriber. If those queued for the link, all other
+    /// pushes and replies would wait behind them. The pause is bounded, because others may fill it too.
+    private func takeLinkPauseMs(on shard: inout Shard) -> UInt64? {
+        let count = exchange(&unpacedCount, with: 0)
+        guard count > 0, shard.transport.isPaced else { return nil }
+        let bandwidth = shard.transport.pacer.bandwidth
+        if bandwidth.admitsShortSend(atNs: shard.turn.startNs) { return nil }
+        let eventBytes = min(body.value.count + Self.eventOverheadBytes, Bandwidth.shortBytesMax)
+        return 1 + bandwidth.transmitNs(bytes: count * eventBytes) / 1_000_000
     }
 
     private func continueValidatingKeys(on shard: inout Shard) throws(RequestRefusal) {
@@ -216,6 +237,7 @@ final class BatchAppend {
                 return shard.scheduleRetry(scheduleStep)
             }
             keysLeft -= 1
+            if phase == .appending { unpacedCount += 1 }
             if shard.hasUsedUp(budget) { break }
         }
         if inFlight >= windowSize || items.isAtEnd && inFlight > 0 {
@@ -267,6 +289,7 @@ final class BatchAppend {
             work.consistency = parameters.consistency
             work.needsSync = parameters.consistency == .strong
             work.ttlMs = parameters.ttlMs
+            work.isPartOfBatch = isOnlyPendingRequest
             return unsafe work.with(options, parameters.replacement) {
                 unsafe submit($0, for: key, from: connection, on: &shard)
             }

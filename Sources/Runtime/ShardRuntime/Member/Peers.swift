@@ -67,8 +67,7 @@ import Storage
     var guardStamp = Stamp(rawValue: 0)
     /// This shard has merged the records of the strong log up to this stamp.
     var logStamp = Stamp(rawValue: 0)
-    /// Whose request has filled the last draft; nil: that draft held all of them.
-    var draftFiller: Tenant?
+    var draftOrder = DraftOrder()
     /// The last draft has left some of them out, because their keys have parked changes.
     var hasRequestsAwaitingMerges = false
     var logCleanup = LogCleanupTasks()

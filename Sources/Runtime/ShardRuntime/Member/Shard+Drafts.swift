@@ -14,11 +14,11 @@ import Wire
 /// journal sees a write before the cluster has committed it. The committed records are then merged
 /// like those of another node.
 extension Shard {
-    /// The size and time limits after which a draft accepts no more requests.
+    /// The size and the processor time after which a draft accepts no more requests. A round costs
+    /// the cluster about the same whatever its size. If the time of day counted, a node that is short
+    /// of processor time would make smaller drafts, need more rounds, and fall further behind.
     private static var draftBytesMax: Int { 768 << 10 }
     private static var draftNsMax: UInt64 { 3_000_000 }
-    /// So much of each tenant's requests is drafted before more of another's.
-    private static var tenantShareBytesMax: Int { 32 << 10 }
     /// Strong requests outlive disconnected clients, so the connection limit does not bound them.
     private static var strongRequestsMax: Int { 65_536 }
     /// Within `busyMs` of a strong write, a patient request waits up to `patienceMs` for a round.
@@ -217,12 +217,13 @@ extension Shard {
 
     /// Returns how many requests the draft covers.
     private mutating func runStrongRequestsInDraft(after stamp: Stamp) -> Int {
-        if let filler = peers.draftFiller { reorderStrongRequestsFairly(after: filler) }
+        peers.requests = peers.draftOrder.reordered(peers.requests)
         let readyCount = setAsideRequestsWithParkedChanges()
         if peers.draft == nil { peers.draft = try? Draft(DraftRecords(store.keyspace.makeDraft())) }
         let draft = peers.draft
         draft?.records.advanceClock(to: max(stamp, store.keyspace.clock.last))
         let endNs = Clock.monotonicNs() + Self.draftNsMax
+        let processorEndNs = Clock.threadCPUTimeNs() + Self.draftNsMax
         var count = 0
         for request in peers.requests.prefix(readyCount) {
             request.reply = runStrongRequest(request, in: draft)
@@ -230,9 +231,11 @@ extension Shard {
             if let draft, max(draft.bytes, draft.records.keyspace.liveBytes) > Self.draftBytesMax {
                 break
             }
-            if draft?.failure != nil || Clock.monotonicNs() > endNs { break }
+            if draft?.failure != nil { break }
+            // The second clock takes a system call.
+            if Clock.monotonicNs() > endNs, Clock.threadCPUTimeNs() > processorEndNs { break }
         }
-        peers.draftFiller = count < readyCount ? peers.requests[count - 1].tenant : nil
+        peers.draftOrder.recordDraft(filledBy: count < readyCount ? peers.requests[count - 1] : nil)
         return count
     }
 
@@ -252,27 +255,6 @@ extension Shard {
         peers.hasRequestsAwaitingMerges = ready.count < peers.requests.count
         peers.requests = ready + peers.requests.filter(\.awaitsMerge)
         return ready.count
-    }
-
-    /// Lets each tenant's first requests overtake the others' later ones. A tenant's own keep their
-    /// order.
-    ///
-    /// A short request may fill a whole draft, if it rewrites an inbox. So the tenant who has filled
-    /// the last one has had its share, or others would wait a round for each of its first requests.
-    private mutating func reorderStrongRequestsFairly(after filler: Tenant) {
-        var bytes = [filler: Self.tenantShareBytesMax]
-        var first: [StrongRequest] = []
-        var later: [StrongRequest] = []
-        for request in peers.requests {
-            let before = bytes[request.tenant] ?? 0
-            if before >= Self.tenantShareBytesMax {
-                later.append(request)
-            } else {
-                first.append(request)
-                bytes[request.tenant] = before + max(Key.bytesMax, request.held?.count ?? 0)
-            }
-        }
-        peers.requests = first + later
     }
 
     private mutating func runStrongRequest(_ request: StrongRequest, in draft: Draft?)

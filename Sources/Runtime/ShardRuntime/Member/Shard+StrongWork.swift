@@ -129,6 +129,7 @@ extension Shard {
                 unsafe shard.completeStrongWork(owned, with: outcome, to: caller, ticket: ticket)
             })
         request.author = work.caller
+        request.isPartOfBatch = work.isPartOfBatch
         if unsafe work.mayMakeLog { request.newLog = request.names.first }
         proposeStrongRequest(
             request, bytes: owned.byteCount, for: Tenant(work.caller),

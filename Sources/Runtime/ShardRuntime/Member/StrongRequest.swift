@@ -54,6 +54,8 @@ package final class StrongRequest {
     package var mayDeleteFirst = false
     /// It may wait for a round that other requests need, so that it delays none of them.
     var isPatient = false
+    /// See `TableWork.isPartOfBatch`.
+    var isPartOfBatch = false
     /// No draft takes it before the parked changes of its keys are merged.
     var awaitsMerge = false
     var tenant = Tenant.backend

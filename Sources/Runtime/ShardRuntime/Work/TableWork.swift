@@ -84,6 +84,9 @@ public import Storage
     @usableFromInline @safe package var isHead = false
     /// Whose rights the key's shard checks.
     @usableFromInline @safe package var caller = Caller.nobody
+    /// It belongs to a batch that is the only pending request of its connection. So it needs no
+    /// order with the other requests of its tenant.
+    @usableFromInline @safe package var isPartOfBatch = false
     /// A route checks its request before it may create a table. It then sets both with `setTable`.
     @usableFromInline @safe package var table: TableNumber = 0
     @usableFromInline @safe package var hash: UInt64 = 0
