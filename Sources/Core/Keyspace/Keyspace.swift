@@ -80,6 +80,9 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     static let releasedBytesPerCallMax = 2 << 20
     /// The most bytes that cleaning moves in one call, unless memory pressure forces more.
     static let cleaningPerCallMax = 256 << 10
+    /// What upkeep moves for each record of its budget. On a full node, moving an inbox's page of
+    /// 1 KiB takes 8 µs of cache misses, and a push may meet four turns.
+    static let cleanedBytesPerBudget = 256
     /// The most bytes that cleaning moves under memory pressure before a write is refused.
     static let forcedCleaningMax = 8 << 20
     /// Pages an insertion may need: a split of the index, and a block on each level of a listing.

@@ -6,7 +6,7 @@ extension Keyspace {
     /// work is ready.
     public mutating func runUpkeep(at now: Int64, budget: Int) -> Bool {
         arena.isQuiet = cleaningDebt == 0
-        cleaningDebt += budget * 1024
+        cleaningDebt += budget * Keyspace.cleanedBytesPerBudget
         beginWrite(expecting: 0)
         if arena.holdsDeadLarge {
             arena.releaseDeadLargeRecords(budget: Keyspace.releasedBytesPerCallMax)

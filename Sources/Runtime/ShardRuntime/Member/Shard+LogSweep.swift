@@ -21,7 +21,7 @@ struct LogCleanupTasks {
 /// from what the head says, so in a cluster they run like any write that reads first.
 extension Shard {
     private static var droppedPerTurnMax: Int { 256 }
-    private static var sweepNsMax: UInt64 { 500_000 }
+    private static var sweepNsMax: UInt64 { 250_000 }
     /// A DEL across shards still holds its lock when the sweep comes, so a task waits for a lock.
     /// After this time it gives way to the other logs, and the next round finds it again.
     private static var lockTimeoutMs: UInt64 { 250 }
