@@ -59,11 +59,16 @@ public struct LogSweep {
     static var hasteningPages: Int { 256 }
     /// A node that gets writes sweeps all the time, so this keeps the sweep to a fortieth of a shard.
     static var slicePauseMs: Int64 { 10 }
-    /// The pause after a slice that had work, as all have after a lower `keep`.
+    /// The pause after a slice that had work, as all have after a lower `keep`, and while memory is
+    /// nearly full.
     public static var workingPauseMs: Int64 { 2 }
     public static var roundPauseMs: Int64 { 1000 }
     /// One node cleans a log up. In every n-th round, the others do so too.
     static var takeoverRounds: Int { 8 }
+}
+
+extension Keyspace {
+    fileprivate var isNearlyFull: Bool { freeBytes < liveBytes / 4 }
 }
 
 extension Store {
@@ -131,7 +136,9 @@ extension Store {
             unsafe found.append(LogParts(ofKey: anchor.key.bytes))
         }
         logs.sweep.after = unsafe page.isAtEnd ? [] : page.last.map { unsafe Array($0.key) } ?? []
-        if !logs.sweep.after.isEmpty { keyspace.sweepDueMs = wallMs + LogSweep.slicePauseMs }
+        // Writers may be refused until the sweep reaches the pages of an overwritten log.
+        let pauseMs = keyspace.isNearlyFull ? LogSweep.workingPauseMs : LogSweep.slicePauseMs
+        if !logs.sweep.after.isEmpty { keyspace.sweepDueMs = wallMs + pauseMs }
         return found.compactMap { cleanupTask(for: $0, hasEnded: false) }
     }
 
