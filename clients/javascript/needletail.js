@@ -24,8 +24,9 @@ const APPEND_RETRY_MS_MAX = 240_000
 /** An append soon leaves a frozen node. Later attempts wait longer, in case the link is slow. */
 const ATTEMPT_MS_MIN = 5000
 const ATTEMPT_MS_MAX = 15_000
-/** A node refuses a batch with more keys, or one whose keys times the value's size is more. */
-const BATCH_KEYS_MAX = 10_000
+/** A node takes ten times as many, but a busy cluster would not store those within one attempt. */
+const BATCH_KEYS_MAX = 1000
+/** A node refuses a batch whose keys times the value's size is more. */
 const BATCH_BYTES_MAX = 16 * 1024 * 1024
 /** A node gives no longer page. */
 const PAGE_ENTRIES_MAX = 1000

@@ -718,11 +718,11 @@ const tests = {
   },
 
   async 'splits a batch by keys and by bytes, names each key once, and sends one idempotency key'(world) {
-    const { offsets, sizes } = await world.appendMany([...numbers(20_001), '7', '__proto__'], 1, () => 201)
-    same([sizes, Object.keys(offsets).length], [[10_000, 10_000, 2], 20_002])
+    const { offsets, sizes } = await world.appendMany([...numbers(2001), '7', '__proto__'], 1, () => 201)
+    same([sizes, Object.keys(offsets).length], [[1000, 1000, 2], 2002])
     same(new Set(world.requests.map(({ headers }) => headers['Idempotency-Key'])).size, 1)
-    // With its quotes, this value has 4,096 bytes.
-    same((await world.appendMany(numbers(5000), 'é'.repeat(2047), () => 201)).sizes, [4096, 904])
+    // With its quotes, this value has 32 KiB.
+    same((await world.appendMany(numbers(600), 'é'.repeat(16_383), () => 201)).sizes, [512, 88])
     same(await world.appendMany([], 1, () => 201), { offsets: {}, errors: {}, sent: [], sizes: [] })
   },
 

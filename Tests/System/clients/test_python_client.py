@@ -237,7 +237,7 @@ def test_keeps_each_request_of_a_batch_within_the_limits(kind):
             assert len({post.headers["idempotency-key"] for post in node.posts}) == 1
             return [len(post.json["keys"]) for post in node.posts]
 
-    assert request_sizes(20_001, 1) == [10_000, 10_000, 1]
+    assert request_sizes(2001, 1) == [1000, 1000, 1]
     # With its quotes, this value takes exactly 1 MiB.
     assert request_sizes(17, "é" * (2**19 - 1)) == [16, 1]
 

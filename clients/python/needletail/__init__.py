@@ -82,8 +82,9 @@ _APPEND_RETRY_SECONDS_MAX = 240
 # An append soon leaves a frozen node. Its later attempts wait longer, in case all nodes are slow.
 _ATTEMPT_SECONDS_MIN = 5
 _ATTEMPT_SECONDS_MAX = 15
-# A node refuses a batch with more keys, or one whose keys times the value's size is more bytes.
-_BATCH_KEYS_MAX = 10_000
+# A node takes ten times as many, but a busy cluster would not store those within one attempt.
+_BATCH_KEYS_MAX = 1000
+# A node refuses a batch whose keys times the value's size is more.
 _BATCH_BYTES_MAX = 16 << 20
 
 

@@ -8,8 +8,9 @@ public struct BatchResult: Sendable {
 }
 
 extension Client {
-    /// A node refuses a batch with more keys, or one whose keys times the value's size is more bytes.
-    private static let batchKeysMax = 10_000
+    /// A node takes ten times as many, but a busy cluster would not store those within one attempt.
+    private static let batchKeysMax = 1000
+    /// A node refuses a batch whose keys times the value's size is more.
     private static let batchBytesMax = 16 << 20
 
     /// Appends one entry to each of any number of logs. It retries as `append` does.
