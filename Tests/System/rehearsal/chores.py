@@ -31,6 +31,12 @@ def wait_for(condition, what, seconds=CHORE_TIMEOUT_S):
     return until(condition, what, seconds=seconds, pause=0.25)
 
 
+def stolen_s():
+    """How long the host has given each of this machine's processors to other machines."""
+    with open("/proc/stat") as file:
+        return int(file.readline().split()[8]) / os.sysconf("SC_CLK_TCK") / os.cpu_count()
+
+
 class Rehearsal(ExitStack):
     """Each public method is a chore. It adds a row to `rows`, and tells `model` what it has changed."""
 
@@ -65,15 +71,16 @@ class Rehearsal(ExitStack):
             machine.seeds = self.machines
         self._await_copies()
 
-        def start(make, priority="low"):
+        def start(make, priority):
             return self.enter_context(in_own_process(make, client_cpus, priority))
 
-        # Clients that take times must not wait for a processor. But a cluster leaves none idle, and they would starve it.
-        timing = "normal" if size.is_cluster else "real-time"
+        # Clients that take times must not wait for a processor, and the others yield to the node. But a cluster leaves
+        # no processor idle, so the first would starve it, and it would starve the others.
+        timing, other = ("normal", "normal") if size.is_cluster else ("real-time", "low")
 
-        self.receivers = start(Receivers)
+        self.receivers = start(Receivers, other)
         self._put_hooks()
-        self.browsers = start(lambda: Browsers(self.machines, size.browsers))
+        self.browsers = start(lambda: Browsers(self.machines, size.browsers), other)
         wait_for(self.browsers.are_back, "the browsers do not connect")
         self.writers = start(lambda: Writers(self.machines, size), timing)
         self.bystander = start(lambda: Bystander(self.machines, size), timing)
@@ -206,6 +213,12 @@ class Rehearsal(ExitStack):
 
     # The chores of a cluster.
 
+    def rush(self):
+        with self._chore(f"{self.size.rush_rate:,} writes a second"):
+            self.writers.set_rate(self.size.rush_rate)
+            time.sleep(self.size.calm_s)
+            self.writers.set_rate(self.size.write_rate)
+
     def audit(self):
         with self._chore("audit"):
             before = self.first.metric("cluster_audits_total")
@@ -235,6 +248,7 @@ class Rehearsal(ExitStack):
             machine.take_peak_bytes()
         watcher = threading.Thread(target=watch_memory)
         watcher.start()
+        former_stolen_s = stolen_s()
         try:
             yield row
             row.seconds = time.monotonic() - row.began
@@ -243,6 +257,7 @@ class Rehearsal(ExitStack):
             is_over.set()
             watcher.join()
         row.ended = time.monotonic()
+        row.steal_percent = 100 * (stolen_s() - former_stolen_s) / (row.ended - row.began)
         self.rows.append(row)
         print(f"{name}: {row.seconds:.1f} s", flush=True)
         self.receivers.take_posts()

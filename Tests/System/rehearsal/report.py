@@ -16,6 +16,8 @@ class Row:
     seconds: float = 0
     #: The most on any one machine.
     peak_bytes: int = 0
+    #: The time that the host has given to other machines. Above 1 %, its pauses alone can make a p99.
+    steal_percent: float = 0
     note: str = ""
     #: The longest that a node needed from its start until it was ready.
     start_s: float = 0
@@ -38,10 +40,10 @@ def p99(sorted_ms):
 
 
 def table(rows):
-    layout = "{:<32}{:>8}{:>9}{:>9}{:>10}{:>9}{:>11}{:>10}{:>8}  {}"
+    layout = "{:<32}{:>8}{:>9}{:>9}{:>10}{:>9}{:>11}{:>10}{:>8}{:>7}  {}"
     lines = [
-        layout.format("", "", "data", "peak", "push p99", "slowest", "write p99", "writes", "failed", ""),
-        layout.format("chore", "s", "MB", "MB", "ms", "ms", "ms", "a second", "tries", ""),
+        layout.format("", "", "data", "peak", "push p99", "slowest", "write p99", "writes", "failed", "steal", ""),
+        layout.format("chore", "s", "MB", "MB", "ms", "ms", "ms", "a second", "tries", "%", ""),
     ]
     for row in rows:
         times_ms = p99(row.push_ms), max(row.push_ms, default=float("nan")), p99(row.write_ms)
@@ -54,6 +56,7 @@ def table(rows):
                 *(f"{ms:,.1f}" for ms in times_ms),
                 f"{len(row.write_ms) / (row.ended - row.began):,.0f}",
                 len(row.failures),
+                f"{row.steal_percent:.1f}",
                 row.note,
             )
         )

@@ -17,6 +17,9 @@ class Size:
     link_rate: int
     #: The machine's own link. It also paces a backup that stays on the machine.
     bandwidth: str = "100Mbit"
+    #: The rate of writes in a cluster's rush. Three nodes and their clients fill two processors with it, so the chores
+    #: have the lower one.
+    rush_rate: int = 0
     #: The memory of the node's cgroup, which its commands share.
     machine_bytes: int | None = None
     #: The node and its commands get one processor, and the clients the others.
@@ -34,7 +37,7 @@ class Size:
 
     @property
     def write_interval_s(self):
-        """How often each of the clients' threads writes. If a write took longer, the next ones would queue in the test."""
+        """How often each of the clients writes. If a write took longer, the next ones would queue in the test."""
         return 0.25 if self.is_cluster else 0.05
 
 
@@ -43,7 +46,7 @@ SMALL = Size(20_000, 5_000, 1, "600MiB", 300, 2_500_000, machine_bytes=850 * MIB
 SIZES = {
     "small": SMALL,
     "large": Size(300_000, 5_000, 1, "6GiB", 300, 12_500_000, "1Gbit"),
-    "three": Size(100_000, 3_000, 3, "2400MiB", 1_000, 12_500_000, "1Gbit"),
+    "three": Size(100_000, 3_000, 3, "2400MiB", 300, 12_500_000, "1Gbit", rush_rate=1_000),
 }
 SHORT = replace(
     SMALL, link_rate=25_000_000, bandwidth="1Gbit", has_one_processor=False, calm_s=1, email_wait_s=1, leavers=20

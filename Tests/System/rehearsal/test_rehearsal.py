@@ -22,7 +22,8 @@ COMPLAINTS = "unexplained.memory|memory_low|log lost entries"
 
 def rehearse(rehearsal, only=None):
     """The backups come before the erasures and the lower `keep`, as `Model.backed_up` demands."""
-    chores = ["do_nothing", "take_snapshot", "announce", "kill", "back_up", "back_up_over_a_slow_link"]
+    chores = ["do_nothing", "rush"] if rehearsal.size.is_cluster else ["do_nothing"]
+    chores += ["take_snapshot", "announce", "kill", "back_up", "back_up_over_a_slow_link"]
     chores += ["check_directory", "restore_into_a_folder", "restore_to_a_url", "renew_certificate", "restart"]
     chores += ["audit", "replace_node"] if rehearsal.size.is_cluster else []
     chores += ["erase_users", "lower_keep"]
@@ -145,7 +146,7 @@ def missed_bars(rehearsal):
             judge(row, "the start in s", row.start_s, 10)
             seconds_max = {"announcement": 10, "backup": 90, "restore into a folder": 90}
             judge(row, "the time in s", row.seconds, seconds_max.get(row.chore, row.seconds))
-        if size.is_cluster and row.chore == "none":
+        if row.chore.endswith("writes a second"):
             judge(row, "the p99 of a write in ms", p99(row.write_ms), 25)
             judge(row, "the p99 of a push in ms", p99(row.push_ms), 25)
         if row.chore == "replace a node":

@@ -1,5 +1,6 @@
 """The application around the nodes. Each part runs in a process of its own, so that none waits for Python's lock."""
 
+import asyncio
 import gc
 import itertools
 import json
@@ -8,6 +9,7 @@ import os
 import random
 import re
 import select
+import selectors
 import ssl
 import threading
 import time
@@ -17,7 +19,7 @@ from contextlib import contextmanager, suppress
 from multiprocessing.managers import BaseManager
 
 from harness import MEASURING, SEED
-from harness.http1 import Connection
+from harness.http1 import Connection, encode_request
 from harness.http2 import DATA, END_STREAM, GOAWAY, RST_STREAM, head, preface
 from harness.members import LONG_TIMEOUT_S
 from harness.receiver import Receiver
@@ -79,13 +81,6 @@ class Part:
         self.threads.append(threading.Thread(target=guarded, daemon=True))
         self.threads[-1].start()
 
-    def _ticks(self, interval_s, first_s=0):
-        """Yields the time at which each step is due. A step that is late counts from there, so no stall is hidden."""
-        for number in itertools.count(first_s / interval_s + time.monotonic() / interval_s):
-            if self.is_over.wait(max(0, number * interval_s - time.monotonic())):
-                return
-            yield number * interval_s
-
     def raise_error(self):
         assert not self.errors, self.errors[0]
 
@@ -94,6 +89,39 @@ class Part:
         for thread in self.threads:
             thread.join()
         self.raise_error()
+
+
+async def readable(link):
+    """Lets the other clients of this thread go on, until the node sends something."""
+    if link.socket.pending():
+        return
+    loop = asyncio.get_running_loop()
+    has_input = asyncio.Event()
+    loop.add_reader(link.socket.fileno(), has_input.set)
+    try:
+        await has_input.wait()
+    finally:
+        loop.remove_reader(link.socket.fileno())
+
+
+class TimedClients(Part):
+    """They share one thread. With a thread each, they took a third of the machine, and waited for Python's lock."""
+
+    def _start(self, count):
+        async def work_side_by_side():
+            await asyncio.gather(*map(self._work, range(count)))
+
+        # With epoll, each timer would be up to a millisecond late.
+        loop = asyncio.SelectorEventLoop(selectors.SelectSelector())
+        self._spawn(loop.run_until_complete, work_side_by_side())
+
+    async def _ticks(self, interval_s, first_s):
+        """Yields the time at which each step is due. A step that is late counts from there, so no stall is hidden."""
+        for number in itertools.count((first_s + time.monotonic()) / interval_s):
+            await asyncio.sleep(number * interval_s - time.monotonic())
+            if self.is_over.is_set():
+                return
+            yield number * interval_s
 
 
 class Caller:
@@ -105,11 +133,14 @@ class Caller:
         #: When the last attempt failed, or found no node.
         self.failed_at = 0
 
-    def call(self, status, *request):
+    async def call(self, status, *request):
         for turn in itertools.count(self.number):
             if machine := balanced(self.machines, turn):
                 try:
-                    reply = self._connection(machine).request(*request)
+                    http = await self._connection(machine)
+                    http.send(encode_request(*request))
+                    await readable(http)
+                    reply = http.read()
                     if reply.status == status:
                         return reply
                     assert reply.status == 503, f"{request[:2]} was answered with {reply}"
@@ -118,18 +149,25 @@ class Caller:
                     reason = repr(error)
                 self.failures.append((time.monotonic(), machine.name, reason))
                 self.machine = None
-            time.sleep(RETRY_S)
+            await asyncio.sleep(RETRY_S)
             self.failed_at = time.monotonic()
 
-    def _connection(self, machine):
+    async def _connection(self, machine):
         # A pool of connections notices those that were closed while they were idle.
         if machine is not self.machine or self._is_closed():
             if self.http:
                 self.http.close()
             self.machine = self.http = None
-            self.http = Connection(machine.origin(), LONG_TIMEOUT_S)
+            self.http = await asyncio.to_thread(self._connect, machine)
             self.machine = machine
         return self.http
+
+    @staticmethod
+    def _connect(machine):
+        http = Connection(machine.origin(), LONG_TIMEOUT_S)
+        # This reads TLS' session tickets, which `readable` would take for the beginning of a reply.
+        http.request("GET", "/health")
+        return http
 
     def _is_closed(self):
         poller = select.poll()
@@ -137,8 +175,8 @@ class Caller:
         return bool(poller.poll(0))
 
 
-class Writers(Part):
-    """Backends that append, and users who read a page and mark something in it. One thread makes all writes of a user."""
+class Writers(TimedClients):
+    """Backends that append, and users who read a page and mark something in it. One client makes all writes of a user."""
 
     #: One notification in four has one of these ids, and so may replace an older one.
     LIKED_POSTS = 3
@@ -147,42 +185,45 @@ class Writers(Part):
         super().__init__()
         self.machines, self.size = machines, size
         self.writes, self.failures, self.times = [], [], []
-        self.count = int(size.write_rate * size.write_interval_s)
-        for number in range(self.count):
-            self._spawn(self._work, number)
+        self.rate, self.rate_max = size.write_rate, max(size.write_rate, size.rush_rate)
+        self.count = int(self.rate_max * size.write_interval_s)
+        self._start(self.count)
+
+    def set_rate(self, rate):
+        self.rate = rate
 
     def results(self):
         """The (user, write) that were acknowledged, the (due, seconds) of each, and the (time, node, reason) of each failure."""
         return self.writes, self.times, self.failures
 
-    def _work(self, number):
+    async def _work(self, number):
         dice, caller = random.Random(f"{SEED}/{number}"), Caller(self.machines, number, self.failures)
-        interval_s = self.size.write_interval_s
-        for serial, due in enumerate(self._ticks(interval_s, interval_s * number / self.count)):
+        interval_s, serials = self.size.write_interval_s, itertools.count()
+        async for due in self._ticks(interval_s, interval_s * number / self.count):
             # What was due during an outage is not sent afterwards.
-            if due < caller.failed_at:
+            if due < caller.failed_at or dice.random() >= self.rate / self.rate_max:
                 continue
             # Half of the traffic is for users who are online. The last users are those who will be erased.
             users = self.size.browsers if dice.random() < 0.5 else self.size.inboxes - self.size.leavers
             user = dice.randrange(number, users, self.count)
             if dice.random() < 2 / 3:
-                write = self._append(caller, user, dice, f"{number}-{serial}")
+                write = await self._append(caller, user, dice, f"{number}-{next(serials)}")
             else:
-                page_began = time.monotonic()
-                page = caller.call(200, "GET", f"/inbox/entries/{user}", None, user_token(user)).json["entries"]
+                page_began, token = time.monotonic(), user_token(user)
+                page = (await caller.call(200, "GET", f"/inbox/entries/{user}", None, token)).json["entries"]
                 due += time.monotonic() - page_began
-                write = self._mark(caller, user, dice, page)
+                write = await self._mark(caller, user, token, dice, page)
             self.writes.append((user, write))
             self.times.append((due, write.ended - due))
 
-    def _append(self, caller, user, dice, seed):
+    async def _append(self, caller, user, dice, seed):
         name = f"likes-{dice.randrange(self.LIKED_POSTS)}" if dice.random() < 0.25 else f"reply-{seed}"
         path, headers = f"/inbox/append/{user}?{RETENTION}&id={name}", [f"Idempotency-Key: {seed:0>32}"]
         began = time.monotonic()
-        reply = caller.call(201, "POST", path, {"value": notification(seed)}, BACKEND, headers)
+        reply = await caller.call(201, "POST", path, {"value": notification(seed)}, BACKEND, headers)
         return Append(began, time.monotonic(), reply.json["offset"], name, seed)
 
-    def _mark(self, caller, user, dice, page):
+    async def _mark(self, caller, user, token, dice, page):
         if dice.random() < 0.25:
             entry, name, state = page[0], None, "read"
             body = {"up_to": entry["offset"], "state": state}
@@ -190,11 +231,11 @@ class Writers(Part):
             entry, state = dice.choice(page), dice.choice(["read", "archived"])
             name, body = entry["id"], {"offsets": [entry["offset"]], "state": state}
         began = time.monotonic()
-        caller.call(200, "POST", f"/inbox/mark/{user}", body, user_token(user))
+        await caller.call(200, "POST", f"/inbox/mark/{user}", body, token)
         return Mark(began, time.monotonic(), entry["offset"], name, state)
 
 
-class Bystander(Part):
+class Bystander(TimedClients):
     """Users who measure how long a notification takes from the backend to the screen."""
 
     RATE = 100
@@ -204,30 +245,33 @@ class Bystander(Part):
     def __init__(self, machines, size):
         super().__init__()
         self.machines, self.size, self.times, self.failures = machines, size, [], []
-        for user in range(int(self.RATE * size.write_interval_s)):
-            self._spawn(self._work, user)
+        self._start(int(self.RATE * size.write_interval_s))
 
     def results(self):
         return self.times, self.failures
 
-    def _work(self, user):
-        backend, stream = Caller(self.machines, 0, self.failures), None
+    async def _work(self, user):
+        backend, stream, serials = Caller(self.machines, 0, self.failures), None, itertools.count()
         token, value = make_token("bystander", TOKEN_S, read=["inbox/bystander/*"]), notification("bystander")
-        for serial, due in enumerate(self._ticks(self.size.write_interval_s, user / self.RATE)):
-            path = f"/inbox/append/bystander/{user}/{serial % self.INBOXES}?{RETENTION}&id=news"
+        async for due in self._ticks(self.size.write_interval_s, user / self.RATE):
+            path = f"/inbox/append/bystander/{user}/{next(serials) % self.INBOXES}?{RETENTION}&id=news"
             try:
                 # In a cluster the user listens on another node than the backend writes to.
                 while not stream or not stream.machine.is_in_service.value:
-                    stream = self._listen(user, token)
-                offset = backend.call(201, "POST", path, {"value": value}, BACKEND).json["offset"]
-                while (message := stream.message()) and offset not in message[1]:
-                    pass
-                if not message:
-                    raise ConnectionError("the stream has ended")
+                    stream = await asyncio.to_thread(self._listen, user, token)
+                offset = (await backend.call(201, "POST", path, {"value": value}, BACKEND)).json["offset"]
+                await self._await_entry(stream, offset)
                 self.times.append((due, time.monotonic() - due))
             except OSError as error:
                 self.failures.append((time.monotonic(), stream and stream.machine.name, f"the bystander: {error!r}"))
                 stream = None
+
+    @staticmethod
+    async def _await_entry(stream, offset):
+        while (start := stream.unread.find(offset.encode())) < 0:
+            await readable(stream)
+            stream.read_more()
+        del stream.unread[:start]
 
     def _listen(self, user, token):
         if machine := balanced(self.machines, 1):
