@@ -1,11 +1,15 @@
 """While a node is down, the others keep the strong log for it, so that it need not copy all records."""
 
-from contextlib import closing
+import pytest
 
 from cluster.clusters import running
+from cluster.probes import done
 from cluster.strong_counts import current_counts
 from harness.members import await_replication, eventually
 from harness.strong import Strong, await_majority, make_strong
+
+# It writes over a gigabyte to the disk, which would slow all other tests of the gate.
+pytestmark = pytest.mark.soak
 
 MB = 1_000_000
 #: A quarter of it is well above the 32 MiB at which the log is trimmed while all nodes are up.
@@ -24,9 +28,9 @@ def test_the_strong_log_is_kept_for_a_dead_node_until_it_has_a_quarter_of_the_da
                 strong("SETRANGE", "filler", MB, "x")
 
         make_strong(first)
-        with closing(first.connect()) as eventual:
-            for key in range(DATA_MB * 4):
-                eventual("SETRANGE", key, MB // 4, "x")
+        for key in range(DATA_MB * 4):
+            # A node refuses writes while NATS is far behind.
+            done(first, "SETRANGE", key, MB // 4, "x")
         await_replication(nodes)
         late.drain()
         await_majority([first, second])
