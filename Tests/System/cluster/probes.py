@@ -1,9 +1,11 @@
 """Short requests to a member, and waits for what it reports."""
 
 import re
+import time
 from contextlib import suppress
 
-from harness.members import eventually
+from harness import TIMEOUT_S, until
+from harness.members import LONG_TIMEOUT_S, eventually
 from harness.resp import Refusal
 
 
@@ -63,3 +65,20 @@ def await_warning(node, text, since=0):
 def peak_mib(node):
     with open(f"/proc/{node.process.pid}/status") as status:
         return int(re.search(r"VmHWM:\s+(\d+)", status.read())[1]) >> 10
+
+
+def audit(node):
+    """Waits for the end of an audit. A node that has not caught up ignores the command, so it is repeated.
+
+    But each repeat begins anew, and on a busy machine an audit takes seconds.
+    """
+    before, repeat_at = node.metric("cluster_audits_total"), 0
+
+    def has_audited():
+        nonlocal repeat_at
+        if time.monotonic() >= repeat_at:
+            node.redis("CLUSTER", "AUDIT")
+            repeat_at = time.monotonic() + TIMEOUT_S
+        return node.metric("cluster_audits_total") > before
+
+    until(has_audited, "no audit ends", seconds=LONG_TIMEOUT_S, pause=0.1)

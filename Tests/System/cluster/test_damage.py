@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
-from cluster.probes import await_minority, done, refused
+from cluster.probes import audit, await_minority, done, refused
 from harness import MEASURING, until
 from harness.file_damage import Backup, cut, files_of, flip, used_bytes
 from harness.machine import engine, need
@@ -799,7 +799,7 @@ def check_audit_keeps_the_last_copy(cluster, has_it):
     """The route that drops a record knows only the table `audited`."""
 
     def is_mended():
-        holder.redis("CLUSTER", "AUDIT")
+        audit(holder)
         if not has_it(holder):
             raise AssertionError("the audit has deleted the only copy")
         return all(map(has_it, others))

@@ -5,8 +5,7 @@ from contextlib import closing
 import pytest
 
 from cluster.guards import LARGE_VALUE, Cluster
-from cluster.probes import make_key
-from harness import until
+from cluster.probes import audit, make_key
 from harness.file_damage import Backup
 from harness.http1 import Connection
 from harness.members import LONG_TIMEOUT_S, await_replication, eventually, parallel_map
@@ -42,15 +41,6 @@ def trim_strong_log(cluster, nodes):
 
     before = trim_count()
     eventually(append_until_trimmed, "the strong log is not trimmed")
-
-
-def audit(node):
-    def has_audited():
-        node.redis("CLUSTER", "AUDIT")
-        return node.metric("cluster_audits_total") > before
-
-    before = node.metric("cluster_audits_total")
-    until(has_audited, "no audit ends", seconds=LONG_TIMEOUT_S, pause=1)
 
 
 def status_of(cluster, node, path):

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from cluster.guards import LARGE_VALUE, Cluster, damage_memory, next_entry, run_command
-from cluster.probes import await_minority, await_warning, is_down, make_key, option
+from cluster.probes import audit, await_minority, await_warning, is_down, make_key, option
 from harness import until
 from harness.faults import HANG, Faults
 from harness.http1 import Connection, encode_request
@@ -768,7 +768,7 @@ class TestAudit:
             return wanted.encode() in victim.request("GET", path, None, cluster.admin).body
 
         def is_repaired():
-            cluster.nodes[0].redis("CLUSTER", "AUDIT")
+            audit(cluster.nodes[0])
             return shows(text)
 
         victim = cluster.nodes[2]
