@@ -48,6 +48,14 @@ SIZES = {
     "large": Size(300_000, 5_000, 1, "6GiB", 300, 12_500_000, "1Gbit"),
     "three": Size(100_000, 3_000, 3, "2400MiB", 300, 12_500_000, "1Gbit", rush_rate=1_000),
 }
+# Python needs minutes to connect 5,000 browsers three times beside the other tests.
 SHORT = replace(
-    SMALL, link_rate=25_000_000, bandwidth="1Gbit", has_one_processor=False, calm_s=1, email_wait_s=1, leavers=20
+    SMALL,
+    browsers=1_000,
+    link_rate=25_000_000,
+    bandwidth="1Gbit",
+    has_one_processor=False,
+    calm_s=1,
+    email_wait_s=1,
+    leavers=20,
 )
