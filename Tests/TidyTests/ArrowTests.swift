@@ -103,7 +103,7 @@ private let arrows: [String: Set<String>] = [
     ],
     "Node": [
         "Accounts", "Buffers", "FeatureKit", "Files", "Glibc", "HTTP2", "HTTPAPI", "HookDelivery",
-        "Hooks", "Keyspace", "Machine", "Monitoring", "Options", "Pusher", "Replication",
+        "Hooks", "Journal", "Keyspace", "Machine", "Monitoring", "Options", "Pusher", "Replication",
         "ShardRuntime", "Storage", "Synchronization", "Wire",
     ],
     "Subcommands": [

@@ -87,6 +87,11 @@ import Safety
         return pool
     }
 
+    /// A pool whose jobs wait until `runQueuedJob` is called, so that a test decides when they run.
+    public static func withoutThreads(queuedJobsMax: Int) -> WorkerPool {
+        WorkerPool(threads: 0, queuedJobsMax: queuedJobsMax)
+    }
+
     private init(threads: Int, queuedJobsMax: Int) {
         unsafe mutex = .allocate(capacity: 1)
         unsafe wakeUp = .allocate(capacity: 1)
@@ -161,11 +166,22 @@ import Safety
         for index in 0..<started { unsafe (threads + index).move().join() }
     }
 
+    /// Runs the oldest job of a pool without threads on the calling thread. False: none is queued.
+    public func runQueuedJob() -> Bool {
+        invariant(threadCount == 0, "a worker could take the job first")
+        return queuedCount > 0 && runNextJob()
+    }
+
     private func runWorkerLoop() {
-        while let job = unsafe waitForJob() {
-            unsafe job.pointee.run(UnsafeMutableRawPointer(job))
-            unsafe WorkerPool.returnToInbox(job, outcome: .finished)
-        }
+        while runNextJob() {}
+    }
+
+    /// Waits for a job, and runs it. False: no more will come.
+    private func runNextJob() -> Bool {
+        guard let job = unsafe waitForJob() else { return false }
+        unsafe job.pointee.run(UnsafeMutableRawPointer(job))
+        unsafe WorkerPool.returnToInbox(job, outcome: .finished)
+        return true
     }
 
     /// Waits for the next job. Returns nil when no more will come.

@@ -5,6 +5,7 @@ import Glibc
 import HTTPAPI
 import HookDelivery
 import Hooks
+import Journal
 import Keyspace
 public import Machine
 import Monitoring
@@ -22,7 +23,7 @@ public struct Node {
     private let setup: Setup
     private let features: Declarations
     /// What the shards are given.
-    private let shardStart: ShardStart
+    let shardStart: ShardStart
     private let database: DatabaseThread?
     private let adminPassword: AdminPassword?
     private let latch: ShardLatch
@@ -62,7 +63,9 @@ public struct Node {
             configuration, ports: features.openPorts, directory: directory, shardCount: shardCount,
             descriptors: descriptors,
             log: log)
-        let node = try Node(setup, features: features, postgres: postgres)
+        let node = try Node(
+            setup, features: features, postgres: postgres, disk: setup.disk,
+            workers: .start(shardCount: shardCount))
         try node.startShards()
         let hasEvicted = try node.loadStoredData(signals)
         try node.openToCluster()
@@ -75,8 +78,11 @@ public struct Node {
         return node.stop(after: earlySignal ?? node.waitForStopSignal(signals), signals: signals)
     }
 
-    /// Makes what the shards share.
-    private init(_ setup: Setup, features: Declarations, postgres: Postgres?) throws {
+    /// Makes what the shards share. `disk` gets their journals and snapshots.
+    init(
+        _ setup: Setup, features: Declarations, postgres: Postgres?, disk: any Disk,
+        workers: DiskWorkers
+    ) throws {
         let configuration = setup.configuration
         let keyspace = setup.keyspace
         let log = setup.log
@@ -121,8 +127,8 @@ public struct Node {
                 log: log)
             return try DatabaseThread(mirror, usage: usage)
         }
-        let durability = try Durability.make(
-            setup.disk, in: setup.path, configuration: configuration, wakers: wakers)
+        let durability = Durability.make(
+            disk, in: setup.path, workers: workers, configuration: configuration, wakers: wakers)
         let exchange = try ClusterExchange(shardWakers: wakers, cluster: setup.cluster)
         let clientMemory = state.value.clientMemory
         unsafe state.unsafeValue.hooks = HookExchange(
@@ -166,15 +172,15 @@ public struct Node {
     }
 
     /// Reads what earlier runs have left, and hands it to the shards. True: records were evicted.
-    private func loadStoredData(_ signals: Signals) throws -> Bool {
+    func loadStoredData(_ signals: Signals?) throws -> Bool {
         var configuration = setup.configuration
         let dump = DumpFile(
             path: shardStart.durability.dumpPath, valueBytesMax: configuration.valueBytesMax)
         try DumpImport(disk: setup.disk, directory: setup.path, file: dump, log: log)
             .runAtFirstStart()
         var loading = Loading(
-            setup.disk, in: setup.path, shardCount: setup.shardCount, keyspace: setup.keyspace,
-            registry: shardStart.registry, owners: shardStart.owners,
+            shardStart.durability.disk, in: setup.path, shardCount: setup.shardCount,
+            keyspace: setup.keyspace, registry: shardStart.registry, owners: shardStart.owners,
             contentTypes: shardStart.contentTypes, parseSettings: TableSettingsBody.readStored,
             isAdminHook: Hook.isOfAdmin(encoded:), log: log)
         loading.signals = signals
@@ -204,7 +210,7 @@ public struct Node {
             feature.didLoad(loaded.found, memory: state.value.clientMemory)
         }
         state.value.loaded.withLock { $0 = loaded.shards }
-        try shardStart.durability.publishLoadedFiles(
+        shardStart.durability.publishLoadedFiles(
             loaded, startedS: setup.info.startedMs / 1000,
             wakers: (0..<setup.shardCount).map { state.value.wakers[$0] }, log: log)
         try database?.start()

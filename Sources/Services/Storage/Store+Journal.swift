@@ -53,7 +53,7 @@ extension Store {
         journal = Immortal(
             ShardJournal(
                 writer, durability.runFiles, disk: durability.disk, policy: durability.policy,
-                workers: durability.workers, waker: waker))
+                workers: durability.workers.journals, waker: waker))
         catalog.refresh()
         updateStrongTables(evicts: evicts)
         scheduleRetentionScan()

@@ -73,7 +73,7 @@ public final class LiveBackup: @unchecked Sendable {
 
     // MARK: The worker's side
 
-    func openFiles(_ disk: FileDisk, endingAt ends: [UInt64]) {
+    func openFiles(_ disk: any Disk, endingAt ends: [UInt64]) {
         guard snapshotter.isAdmitted(self) else { return }
         do throws(JournalFailure) {
             writer = try BackupWriter(disk, options: options, endingAt: ends) {

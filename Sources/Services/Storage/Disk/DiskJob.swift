@@ -18,13 +18,13 @@ final class DiskJob: BackgroundJob {
         let stamp: Stamp
     }
 
-    let disk: FileDisk
+    let disk: any Disk
     let work: Work
     /// The segment that the worker has made.
     var segment: JournalWriter.ReadySegment?
     var failure: DiskFailure?
 
-    init(_ work: Work, _ disk: FileDisk) {
+    init(_ work: Work, _ disk: any Disk) {
         self.work = work
         self.disk = disk
     }

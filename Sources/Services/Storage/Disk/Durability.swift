@@ -6,12 +6,11 @@ import Synchronization
 
 /// The parts of the node's durability that all shards share.
 public struct Durability: @unchecked Sendable {
-    public let disk: FileDisk
+    public let disk: any Disk
     public let policy: FsyncPolicy
     /// A snapshot is due when the journal has grown by this many bytes.
     let snapshotAfterBytes: UInt64
-    /// Threads for all work that waits for the disk.
-    let workers: WorkerPool
+    let workers: DiskWorkers
     @usableFromInline let sharedSignals: Immortal<SnapshotSignals>
     /// Where the worker returns each shard's rows.
     let rowsInboxes: [JobInbox<RowsJob>]
@@ -38,23 +37,11 @@ public struct Durability: @unchecked Sendable {
     /// A journal that grows slowly gets a snapshot each hour, so that it stays short all the same.
     static let snapshotEveryMs: UInt64 = 3_600_000
 
-    /// Jobs of a snapshot and a dump in the queue: two row buffers for each shard, and the steps at
-    /// the beginning and the end.
-    private static let snapshotJobsMax = 1024
-
-    /// Disk jobs in the queue: each shard has a sync, a new segment, and a few segments to cut.
-    private static let jobsMax = 64 * 1024
-
     public static func make(
-        _ disk: FileDisk, in directory: String, configuration: Configuration, wakers: [Waker]
-    ) throws(SystemError) -> Durability {
-        // One shard's slow sync must not delay another shard's sync, nor the making of a segment. A
-        // sync consists of steps that take a few microseconds, with waits for the disk between
-        // them. If a step has to wait for a shard's turn on a single processor, the disk is idle.
-        // So these threads run promptly.
-        let workers = try WorkerPool.start(
-            name: "disk", threads: wakers.count + 1, queuedJobsMax: jobsMax, policy: .urgent)
-        return Durability(
+        _ disk: any Disk, in directory: String, workers: DiskWorkers, configuration: Configuration,
+        wakers: [Waker]
+    ) -> Durability {
+        Durability(
             disk: disk, policy: configuration.fsync,
             snapshotAfterBytes: UInt64(
                 configuration.testLimits[.snapshotAfter] ?? journalBytesPerSnapshot),
@@ -78,17 +65,10 @@ public struct Durability: @unchecked Sendable {
     /// Tells all shards that the files of earlier runs are read.
     public func publishLoadedFiles(
         _ loaded: Loading.Loaded, startedS: Int64, wakers: [Waker], log: Logger
-    ) throws(LoadFailure) {
+    ) {
         signals.journalBytes.store(loaded.journalBytes, ordering: .relaxed)
         signals.bytes.store(loaded.snapshotBytes, ordering: .relaxed)
-        let worker: WorkerPool
-        do throws(SystemError) {
-            worker = try WorkerPool.start(
-                name: "snapshot", threads: 1, queuedJobsMax: Self.snapshotJobsMax,
-                policy: .background)
-        } catch {
-            throw LoadFailure("\(error)")
-        }
+        let worker = workers.snapshots
         unsafe handover.unsafeValue.snapshotter = Snapshotter(
             disk, loaded.files.manifest, epoch: loaded.files.epoch, signals: sharedSignals,
             worker: worker,

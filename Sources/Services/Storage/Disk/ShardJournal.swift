@@ -12,7 +12,7 @@ import Safety
 /// everything that waits for the disk, and wake the shard when they have finished.
 public struct ShardJournal: ~Copyable {
     public private(set) var writer: JournalWriter
-    private let disk: FileDisk
+    private let disk: any Disk
     private let runFiles: RunFiles?
     @usableFromInline let policy: FsyncPolicy
     private let workers: WorkerPool
@@ -41,7 +41,7 @@ public struct ShardJournal: ~Copyable {
     private static let retryEveryMs: UInt64 = 1_000
 
     init(
-        _ writer: consuming JournalWriter, _ runFiles: RunFiles?, disk: FileDisk,
+        _ writer: consuming JournalWriter, _ runFiles: RunFiles?, disk: any Disk,
         policy: FsyncPolicy, workers: WorkerPool,
         waker: Waker
     ) {
@@ -332,7 +332,7 @@ public struct JournalEnd {
 
 extension JournalWriter.Trim {
     /// A segment that can't be cut has zeros at its end, which do no harm.
-    func truncateAndClose(on disk: FileDisk) {
+    func truncateAndClose(on disk: any Disk) {
         try? disk.truncate(file, bytes: bytes)
         disk.close(file)
     }

@@ -66,7 +66,7 @@ public final class Snapshotter: @unchecked Sendable {
     /// The bytes that each user has journaled while the journal was far beyond its bound, during
     /// this snapshot.
     let lateBytes = Guarded<[Principal: Int]>([:])
-    private let disk: FileDisk
+    private let disk: any Disk
     private let epoch: Epoch
     private let state: Guarded<State>
     private let worker: WorkerPool
@@ -75,7 +75,7 @@ public final class Snapshotter: @unchecked Sendable {
     private let signals: Immortal<SnapshotSignals>
 
     init(
-        _ disk: FileDisk, _ manifest: Manifest, epoch: Epoch,
+        _ disk: any Disk, _ manifest: Manifest, epoch: Epoch,
         signals: Immortal<SnapshotSignals>, worker: WorkerPool, wakers: [Waker], log: Logger
     ) {
         self.disk = disk

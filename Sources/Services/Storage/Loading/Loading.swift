@@ -25,7 +25,7 @@ public struct Loading: Sendable {
     /// Whether the admin has put this stored hook.
     public typealias HookTest = @Sendable ([UInt8]) -> Bool
 
-    private let disk: FileDisk
+    private let disk: any Disk
     private let directory: String
     private let shardCount: Int
     private var keyspace: Keyspace.Settings
@@ -46,7 +46,7 @@ public struct Loading: Sendable {
     public var memberEnds: JournalEnds?
 
     public init(
-        _ disk: FileDisk, in directory: String, shardCount: Int = 1, keyspace: Keyspace.Settings,
+        _ disk: any Disk, in directory: String, shardCount: Int = 1, keyspace: Keyspace.Settings,
         registry: TableRegistry = TableRegistry(seed: 0), owners: OwnerNumbers = .make(),
         contentTypes: ContentTypes = ContentTypes(seed: 0),
         parseSettings: @escaping SettingsParser,

@@ -10,7 +10,7 @@ import Synchronization
 public final class RunFiles: Sendable {
     let epoch: Epoch
     let manifest: Manifest
-    private let disk: FileDisk
+    private let disk: any Disk
     private let isZeroed: Bool
     /// Released after the trim, because it can be large.
     private let earlier: Guarded<(Recovery, [[JournalSource.Verdict]])?>
@@ -19,7 +19,7 @@ public final class RunFiles: Sendable {
     private let isComplete = Atomic(false)
 
     init(
-        _ disk: FileDisk, after recovery: Recovery, _ verdicts: [[JournalSource.Verdict]],
+        _ disk: any Disk, after recovery: Recovery, _ verdicts: [[JournalSource.Verdict]],
         shards: Int, zeroed isZeroed: Bool
     ) {
         let node = recovery.node ?? NodeID(high: Randomness.uint64(), low: Randomness.uint64())
