@@ -50,7 +50,7 @@ extension Shard {
         return true
     }
 
-    private mutating func countLeakedResources() -> Leftovers {
+    mutating func countLeakedResources() -> Leftovers {
         // Caches are not leaks.
         replyMemory.texts.dropUnused(nowMs: turn.nowMs)
         let ofCommands = commandServer?.countLeakedResources(on: &self) ?? []

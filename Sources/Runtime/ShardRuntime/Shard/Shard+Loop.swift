@@ -21,18 +21,22 @@ extension Shard {
             let sleepMs = prepareToSleep()
             if sleepMs == 0, shardCount > 1 { yieldProcessorIfShared() }
             let completions = unsafe transport.driver.waitForCompletions(timeoutMs: sleepMs)
-            let batch = unsafe completions.span
-
-            beginTurn(completionCount: batch.count)
-            serveInput(batch)
-            resumeWaitingWork()
-            runUpkeep()
-            // The commit point: no reply that reveals a write leaves before this line.
-            commitTurn()
-            sendOutput()
-            endTurn()
+            runTurn(unsafe completions.span)
         }
         store.finishJournal()
+    }
+
+    /// One turn, with what the driver has reported since the last one.
+    @inline(always)
+    mutating func runTurn(_ batch: Span<Completion>) {
+        beginTurn(completionCount: batch.count)
+        serveInput(batch)
+        resumeWaitingWork()
+        runUpkeep()
+        // The commit point: no reply that reveals a write leaves before this line.
+        commitTurn()
+        sendOutput()
+        endTurn()
     }
 
     // MARK: The phases

@@ -60,20 +60,24 @@ package struct ShardStart: @unchecked Sendable {
         self.exchange = exchange
     }
 
+    /// Call it on the thread that will run the shard.
+    func makeDriver() throws(SystemError) -> Driver {
+        let limits = DriverLimits(
+            socketsMax: slotCount, receiveBufferCount: settings.capacities.receiveBuffers)
+        let waker = state.value.wakers[shardIndex]
+        return switch choice {
+        case .uring(let features):
+            try Driver.makeUring(limits: limits, features: features, waker: waker)
+        case .epoll: try Driver.makeEpoll(limits: limits, waker: waker)
+        }
+    }
+
     /// A shard's whole life, on its own thread.
     package func runShard(reportingTo report: ShardLatch) {
         // See `ProcessorSharing`.
         Thread.setSchedulingPolicy(.shortSlices)
         do throws(SystemError) {
-            let limits = DriverLimits(
-                socketsMax: slotCount, receiveBufferCount: settings.capacities.receiveBuffers)
-            let waker = state.value.wakers[shardIndex]
-            let driver =
-                switch choice {
-                case .uring(let features):
-                    try Driver.makeUring(limits: limits, features: features, waker: waker)
-                case .epoll: try Driver.makeEpoll(limits: limits, waker: waker)
-                }
+            let driver = try makeDriver()
             defer { unsafe driver.destroy() }
             var shard = try Shard.make(self, driver: driver)
             report.markReady()

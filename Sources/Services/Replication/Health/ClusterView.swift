@@ -71,6 +71,12 @@ public struct ClusterView: Sendable {
         mapView = file.inventory.map { MapView($0.map, me: file.origin, living: []) }
     }
 
+    /// The view of a member that has caught up, for a test that plays the cluster thread's part.
+    init(caughtUpWith nodes: [Node]) {
+        self.nodes = nodes
+        isCaughtUp = true
+    }
+
     init(
         of core: MemberCore, health: OwnHealth, catchUp: CatchUp, leases: Leases, serving: Serving,
         moves: Moves, logWatch: LogWatch, monitor: EngineMonitor, streams: EngineStreams,

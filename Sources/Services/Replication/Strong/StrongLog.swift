@@ -344,7 +344,7 @@ public final class StrongLog: ClusterPart {
 extension Entry {
     /// The last entry of a proposal is no record. Its time of day comes from a clock that a majority
     /// has confirmed. Its stamp may be seconds ahead of that.
-    fileprivate init(endingProposalAt stamp: Stamp, timeMs: Int64) {
+    init(endingProposalAt stamp: Stamp, timeMs: Int64) {
         var packer = Packer()
         packer.put(timeMs)
         self.init(key: [], value: packer.bytes, stamp: stamp)
