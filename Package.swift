@@ -268,6 +268,19 @@ let package = Package(
             // Optimised in debug builds too: it hears every byte of the black-box tests.
             testing + [.unsafeFlags(["-O"], .when(configuration: .debug))],
             links: openSSL + ["nghttp2", "z", "zstd"]),
+        // The linker sends the calls of three functions through this target, only in the tests' program.
+        .target(
+            name: "CEmbedded", dependencies: ["CMachine"], path: "Tests/Support/CEmbedded",
+            linkerSettings: [
+                .unsafeFlags(
+                    ["clock_gettime", "machine_ticks", "getpeername"].flatMap {
+                        ["-Xlinker", "--wrap=\($0)"]
+                    })
+            ]),
+        module(
+            "Tests/Support/EmbeddedNode",
+            ["Program", "ShippedFeatures", "Simulation", "TestClient", "CEmbedded"],
+            testing + [unoptimised]),
         .target(
             name: "TestBytes", dependencies: ["Wire"], path: "Tests/Support/TestBytes",
             swiftSettings: testing),
@@ -299,6 +312,7 @@ let package = Package(
         tests("OutboxTests", ["Outbox"]),
         tests("MonitoringTests", ["Monitoring", "Wire"]),
         tests("ShardRuntimeTests", ["ShardRuntime", "Subcommands"]),
+        tests("EmbeddedTests", ["EmbeddedNode"]),
         tests("FeatureKitTests", ["FeatureKit", "write-pages"]),
         tests("PoolsTests", ["Pools"]),
         tests("SafetyTests", ["Safety"]),

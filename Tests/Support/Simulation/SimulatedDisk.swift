@@ -12,6 +12,9 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
     /// ENOENT: the file does not exist.
     public static let noEntry: Int32 = 2
 
+    /// A debug build copies an array a hundred times faster than it fills one.
+    private static let zeros = [UInt8](repeating: 0, count: 64 << 10)
+
     private final class Inode {
         var bytes: [UInt8] = []
         /// The bytes as of the last sync. They always survive a power cut.
@@ -263,11 +266,8 @@ public final class SimulatedDisk: Disk, @unchecked Sendable {
     }
 
     private func resize(_ bytes: inout [UInt8], _ count: Int) {
-        if count < bytes.count {
-            bytes.removeLast(bytes.count - count)
-        } else {
-            bytes.append(contentsOf: repeatElement(0, count: count - bytes.count))
-        }
+        if count < bytes.count { bytes.removeLast(bytes.count - count) }
+        while bytes.count < count { bytes += Self.zeros.prefix(count - bytes.count) }
     }
 
     public func allocate(_ file: DiskFile, bytes: Int) throws(DiskFailure) {

@@ -13,7 +13,16 @@ from project import swift_bundle
 from project.outputs import log_path, tail
 
 #: Tests that wait block the threads of their process, so the longest targets get a process each.
-LONG_TARGETS = ["RedisEndToEnd", "NodeEndToEnd", "HTTPEndToEnd", "LiveEndToEnd", "Keyspace", "Bench", "Engine"]
+LONG_TARGETS = [
+    "RedisEndToEnd",
+    "NodeEndToEnd",
+    "HTTPEndToEnd",
+    "LiveEndToEnd",
+    "Keyspace",
+    "Bench",
+    "Engine",
+    "Embedded",
+]
 GATE_FILTERS = {
     "others": rf"^(?!({'|'.join(LONG_TARGETS)})Tests\.)",
     **{f"{name}Tests": rf"^{name}Tests\." for name in LONG_TARGETS},
