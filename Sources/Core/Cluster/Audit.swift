@@ -1,11 +1,13 @@
 public import Keyspace
 
-/// Compares the members' copies of the records, and finds those that differ from the majority's.
-///
+/// Compares the members' records, and finds those that differ from the majority's version.
 /// Replication does not rely on it. It finds what a bug or bad memory has changed on one node.
-/// One member asks the others for a sum over each bucket of slots. It asks twice, because a record
-/// that is written meanwhile also changes a sum. For buckets that differ both times it asks for a
-/// row for each record.
+///
+/// One member runs the audit. It sends each query to all members, and passes their replies to
+/// `receive`, which returns the next step:
+/// 1. It asks for a checksum of each *bucket*, which is a small range of hash slots.
+/// 2. If some differ, it asks again, because a concurrent write also changes a checksum.
+/// 3. For the buckets that differed both times, it asks for a `Row` for each record.
 public struct Audit: Sendable {
     /// What an audit compares of one record.
     public struct Row: Equatable, Sendable {
@@ -25,9 +27,10 @@ public struct Audit: Sendable {
     public struct Repair: Equatable, Sendable {
         public var name: [UInt8]
         public var outlier: Origin
-        /// The stamp that the outlier showed; 0: it lacks the record.
+        /// The stamp of the outlier's version; 0 if the outlier lacks the record.
         public var seenStamp: Stamp
-        /// The member that sends the right record. It is the outlier if the record must go.
+        /// The member that sends the correct record. If the record must be dropped, this is the
+        /// outlier.
         public var source: Origin
 
         /// The outlier has neither the record nor a tombstone.
@@ -48,11 +51,12 @@ public struct Audit: Sendable {
 
     public enum Step: Equatable, Sendable {
         case query(Query)
-        /// `left`: how many buckets differ and were not examined.
+        /// The audit has ended. `left` is the number of buckets that differ but were not examined.
         case done([Repair], left: Int)
     }
 
-    /// The first half is for tables that every node has, the second for spread ones.
+    /// The number of buckets. The first half is for tables that every node has, and the second half
+    /// for spread tables.
     public static let buckets = 2 * Slot.count / slotsPerBucket
     private static let slotsPerBucket = 8
     private static let examinedMax = 256
@@ -64,7 +68,7 @@ public struct Audit: Sendable {
 
     public let members: [Origin]
     public let map: Placement?
-    /// Newer records may still be on their way, so they are not compared.
+    /// Records newer than this are not compared, because they may still be on their way.
     public let horizon: Stamp
     private var replies: [Origin: Reply] = [:]
     private var suspects: [UInt16]?
@@ -82,8 +86,8 @@ public struct Audit: Sendable {
         return members.filter { map.groups[Slot.group(of: UInt16(slot))].roles[$0] == .serves }
     }
 
-    /// Handles a member's reply to the last query, which at first is `sums`. nil: other replies are
-    /// missing.
+    /// Handles a member's reply to the last query. The first query is `sums`. Returns the next
+    /// step, or nil while other replies are missing.
     public mutating func receive(_ reply: Reply, from member: Origin) -> Step? {
         guard members.contains(member) else { return nil }
         replies[member] = reply
@@ -129,8 +133,8 @@ public struct Audit: Sendable {
             repairs, left: left - examined.count + (repairs.count < Self.repairsMax ? 0 : 1))
     }
 
-    /// The version that most replicas have is right. Among equals the newest is, so a record is
-    /// dropped only if more replicas lack it than have it.
+    /// The repairs for one record. The version that most replicas have is correct, and the newest
+    /// one wins a tie. So a record is dropped only if more replicas lack it than have it.
     private func findRepairs(for name: [UInt8], in rows: [(member: Origin, row: Row?)]) -> [Repair]
     {
         guard rows.allSatisfy({ $0.row.map { $0.stamp <= horizon } ?? true }) else { return [] }
@@ -151,7 +155,8 @@ public struct Audit: Sendable {
 
 /// A message between the members during an audit. A lost message lets the audit time out.
 public enum AuditMessage: Equatable, Sendable {
-    /// All members compare the same records: those up to `horizon` that outlive `expiryMs`.
+    /// Makes all members compare the same records: those with stamps up to `horizon` that expire
+    /// after `expiryMs`, or never.
     public struct Scope: Equatable, Sendable {
         public var map: UInt64
         public var horizon: Stamp
@@ -166,7 +171,8 @@ public enum AuditMessage: Equatable, Sendable {
 
     case query(id: UInt64, Scope, Audit.Query)
     case reply(id: UInt64, Audit.Reply)
-    /// The right record. Its sender had every write up to `complete` before it read the record.
+    /// The correct version of a record, for the outlier. `seen` is the `seenStamp` of the repair.
+    /// The sender had every write up to `complete` before it read the record.
     case record(Entry, seen: Stamp, complete: Stamp, map: UInt64)
 
     public func packed(from sender: Origin) -> [UInt8] {

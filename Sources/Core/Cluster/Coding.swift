@@ -1,5 +1,7 @@
 public import Keyspace
 
+// Encodes and decodes what `Replica` and `StrongGroup` send to other nodes, or save on disk.
+
 extension Packer {
     public mutating func put(_ value: Mark) {
         put(value.epoch)
@@ -101,7 +103,8 @@ extension Packer {
         for entry in entries {
             put(entry.stamp)
             put(entry.form.rawValue)
-            // A splice swaps the two fields. The engine's streams store this order.
+            // A splice has its value before its key. That order must stay, because the streams of
+            // NATS hold entries in this format.
             put(entry.isSplice ? entry.value : entry.key)
             put(entry.isSplice ? entry.key : entry.value)
         }

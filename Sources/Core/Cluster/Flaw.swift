@@ -17,21 +17,24 @@ public enum Flaw: String, CaseIterable, Sendable {
     case mergedByArrival = "merged-by-arrival"
     /// A node assumes that all members could apply its splices.
     case spliceUnconfirmed = "splice-unconfirmed"
-    /// The later stamp wins, also that of a plain write against an agreed one.
+    /// The later stamp always wins, even that of a plain write against a write of the strong log.
     case rankIgnored = "rank-ignored"
-    /// Agreed tombstones are dropped at the horizon, although later plain writes have lost to them.
+    /// Tombstones from the strong log are dropped at the horizon, although later plain writes that
+    /// lost to them can still arrive again.
     case agreedTombstonesDropEarly = "agreed-tombstones-drop-early"
-    /// A batch that omits entries of this node's groups moves the cursor.
+    /// A node accepts a batch, and moves its cursor, although the batch omits entries of its
+    /// groups.
     case maskUnchecked = "mask-unchecked"
-    /// A gainer takes a copy from a replica that lacks changes which the gainer has skipped.
+    /// A node gains a group from a replica that lacks changes which the node has skipped.
     case gainWithoutCover = "gain-without-cover"
-    /// A gainer reports a group as whole before its copy is on the disk.
+    /// A node reports a gained group as whole before the copy is on its disk.
     case readyBeforeSync = "ready-before-sync"
-    /// A gainer keeps the old records that it has of a group.
+    /// A node gains a group without first deleting its old records of that group.
     case leftoversKept = "leftovers-kept"
-    /// The horizon moves while a group is copied.
+    /// The horizon moves, and tombstones are dropped, while a group is copied.
     case tombstonesDropInCopy = "tombstones-drop-in-copy"
-    /// A node sweeps records that it may be the only one to have.
+    /// A node deletes records of a group that has left, although it may be the only one to have
+    /// them.
     case sweptAboveHorizon = "swept-above-horizon"
     /// A strong write is acknowledged when it is proposed, not when a majority has it.
     case repliedEarly = "answered-early"
@@ -46,7 +49,7 @@ public enum Flaw: String, CaseIterable, Sendable {
     case trimmedUnsynced = "trimmed-unsynced"
     /// A node compares no positions and no hashes, so it goes on after NATS has lost its tail.
     case sequenceTrusted = "sequence-trusted"
-    /// A node applies the last message of the log although a member is further.
+    /// A node applies the last message of the strong log although another member is ahead of it.
     case appliedUnconfirmed = "applied-unconfirmed"
     /// A forwarded write that got no reply goes to the next replica.
     case writeForwardedTwice = "write-passed-twice"
@@ -58,7 +61,7 @@ public enum Flaw: String, CaseIterable, Sendable {
     case absentChangesIgnored = "absent-changes-ignored"
     /// The stamps of a new write leader may be lower than those of a silent former one.
     case formerStampsIgnored = "former-stamps-ignored"
-    /// A receipt confirms a write although the others have gone on without it.
+    /// A receipt confirms a write although another write leader has gone on without that write.
     case overtakenIgnored = "overtaken-ignored"
     /// A feed changes its source, and its subscribers get no `reset`.
     case feedGapSilent = "feed-gap-silent"
@@ -66,6 +69,7 @@ public enum Flaw: String, CaseIterable, Sendable {
     case leaseByOldMap = "home-by-old-map"
     /// A node drafts a strong request of a group that it held under an earlier map.
     case draftsByOldMap = "drafts-by-old-map"
-    /// A member plans if it can reach none with a lower origin, however the others vote.
+    /// A member acts as the planner if it reaches no member with a lower origin, whatever the
+    /// votes.
     case twoPlanners = "two-planners"
 }

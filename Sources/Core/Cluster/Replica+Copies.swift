@@ -1,14 +1,19 @@
 import Keyspace
 
-/// Copies of records: for a new member, for one that missed more than the streams still hold, and
-/// for one that gains groups.
+/// Sends and receives copies of records, which do the job of snapshots in Raft. A node needs a copy
+/// if it is new, if it has missed changes that NATS no longer has, or if it gains groups.
+///
+/// The sender calls `makeCopyHead`, and then reads and sends its records. The receiver calls
+/// `beginReceivingCopy`, then `merge(copied:)` for each piece, and then `finishReceivingCopy`.
 extension Replica {
     // MARK: Sending
 
-    /// The header for a copy whose records are read from now on; nil if this node has nothing to
-    /// give yet. `sequence` is how far this node has applied the strong log.
+    /// Makes the header of a copy. The host reads the records after this call. Returns nil if this
+    /// node cannot serve the request yet. `sequence` is how far this node has applied the strong
+    /// log.
     ///
-    /// A caller without a map gets none of the spread tables. It learns the map from the header.
+    /// If this node has a map and the requester has none, the copy leaves out the spread tables.
+    /// The requester learns the map from the header.
     public func makeCopyHead(for request: CopyRequest? = nil, sequence: UInt64 = 0) -> CopyHead? {
         if isNew { return nil }
         var cursors = members.filter { !$0.value.isLeaving }.mapValues(\.cursor)
@@ -35,7 +40,8 @@ extension Replica {
         return head
     }
 
-    /// Whether the records that are read now still match the header. If not, the copy must end.
+    /// Whether the header is still true for the records that the host reads now. It is not if, for
+    /// example, a group has left this node since. The host must then abort the copy.
     public func canContinueSendingCopy(_ head: CopyHead) -> Bool {
         guard let spread else { return true }
         guard head.cursors[origin]?.mark.epoch == epoch else { return false }
@@ -47,7 +53,7 @@ extension Replica {
 
     // MARK: Receiving
 
-    /// What goes with `Output.requestCopy`; nil without a map.
+    /// The request that the host sends for `Output.requestCopy`; nil without a map.
     public var copyRequest: CopyRequest? {
         spread.map {
             CopyRequest(
@@ -64,13 +70,15 @@ extension Replica {
             adoptMap(part.map, &records)
             guard part.map.tablesDigest == spread?.tables else { return false }
         }
-        // Tombstones up to the horizon are gone here. An older copy would bring the deleted records
-        // back.
+        // This node has dropped its tombstones up to the horizon. A sender that is not complete
+        // that far may still have the deleted records, and its copy would bring them back.
         guard copy.complete >= horizon || flaw == .oldCopyMerged else { return false }
-        // A copy from a member's earlier epoch may hold changes that the member has since lost,
-        // with no sign that other nodes lack them.
-        // Under a map one copy may not move a cursor. So it is enough that the sender has begun the
-        // epoch, or nodes that each miss another's chain would refuse each other for ever.
+        // Refuse a sender that still reads an earlier epoch of some member. It may have changes
+        // which that member has since lost, and nothing would show that other nodes lack them.
+        //
+        // With a map, it is enough that the sender has begun to receive the epoch (`reached`). Its
+        // cursor may need several copies before it moves. Without this exception, two nodes that
+        // each lag in a different chain would refuse each other's copies for ever.
         let addsUp = copy.part != nil && !copy.isGain && !isNew
         for (origin, cursor) in copy.cursors
         where (addsUp ? cursor.reached : cursor.mark).epoch < epoch(of: origin) { return false }
@@ -82,8 +90,8 @@ extension Replica {
         abortReceivingCopy(&records)
         copying = (copy, isNewEpoch)
         for (origin, cursor) in copy.cursors.sorted(by: { $0.key < $1.key }) {
-            // Records are read after the header, so they may come from any later position in the
-            // epoch.
+            // The sender reads its records after it has made the header, so they may come from any
+            // later position in the epoch.
             markBegun(upTo: Mark(cursor.reached.epoch, .max), of: origin, &records)
         }
         if copy.isGain { beginGain(copy, &records) }
@@ -93,16 +101,18 @@ extension Replica {
     mutating func abortReceivingCopy(_ records: inout some Records) {
         guard let head = copying.take()?.head else { return }
         markLeftovers()
-        // Records of a copy that was interrupted may exist on this node alone. Those of a gain come
-        // from epochs that this node follows, so it relays them if their origin loses them.
+        // Some records of an interrupted copy may now exist only on this node, so it relays them. A
+        // gain needs no relay. Its records come from epochs that this node follows, so the usual
+        // relay covers them if their origin loses them.
         if head.isGain { failGain() } else { scheduleRelay(&records) }
     }
 
-    /// Merges some records of the copy, in any order. False: the copy is out of date and has ended.
+    /// Merges some records of the copy, in any order. Returns false if the copy is out of date, and
+    /// has therefore been aborted.
     public mutating func merge(copied entries: [Entry], _ records: inout some Records) -> Bool {
         guard let head = copying?.head else { return false }
-        // A member has restarted or left since the copy began. A late chunk may hold a write that
-        // all other nodes have lost.
+        // Abort if a member has restarted or left since the copy began. A late piece could then
+        // hold a write that all other nodes have lost.
         let isCurrent = head.cursors.allSatisfy { member, cursor in
             member == origin || members[member] != nil && epoch(of: member) <= cursor.reached.epoch
         }
@@ -111,8 +121,9 @@ extension Replica {
             return false
         }
         if head.isGain { spread?.gain?.hasMoved = true }
-        // The horizon may have moved since the copy began. Everything up to it is here already, or
-        // was deleted and its tombstone dropped.
+        // Skip entries up to the horizon, which may have moved since the copy began. This node
+        // either has such a record already, or has deleted it and dropped the tombstone. A gain
+        // takes them too, because the groups are new here.
         for entry in entries where entry.stamp > horizon || head.isGain || flaw == .oldCopyMerged {
             if let part = head.part, entry.stamp <= part.after { continue }
             clock.advance(to: entry.stamp)
@@ -133,8 +144,8 @@ extension Replica {
         var hasOtherEpoch = false
         for (origin, cursor) in copy.cursors.sorted(by: { $0.key < $1.key }) {
             guard let member = members[origin] else { continue }
-            // Different epochs mean that the member has restarted. The node with the older epoch
-            // may hold writes that the member lost.
+            // If the two nodes read different epochs, the member has restarted. The node with the
+            // older epoch may have writes that the member lost, so a relay is needed.
             let epoch = member.cursor.mark.epoch
             if epoch > 0, epoch != cursor.mark.epoch { hasOtherEpoch = true }
             guard cursor.mark > member.cursor.mark, !member.isLeaving,
@@ -157,19 +168,22 @@ extension Replica {
         if isNewEpoch || hasOtherEpoch { scheduleRelay(&records) }
     }
 
-    /// The cursor that all whole groups have reached with this copy and earlier ones, if any.
+    /// Records how far this copy has brought its groups in a member's chain. Returns the cursor
+    /// that all whole groups have now reached, with this copy and earlier ones; nil if some group
+    /// still lags. One cursor stands for all whole groups, so it can move only that far.
     private mutating func commonCursor(
         adding cursor: Cursor, of member: Origin, from part: CopyHead.Part?,
         _ records: inout some Records
     ) -> Cursor? {
         guard spread != nil, let mark = members[member]?.cursor.mark else { return cursor }
-        // A sender has the records of its own chain in all groups, until the horizon passes them.
+        // For its own chain, the sender covers all requested groups. It keeps its own writes even
+        // in groups that it does not hold, until the horizon passes them.
         let groups = part.map { $0.source == member ? $0.requested : $0.whole } ?? .all
         let firm = part.map { $0.firm[member] ?? Mark(0, 0) } ?? cursor.mark
         mapState.recordReach(
             Spread.Reach(groups: groups, cursor: cursor, firm: firm), of: member, beyond: mark)
         guard let common = mapState.commonReach(of: member) else { return nil }
-        // The cursor skips changes of the groups that are not whole yet.
+        // Cancel any gain: the new cursor skips changes of the groups that are not whole yet.
         mapState.gain = nil
         raiseFirmMark(of: member, to: common.firm, &records)
         return common.cursor
@@ -177,13 +191,13 @@ extension Replica {
 
     // MARK: The strong log
 
-    /// Call when a read shows that the strong log has lost its messages up to this sequence.
+    /// Call when a read shows that the strong log was trimmed up to this sequence.
     public mutating func recordStrongLogTrim(upTo sequence: UInt64) {
         spread?.strong.recordTrim(upTo: sequence)
     }
 
     /// Call after `finishReceivingCopy`, with the sender's position in the strong log. Returns the
-    /// position to which this node may skip; nil: it stays where it is.
+    /// position to which this node may skip; nil if it must stay where it is. See `StrongRepair`.
     public mutating func strongLogPosition(after copy: GroupCopy) -> GroupCopy? {
         guard let inventory else { return copy }
         guard

@@ -1,19 +1,26 @@
 import Safety
 public import Keyspace
 
-/// Keeps the eventual tables of one node equal to those of all others.
+/// Replicates the eventual tables between this node and all other members. It does no I/O: the host
+/// passes in writes and messages, calls `tick` once a turn, and executes the outputs.
 ///
 /// A node commits a write on its own disk and replies. It then sends the write to the others twice:
-/// at once in a live message, which may be lost, and a little later in the stream `E`. A node that
-/// misses a live message reads `E`. Both carry the same chain of changes, which its origin numbers,
-/// so a node can detect a gap. Records are merged by stamp, so order and duplicates do not matter.
+/// at once in a live message, which may be lost, and a little later through the NATS stream `E`.
+/// Both carry the node's *chain*, the numbered sequence of its changes. So a receiver notices a
+/// missing live message, and reads it from `E`. Records are merged by their *stamps*, which come
+/// from a hybrid logical clock, so order and duplicates do not matter.
 ///
-/// Stamps track how far replication has come. A member's *claim* covers its own writes. Once this
-/// node has each member's writes on disk up to that member's claim, it is *complete* up to the
-/// lowest claim. The *horizon* is the stamp up to which every member is complete. Tombstones up to
-/// the horizon can be dropped, because no member has an older record left.
+/// Three stamps track how far replication has come:
+/// - A member's *claim* promises that it has synced and sent all its own writes up to that stamp.
+/// - A node is *complete* up to a stamp once it has all members' writes up to that stamp on its
+///   disk. It learns that from the lowest of their claims.
+/// - The *horizon* is the stamp up to which every member is complete. Tombstones up to the horizon
+///   can be dropped, because no member has an older version that could bring a record back.
 ///
-/// Under a map all of this holds for the groups that are whole on the node. See `Inventory`.
+/// A crash can take writes from a node after others have received them. Those others then *relay*:
+/// they write all records above the horizon into their own chains, so that every node gets them.
+///
+/// With a map (`Placement`), all this applies to the groups that are whole here. See `Inventory`.
 public struct Replica: Sendable {
     /// What a node finds on its disk when it starts.
     public struct Recovered: Sendable {
@@ -31,10 +38,10 @@ public struct Replica: Sendable {
         public var horizon = Stamp(rawValue: 0)
         /// The disk is new, so the node must first get a full copy.
         public var isNew = false
-        /// A relay or a copy was begun but never finished.
+        /// A relay or a copy was interrupted, so the node must run a relay.
         public var hasPendingRelay = false
-        /// The host will read local changes that `E` may lack from the disk, and write them again.
-        /// They are not in `unstored`.
+        /// `unstored` does not have the local changes that `E` may lack. Instead the host will read
+        /// them from the disk, write them into the chain again, and call `didRewriteLocalChanges`.
         public var repeats = false
         /// nil: the node knows of no map.
         public var inventory: Inventory?
@@ -45,22 +52,24 @@ public struct Replica: Sendable {
     struct Member {
         var cursor = Cursor()
         var complete = Stamp(rawValue: 0)
-        /// Under a map: a claim that counts once `E` has the chain up to its mark.
+        /// Only with a map: a claim that does not count yet, because `E` has not stored the
+        /// member's chain up to `mark`. See `applyStoredClaim`.
         var pending: (claim: Stamp, complete: Stamp, mark: Mark)?
-        /// The epoch of this node that the member follows.
+        /// The epoch of this node's chain that the member says it reads.
         var follows: UInt32 = 0
-        /// This node has read the member's chain in an earlier run.
+        /// This node already read the member's chain before its last restart.
         var isOriginal = false
-        /// The deadline for a reply from `E`.
+        /// No new read or copy is requested for this member before this time.
         var readingUntilMs: Int64 = 0
         var hasGap = false
-        /// Missing changes are no longer in `E`.
+        /// The member's missing changes were trimmed from `E`, so only a copy can fill the gap.
         var needsCopy = false
         /// The member was removed. It is forgotten once its last changes are read.
         private(set) var isLeaving = false
 
-        /// Marks the member as removed, and reads its whole chain again. This node has skipped late
-        /// batches of earlier epochs, because it expected the member to resend them.
+        /// Marks the member as removed, and reads its chain from `E` again from the start. This
+        /// node has skipped late batches of earlier epochs because it expected the member to resend
+        /// their changes, and a removed member never will.
         mutating func markRemoved() {
             isLeaving = true
             needsCopy = false
@@ -96,8 +105,8 @@ public struct Replica: Sendable {
             self.others = others
         }
 
-        /// Writes from outside the chains are covered only up to this stamp. Called before
-        /// `advanceClaim`.
+        /// Keeps `complete` from passing this stamp, because the sync covers the writes of the
+        /// strong log only that far. Call it before `advanceClaim`.
         public mutating func limitCoverage(to stamp: Stamp) {
             others = others.map { min($0, stamp) }
         }
@@ -113,7 +122,7 @@ public struct Replica: Sendable {
 
     public static let storeEveryMs: Int64 = 50
     static let replyWaitMs: Int64 = 1000
-    /// About 4 MB for one request, which leaves the link capacity for other live messages.
+    /// Limits `resendChanges` to about 4 MB, so that other live messages still get through.
     static let resentBatchesMax = 16
     /// How far ahead stamps are reserved: after a restart, a node's stamps are at most this far
     /// ahead of its clock.
@@ -125,12 +134,13 @@ public struct Replica: Sendable {
     let start: Start
     var members: [Origin: Member] = [:]
     var clock: HybridClock
-    /// The stamp up to which the copies that this node received were complete. Without it, an
-    /// up-to-date new member could not give a copy to a member that needs one to continue.
+    /// The stamp up to which the received copies were complete. This node counts as complete up to
+    /// there. Otherwise a new member could be up to date, and its own copies still be refused as
+    /// too old by a member that needs one.
     var copied = Stamp(rawValue: 0)
     /// The last durable sync point.
     private(set) var safe: SyncPoint
-    /// All writes that `safe.claim` covers are at or before this position.
+    /// The writes that `safe.claim` covers end at this position, so no earlier batch may carry it.
     private var claimAt: UInt64 = 0
 
     /// Local changes that the stream `E` does not have, from position `unstoredStart + 1` on.
@@ -143,20 +153,22 @@ public struct Replica: Sendable {
 
     public private(set) var stored: Mark
     private(set) var storedSequence: UInt64
-    /// The last sequence that was read or written. The next append expects it.
+    /// The last known sequence of this node's subject in `E`. The next append expects it.
     private var lastSequence: UInt64
     /// The batch on its way to `E`. It is resent unchanged until the outcome is known.
     private var inFlight: Batch?
     private var lastStoredMs: Int64 = 0
     /// When to resend the append if no reply comes.
     private var appendDueMs: Int64 = 0
-    /// No batch of an earlier epoch can reach `E` any more, and all that reached it have been read.
+    /// `E` has stored this epoch's first batch. So no batch of an earlier epoch can be stored any
+    /// more, and this node has read all that were.
     public private(set) var isFenced = false
-    /// Another process has written this node's chain, in this epoch or a later one. So this node
-    /// runs on a backup or a clone, and the host must stop it.
+    /// Another process has written to this node's chain, in this epoch or a later one. So this node
+    /// runs on a backup or a clone of the member's directory, and the host must stop it.
     public private(set) var isCopy = false
 
-    /// Records that others may lack go into this node's chain again, as the host reads them.
+    /// The state of a relay, in which the host reads the records that other members may lack and
+    /// writes them into this node's chain.
     private enum Relay: Equatable {
         case none, wanted, running
         /// A relay is running, and another must follow it.
@@ -165,11 +177,11 @@ public struct Replica: Sendable {
         case sent(UInt64)
     }
     private var relay = Relay.none
-    /// The members' epochs that this node reports following, from position `followingAt` on. They
-    /// do not change during a relay.
+    /// The epoch of each member that this node reports in `Batch.following`, from position
+    /// `followingAt` on. It is frozen during a relay, so the relay arrives before the report.
     private var following: [Origin: UInt32] = [:]
     private var followingAt: UInt64 = 0
-    /// Local changes from before this start are still being read from the disk.
+    /// The host is still writing the local changes from before this start into the chain again.
     public private(set) var isRepeating: Bool
 
     /// The copy being received, and whether it names an epoch that is new to this node.
@@ -193,8 +205,8 @@ public struct Replica: Sendable {
 
     /// Batches end after the entry that reaches this size.
     public var batchBytesMax = Replica.fullBytes
-    /// Unstored changes of this size are stored at once. Otherwise the pause between two batches
-    /// would limit the rate of writes.
+    /// Once this many bytes are unstored, they go to `E` without waiting for `storeEveryMs`.
+    /// Otherwise that pause would limit the rate of writes.
     private static let fullBytes = 256 << 10
     /// A node without changes sends an empty batch this often.
     public var heartbeatMs: Int64 = 500
@@ -202,13 +214,16 @@ public struct Replica: Sendable {
     /// A new node accepts no changes and no writes until it has its first copy.
     public internal(set) var isNew: Bool
     public internal(set) var horizon = Stamp(rawValue: 0)
-    /// Tombstones up to here were dropped in this run. It lags behind a horizon that a copy brought.
+    /// The stamp up to which `advanceHorizon` has dropped tombstones since this start. It can be
+    /// lower than `horizon`, because a copy raises that too.
     private(set) var dropped = Stamp(rawValue: 0)
-    /// A relay brings old tombstones that a complete member may lack. So a stamp becomes the
-    /// horizon only when all members have also passed the claims that followed those relays.
+    /// The candidate for the next horizon, and the highest claim when it was chosen. A relay can
+    /// bring old tombstones that even a complete member lacks. So the candidate becomes the horizon
+    /// only when all members are complete beyond that claim, and therefore have those relays.
     private var nextHorizon: (stamp: Stamp, newestClaim: Stamp)?
-    /// The host drops agreed tombstones only up to here. Such a tombstone also beats plain writes
-    /// with later stamps, and those can arrive again until the horizon has passed them too.
+    /// The host drops tombstones from the strong log only up to this stamp, which lags behind
+    /// `horizon`. Such a tombstone also beats plain writes with later stamps. It must stay until
+    /// the horizon has passed those writes too, or one could arrive again and restore the record.
     public private(set) var agreedHorizon = Stamp(rawValue: 0)
     private var nextAgreedHorizon: (stamp: Stamp, newestClaim: Stamp)?
 
@@ -224,16 +239,16 @@ public struct Replica: Sendable {
         return marks
     }
 
-    /// Whether this node has the writes of a stamp's origin, up to that stamp. `mark` is a later
-    /// position in the origin's chain, if one is known. True for an origin that is not a member,
-    /// because it sends nothing more.
+    /// Whether this node has all writes of the stamp's origin up to that stamp. `mark` is a
+    /// position after those writes in the origin's chain, if the caller knows one. The result is
+    /// true for an origin that is not a member, because nothing more will come from it.
     public func hasWrites(upTo stamp: Stamp, before mark: Mark?) -> Bool {
         guard let cursor = members[stamp.origin]?.cursor else { return true }
         return cursor.claim >= stamp || mark.map { cursor.mark >= $0 } ?? false
     }
 
-    /// Whether this node has all changes of the living members, as far as it knows. A dead member
-    /// may be the only one that has its last changes.
+    /// Whether this node knows of no missing change of a living member. Dead members are ignored,
+    /// because their last changes may exist nowhere else.
     public func isCaughtUp(with living: Set<Origin>) -> Bool {
         !isNew
             && members.allSatisfy {
@@ -241,7 +256,8 @@ public struct Replica: Sendable {
             }
     }
 
-    /// Begins an epoch. Its number must be greater than all before, and on disk already.
+    /// Begins an epoch. Its number must be greater than that of every earlier epoch, and the host
+    /// must have synced it to disk already.
     public init(
         _ origin: Origin, epoch: UInt32, members: [Origin], from recovered: Recovered,
         flaw: Flaw? = nil
@@ -273,8 +289,8 @@ public struct Replica: Sendable {
             self.members[member] = Member()
         }
         for (member, cursor) in recovered.cursors {
-            // An origin that is no longer a member was removed while this node was down, or just
-            // before.
+            // A cursor without a member means that the member was removed while this node was down,
+            // or just before.
             self.members[member, default: Member()].cursor = cursor
             self.members[member]?.isOriginal = true
             if !members.contains(member) { self.members[member]?.markRemoved() }
@@ -284,7 +300,8 @@ public struct Replica: Sendable {
 
     // MARK: Writes of this node
 
-    /// The stamp of a write made now; nil when a sync has to reserve more first.
+    /// The stamp for a write made now; nil if the reserved stamps are used up. The host must then
+    /// sync, which reserves more.
     public mutating func nextStamp(at now: Int64) -> Stamp? {
         var next = clock
         let stamp = next.next(at: now)
@@ -323,7 +340,7 @@ public struct Replica: Sendable {
         }
     }
 
-    /// The host has written the last record of a relay.
+    /// Call when the host has written the last record of a relay into the chain.
     public mutating func didWriteRelay(_ records: inout some Records) {
         guard isRelaying else { return }
         relay = relay == .again ? .wanted : .sent(last)
@@ -344,7 +361,8 @@ public struct Replica: Sendable {
         let ahead = Stamp(
             milliseconds: max(now, clock.last.milliseconds) + Replica.reservedAheadMs, counter: 0,
             origin: origin)
-        // The horizon must not pass records that this node has still to read, or to send again.
+        // `complete` must not advance while this node still reads a removed member's chain, or
+        // relays. Otherwise the horizon could pass records that some members lack.
         let isLeft = members.values.contains(where: \.isLeaving)
         let others = members.values.reduce(Stamp(rawValue: .max)) { min($0, $1.cursor.claim) }
         var point = SyncPoint(
@@ -368,9 +386,9 @@ public struct Replica: Sendable {
         markReportSynced()
     }
 
-    /// Whether this node has got back all changes that it lost in its last crash and that others
-    /// had. A member reports following this epoch only after sending what it had from the previous
-    /// one.
+    /// Whether this node has got back every change that it lost in its last crash and that another
+    /// member had. A member reports that it follows this epoch only after it has relayed such
+    /// changes, so it is enough to wait for those reports.
     public var hasRecoveredLostChanges: Bool {
         isFenced && !isRepeating
             && members.values.allSatisfy { $0.isLeaving || $0.follows == epoch }
@@ -420,7 +438,7 @@ public struct Replica: Sendable {
         return outputs
     }
 
-    /// Sends a member a batch at the next tick, which shows it any gap.
+    /// Makes the next tick send the member a batch, even an empty one, so that it notices any gap.
     public mutating func sendHeartbeatAtNextTick(to member: Origin) {
         lastPublishedMs = .min / 2
         spread?.unsent[member]?.sentMs = .min / 2
@@ -431,10 +449,11 @@ public struct Replica: Sendable {
         members.compactMapValues { $0.hasGap ? $0.cursor.mark : nil }
     }
 
-    /// Republishes changes that a member missed and that `E` lacks, for example while there is no
-    /// majority. They are not filtered, because the member may have a newer map.
+    /// Sends changes again that a member missed and that `E` does not have yet, for example because
+    /// NATS has no majority. They are not filtered by group, because the member may have a newer
+    /// map.
     public func resendChanges(after mark: Mark, to member: Origin) -> [Output] {
-        // Changes older than the queue of unstored changes have to be read from `E` first.
+        // Older changes have left `unstored`, so the member must first read those from `E`.
         var position = mark.epoch == epoch ? mark.position : 0
         guard position >= unstoredStart else { return [] }
         var outputs: [Output] = []
@@ -471,8 +490,8 @@ public struct Replica: Sendable {
         at now: Int64, into outputs: inout [Output], _ records: inout some Records
     ) {
         if inFlight == nil {
-            // The first batch of an epoch is stored even if it is empty: it fences off late batches
-            // of earlier epochs.
+            // The first batch of an epoch is stored even if it is empty. That changes the subject's
+            // last sequence, so a delayed append from an earlier epoch fails.
             let isDue =
                 now - lastStoredMs >= Replica.storeEveryMs || unstoredBytes >= Replica.fullBytes
             guard !isFenced || (!unstored.isEmpty && isDue) else { return }
@@ -494,15 +513,16 @@ public struct Replica: Sendable {
     ) {
         guard let state = members[member], now >= state.readingUntilMs else { return }
         if isNew || state.needsCopy, !state.isLeaving {
-            // The origin has all of its own changes. If it is silent, another member may have
-            // enough of them.
+            // Ask the members in turn. The origin itself has all of its changes, but if it is
+            // silent, another member may have enough of them.
             let others = members.keys.sorted()
             let turn = Int(now / Replica.replyWaitMs) % (others.count + 1)
             outputs.append(.requestCopy(of: turn < others.count ? others[turn] : member))
         } else if state.hasGap || state.isLeaving {
             outputs.append(.read(member, after: state.cursor.sequence))
             if state.isLeaving {
-                // The reply is not needed: the next read shows what was stored.
+                // Try to end the removed member's chain. The append's reply is not needed, because
+                // the next read shows what was stored.
                 outputs.append(
                     .append(makeEndOfChainBatch(of: member), expecting: state.cursor.sequence))
             }
@@ -520,20 +540,21 @@ public struct Replica: Sendable {
             stored: none, storedSequence: 0, isEnd: true)
     }
 
-    /// The highest stamp that this node has merged, or may have given before its start.
+    /// The highest stamp that this node has merged or issued, or may have issued before its start.
     public var newestStamp: Stamp { clock.last }
 
     /// Records that the host's clock has advanced to this stamp.
     public mutating func advanceClock(to stamp: Stamp) { clock.advance(to: stamp) }
 
-    /// The highest claim of any member. A new node's writes must come after it, because the others
-    /// may count themselves complete up to there.
+    /// The highest claim of any member. A new node's writes must have later stamps, because the
+    /// others may already consider themselves complete up to there.
     public var newestClaim: Stamp {
         members.values.reduce(max(safe.claim, copied)) { max($0, $1.cursor.claim) }
     }
 
     private mutating func advanceHorizon(_ records: inout some Records) {
-        // A gainer needs the tombstones that meet the late pieces of its copy.
+        // Keep all tombstones while any member gains a group. A late piece of its copy may hold a
+        // record that was deleted meanwhile, and only the tombstone keeps that record out.
         if spread?.hasGainers == true, flaw != .tombstonesDropInCopy { return }
         var lowest = safe.complete
         if flaw != .tombstonesDropEarly {
@@ -549,9 +570,10 @@ public struct Replica: Sendable {
         nextHorizon = lowest > horizon ? (lowest, newestClaim) : nil
     }
 
-    /// Called when `stamp` has become the horizon. Every member has read the strong log up to
-    /// there, and has made a claim since. So the claims cover all plain writes to the tables that
-    /// were ordered by then.
+    /// Called when `stamp` has become the horizon. Every member has then read the strong log up to
+    /// `stamp`, and has made a claim since. So the present claims cover all plain writes to tables
+    /// that had become ordered by `stamp`. Once the horizon passes them, `stamp` becomes
+    /// `agreedHorizon`.
     private mutating func advanceAgreedHorizon(toward stamp: Stamp) {
         if flaw == .agreedTombstonesDropEarly {
             agreedHorizon = horizon
@@ -578,7 +600,8 @@ public struct Replica: Sendable {
             didStore(batch, sequence: sequence, &records)
             return []
         case .refused(let last):
-            // The subject has a newer message: this same batch, or one from before the last crash.
+            // The subject has a newer message. It is either this same batch or one from before the
+            // last crash, so read it to find out.
             guard last > lastSequence else { return [] }
             return [.read(origin, after: lastSequence)]
         case .unknown:
@@ -613,7 +636,8 @@ public struct Replica: Sendable {
         )
     }
 
-    /// Handles an origin's messages read from `E`, in order. They may come from a lagging server.
+    /// Handles the batches that a read of one chain in `E` returned, in their order. The NATS
+    /// server that answered may lag, so the newest batches may be missing.
     public mutating func receiveStoredBatches(
         _ messages: [(sequence: UInt64, batch: Batch)], of origin: Origin, at now: Int64,
         _ records: inout some Records
@@ -624,16 +648,16 @@ public struct Replica: Sendable {
         var isEnd = false
         for (sequence, batch) in messages where sequence > members[origin]!.cursor.sequence {
             if member.isLeaving {
-                // The gaps of a removed member will never be filled, and it may not have recovered
-                // these entries.
+                // A removed member will never fill its gaps, and may have lost these entries in a
+                // crash. So merge them without checking their positions.
                 for entry in batch.entries where entry.stamp > horizon {
-                    // Skip a splice that the claim covers. It was already applied or sent whole, or
-                    // was lost in a crash.
+                    // Skip a splice that the member's claim covers. This node has already applied
+                    // it or received the whole record, or else the member lost it in a crash.
                     if entry.isSplice, entry.stamp <= member.cursor.claim { continue }
                     merge(entry, of: batch, &records)
                 }
             } else if !apply(batch, isStored: true, &records) {
-                // `E` gets the whole chain, so a gap means that the missing changes were trimmed.
+                // Every batch goes into `E`, so a gap there means that the changes were trimmed.
                 members[origin]?.needsCopy = true
                 break
             }
@@ -661,13 +685,14 @@ public struct Replica: Sendable {
                 didStore(batch, sequence: sequence, &records)
                 continue
             }
-            // This node wrote the batch, then lost it in a crash. The batch in flight expects
-            // another sequence and can no longer be stored. Only now is it safe to change that
-            // batch.
+            // This node wrote the batch in an earlier epoch, and a crash has made it forget that.
+            // The batch in flight expects an older sequence, so it can never be stored. Only that
+            // makes it safe to replace the batch in flight.
             lastSequence = sequence
             inFlight = nil
-            // Skip entries up to the horizon: they may have been deleted since, and their
-            // tombstones dropped. Skip splices: a member that has applied one relays its result.
+            // Write the entries into the new epoch, with two exceptions. An entry up to the horizon
+            // may have been deleted since, and its tombstone dropped. A splice is not needed,
+            // because a member that has applied it relays the resulting record.
             for entry in batch.entries where entry.stamp > horizon && !entry.isSplice {
                 clock.advance(to: entry.stamp)
                 writeLocalChange(entry, &records)
@@ -687,7 +712,8 @@ public struct Replica: Sendable {
         }
     }
 
-    /// Applies a batch of a member's chain. False: an earlier batch is missing.
+    /// Applies a batch of a member's chain. Returns false if there is a gap: an earlier batch is
+    /// missing, or this one omits entries that this node needs.
     private mutating func apply(_ batch: Batch, isStored: Bool, _ records: inout some Records)
         -> Bool
     {
@@ -702,11 +728,12 @@ public struct Replica: Sendable {
         let position = member.cursor.mark.position
         guard batch.previous <= position || flaw == .gapIgnored else { return false }
         if batch.last > position, omitsNeededEntries(batch) { return false }
-        // The member lost changes that perhaps only this node has. Relay them in our chain before
-        // announcing there that we follow the new epoch.
+        // The member has restarted, and may have lost changes that only this node has. If so, this
+        // node must relay them before it reports that it follows the new epoch.
         if batch.epoch > mark.epoch, reached.epoch > 0, flaw != .lostTailIgnored {
-            // We cannot know what the member recovered in an epoch that we never saw. If a copy has
-            // begun the new epoch, `reached` no longer shows what we had of the old one.
+            // `start.recovered` can be compared only if this epoch directly follows the one that
+            // this node had reached. It does not if this node has missed a whole epoch, or if a
+            // copy has already moved `reached` into the new one. In doubt, relay.
             let isSure = batch.epoch == reached.epoch + 1
             if !isSure || reached > batch.start.recovered { scheduleRelay(&records) }
         }
@@ -714,13 +741,14 @@ public struct Replica: Sendable {
             markBegun(upTo: Mark(batch.epoch, batch.last), of: batch.origin, &records)
         }
         member.cursor.begun = members[batch.origin]!.cursor.begun
-        // The entries of a filtered batch have no positions, so known ones are merged again.
+        // Skip the entries that this node already has. In a batch that omits entries, the positions
+        // of the others are unknown, so all of them are merged again.
         var known = Int(clamping: Int64(position) - Int64(batch.previous))
         if batch.filter?.omits == true, batch.last > position { known = 0 }
         for entry in batch.entries.dropFirst(max(0, known)) {
-            // A member repeats its unstored changes after a crash. A record up to the horizon may
-            // have been deleted since, and its tombstone dropped. An eviction has its record's old
-            // stamp.
+            // A member sends its unstored changes again after a crash. Skip records up to the
+            // horizon, because they may have been deleted since, and their tombstones dropped.
+            // Don't skip tombstones, because that of an eviction has the old stamp of its record.
             guard entry.stamp > horizon || entry.isTombstone else { continue }
             merge(entry, of: batch, &records)
         }
@@ -759,7 +787,7 @@ public struct Replica: Sendable {
 
     // MARK: Members
 
-    /// Whether this node still reads what the origin has written.
+    /// Whether this node still reads the origin's chain. After a removal it does so until the end.
     public func isReadingChain(of origin: Origin) -> Bool { members[origin] != nil }
 
     /// Asks `E` for the chain of a silent member: without live messages, a gap would go unnoticed.
