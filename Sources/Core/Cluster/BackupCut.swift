@@ -1,8 +1,12 @@
-/// Collects the write leases for a backup, so that it holds whole transactions.
+/// Collects the write leases for a backup, so that the backup contains no half of a transaction.
 ///
-/// Changes travel key by key. But a transaction runs only on the write leader, and a lease arrives
-/// only after all changes of its former holder. So while a node has all leases, it has no part of
-/// another node's transaction without the rest. That moment is the cut.
+/// Changes are replicated key by key, so a node may have only a part of another node's transaction.
+/// But a transaction runs only on the write leader, and a node gets a lease only after all changes
+/// of the former leader. So while a node holds all leases, every transaction that it has is
+/// complete. That moment is the *cut*, where the backup ends.
+///
+/// The host requests the leases that `findMissingLeases` returns, until there are none. Meanwhile
+/// it asks the `defer…` methods before it gives a lease away.
 public struct BackupCut: Sendable {
     public struct Leases: Equatable, Sendable {
         /// The lease of the tables that are not spread.
@@ -23,15 +27,16 @@ public struct BackupCut: Sendable {
     public let snapshot: UInt64
     public let endMs: Int64
     private let groups: GroupSet
-    /// The leases that have arrived in this attempt, and those of them that wait to leave.
+    /// The leases that this node has acquired in this attempt. `kept` are those among them that
+    /// should have been released, but are held back for the backup.
     private var collected = Leases()
     private var kept = Leases()
-    /// Kept leases hold other nodes' writes up, so an attempt is short. Its limit doubles each time,
-    /// so that a slow node succeeds too.
+    /// How long one attempt may take. It is short, because a lease that is held back blocks writes
+    /// on other nodes. It doubles with each attempt, so that a slow node succeeds too.
     private var attemptMs = WriteLease.slowMs / 2
     public private(set) var attemptEndMs: Int64
 
-    /// With all groups, the backup also has the tables that are not spread.
+    /// If `groups` is all groups, the backup also covers the tables that are not spread.
     public init(snapshot: UInt64, groups: GroupSet, at now: Int64) {
         self.snapshot = snapshot
         self.groups = groups
@@ -39,7 +44,8 @@ public struct BackupCut: Sendable {
         attemptEndMs = now + attemptMs
     }
 
-    /// Returns the leases that are still missing. `writable`: the groups whose lease can come here.
+    /// Returns the leases that are still missing. `writable` are the groups whose lease this node
+    /// can get at all.
     public mutating func findMissingLeases(held here: Leases, writable: GroupSet) -> Leases {
         let needsCommon = groups == .all
         collected.hasCommon = needsCommon && (here.hasCommon || kept.hasCommon)
@@ -49,20 +55,23 @@ public struct BackupCut: Sendable {
             groups: groups.intersection(writable).subtracting(collected.groups))
     }
 
-    /// The common lease wants to leave. True: it has to wait.
+    /// Call when the lease of the tables that are not spread should be released. Returns true if
+    /// the host must keep it until `endAttempt`.
     public mutating func deferCommonLeaseRelease() -> Bool {
         kept.hasCommon = collected.hasCommon
         return kept.hasCommon
     }
 
-    /// These leases want to leave. Returns those that have to wait.
+    /// Call when these groups' leases should be released. Returns those that the host must keep
+    /// until `endAttempt`.
     public mutating func deferLeaseRelease(of leaving: GroupSet) -> GroupSet {
         let waiting = leaving.intersection(collected.groups)
         kept.groups.formUnion(waiting)
         return waiting
     }
 
-    /// Returns the leases that must leave now.
+    /// Ends this attempt and begins the next. Returns the leases that were held back, which the
+    /// host must release now.
     public mutating func endAttempt(at now: Int64) -> Leases {
         let leaving = kept
         collected = Leases()

@@ -11,14 +11,18 @@ public struct GroupMessage: Equatable, Sendable {
     }
 }
 
-/// The leases of the spread tables: a `WriteLease` for each group, among the group's members.
+/// The write leases of the spread tables: one `WriteLease` for each group, shared among the members
+/// that hold the group. The host drives it like a single `WriteLease`, and calls `adoptMap` for
+/// each new map.
 ///
-/// A message counts only under the map that it names, and a new map ends every lease. A node's
-/// first request under a map goes to all members of the cluster, because any of them may have been
-/// the write leader under an earlier map, or have granted a lease there. Only the group's members
-/// vote, and later requests go to them alone.
+/// Each message names its sender's map, and counts only on a node with the same map. A new map ends
+/// every lease. A node's first request for a group under a map goes to all members of the cluster.
+/// Any of them may have been the write leader under an earlier map, or may have granted a lease
+/// then. But only the group's members count towards the majority, and later requests go only to
+/// them.
 public struct GroupLeases: Sendable {
-    /// As in `WriteLease`, for many groups at once, so that they share one barrier.
+    /// The `WriteLease.Output`s of all groups in one tick. They are combined so that the host waits
+    /// for its shards once, and not once for each group.
     public struct Outputs: Sendable {
         public var messages: [Origin: [GroupMessage]] = [:]
         public var acquire: GroupSet = []
@@ -26,16 +30,18 @@ public struct GroupLeases: Sendable {
         public var release: GroupSet = []
         public var overtaken: GroupSet = []
         public var skipped: Set<Origin> = []
-        /// Only these members have some changes of a silent one. The host asks them for a relay.
+        /// These members have changes of a silent member that this node lacks. The host asks them
+        /// for a relay.
         public var fetch: Set<Origin> = []
         /// The groups whose `leaseEndMs` may have changed.
         public var ticked: GroupSet = []
     }
 
-    /// Leases that only have to be renewed are checked this often, so their messages travel
-    /// together.
+    /// How often the leases that need nothing but renewal are checked. They are checked all at
+    /// once, so that their renewals share a message.
     private static let idleCheckMs: Int64 = 100
-    /// The others do not wait longer than this for a member that lacks their map.
+    /// A node that lacks the others' map for this long reports that its grants are overdue, so that
+    /// the others stop waiting for it.
     private static let behindMs: Int64 = 1000
 
     private let me: Origin
@@ -47,7 +53,7 @@ public struct GroupLeases: Sendable {
     private var receipts: [[Origin: Mark]] = []
     /// The groups of which this node has every record.
     private var whole: GroupSet = []
-    /// The groups that have had their lease here under this map.
+    /// The groups whose lease this node has acquired at least once under the present map.
     private var visited: GroupSet = []
     private var busy: GroupSet = []
     private var idleUntilMs: Int64 = 0
@@ -57,7 +63,8 @@ public struct GroupLeases: Sendable {
 
     public private(set) var map: Placement?
     public var received = ReceivedMarks()
-    /// See `WriteLease.block`.
+    /// The groups whose `WriteLease.block` is `slow`. In `refused` are those where it is
+    /// `noMajority`.
     public private(set) var slow: GroupSet = []
     public private(set) var refused: GroupSet = []
 
@@ -71,7 +78,8 @@ public struct GroupLeases: Sendable {
     /// The number of the map that this node's messages name; 0: it has none.
     public var mapNumber: UInt64 { map?.number ?? 0 }
 
-    /// `stamp` is the present time, and `marks` this node's position in each chain.
+    /// Adopts a new map, which ends every lease. `stamp` is the present time, and `marks` is this
+    /// node's position in each member's chain.
     public mutating func adoptMap(
         _ new: Placement, marks: [Origin: Mark], stamp: Stamp, at now: Int64
     ) {
@@ -96,12 +104,14 @@ public struct GroupLeases: Sendable {
         for group in whole.subtracting(before) { leases[group].clearWriteBlock() }
     }
 
-    /// The time until which the shards may act as a group's write leader; nil: they may not.
+    /// The time until which this node's shards may act as a group's write leader; nil if this node
+    /// does not have the lease.
     public func leaseEndMs(of group: Int) -> Int64? {
         leases[group].isHere ? leases[group].leaseEndMs : nil
     }
 
-    /// See `WriteLease.isGrantOverdue`. A node that cannot get the others' map is overdue too.
+    /// See `WriteLease.isGrantOverdue`. A node that lacks the others' map cannot grant, so it
+    /// becomes overdue too.
     public func isGrantOverdue(at now: Int64) -> Bool {
         behind.map { now - $0.sinceMs >= Self.behindMs } == true
             || busy.contains { leases[$0].isGrantOverdue(at: now) }
@@ -118,7 +128,7 @@ public struct GroupLeases: Sendable {
         idleUntilMs = now
     }
 
-    /// Returns the groups whose lease is here now.
+    /// See `WriteLease.didAcquire`. Returns the groups of which this node is now the write leader.
     public mutating func didAcquire(_ groups: GroupSet) -> GroupSet {
         var here: GroupSet = []
         for group in groups where leases[group].didAcquire() { here.insert(group: group) }
@@ -134,8 +144,12 @@ public struct GroupLeases: Sendable {
 
     // MARK: Messages
 
-    /// `mark` gives this node's position in the sender's chain, for a group. Returns the marks with
-    /// which the host calls `sendReceipts`, once it has applied the changes that it has received.
+    /// Handles a member's messages. `mark` returns this node's position in the sender's chain, for
+    /// one group.
+    ///
+    /// Returns the mark to confirm for each group in which the sender wants a receipt. The host
+    /// first applies the changes that it has received, and then passes these marks to
+    /// `sendReceipts`.
     public mutating func receive(
         _ messages: [GroupMessage], under mapNumber: UInt64, from origin: Origin, at now: Int64,
         mark: (Int) -> Mark?
@@ -165,8 +179,8 @@ public struct GroupLeases: Sendable {
         return checked
     }
 
-    /// The replies of a node that is still taking its first copy. It has never been a write leader,
-    /// so it grants under any map.
+    /// The replies of a new node that is still receiving its first copy. It has never been a write
+    /// leader, so it grants every request, under any map.
     public static func repliesOfNewNode(to messages: [GroupMessage]) -> [GroupMessage] {
         messages.compactMap {
             guard case .requestLease(let request) = $0.message else { return nil }
@@ -193,8 +207,8 @@ public struct GroupLeases: Sendable {
         }
     }
 
-    /// The other replicas of a group, and those of them that have not confirmed this node's chain
-    /// up to the mark.
+    /// Returns the other replicas of a group, and those of them that have not yet confirmed this
+    /// node's chain up to the mark.
     public func replicaConfirmations(of group: Int, upTo mark: Mark) -> (
         all: [Origin], missing: [Origin]
     ) {
@@ -204,14 +218,15 @@ public struct GroupLeases: Sendable {
 
     // MARK: A turn
 
-    /// Call as `WriteLease.tick`, with the conditions of the whole cluster. `marks` gives this
-    /// node's positions in the chains, for one group.
+    /// Call it like `WriteLease.tick`, with the conditions of the whole cluster. `marks` returns
+    /// this node's positions in the members' chains, for one group.
     public mutating func tick(
         at now: Int64, cluster: WriteLease.Conditions, horizon: Stamp,
         marks: (Int) -> [Origin: Mark]
     ) -> Outputs {
         guard let map else { return Outputs() }
-        // A stamp from a faster clock can end every lease.
+        // Check the quiet leases at intervals, and at once if the stamp time has jumped. A stamp
+        // from a faster clock can end every lease.
         if now >= idleUntilMs || cluster.stampMs - now > stampOffsetMs + Self.idleCheckMs {
             idleUntilMs = now + Self.idleCheckMs
             stampOffsetMs = cluster.stampMs - now
@@ -253,7 +268,8 @@ public struct GroupLeases: Sendable {
             conditions.living.formIntersection(voters)
             conditions.marks = conditions.marks.filter { $0.key == me || voters.contains($0.key) }
         }
-        // A node that reaches no majority of the cluster may have missed the map that replaced it.
+        // A node that reaches no majority of the whole cluster must not write, even if it reaches
+        // the group's members. It may have missed a map that gave the group to others.
         if cluster.needsMajority, !cluster.isMajority(with: cluster.living) {
             conditions.living = []
             conditions.isUnhealthy = true
@@ -277,8 +293,8 @@ public struct GroupLeases: Sendable {
 }
 
 extension Placement {
-    /// Whether a member has every record of a group, and so may run its writes. A member that
-    /// leaves still finishes the requests that it has accepted.
+    /// Whether a member has every record of a group, and so may run its writes. That includes a
+    /// member with the role `leaves`, which still finishes the requests that it has accepted.
     public func hasAllRecords(of group: Int, on origin: Origin) -> Bool {
         groups[group].roles[origin].map { $0 != .gains } ?? false
     }

@@ -1,9 +1,9 @@
-/// A node's request to be the write leader, or to stay it.
+/// A node's request to become the write leader, or to renew its lease.
 public struct LeaseRequest: Equatable, Sendable {
     public var ticket: UInt64
-    /// The members whose grants the sender does not wait for.
+    /// The members that the sender leaves out: it does not wait for their grants.
     public var without: [Origin]
-    /// The sender counts its lease from this time on its own clock.
+    /// When the request was sent, on the sender's monotonic clock. Its lease counts from then.
     public var sentMs: Int64 = 0
     public var leaseMs: Int64 = 0
     /// The time in the sender's stamps at `sentMs`.
@@ -18,11 +18,12 @@ public struct LeaseRequest: Equatable, Sendable {
 /// A member's consent that the receiver becomes the write leader.
 public struct LeaseGrant: Equatable, Sendable {
     public var ticket: UInt64
-    /// The receiver must first have the members' chains up to these marks.
+    /// Before it writes, the receiver must apply the members' chains up to these marks.
     public var marks: [Origin: Mark]
     /// The `sentMs` of the request.
     public var requestedMs: Int64
-    /// The members that the request leaves out may have given stamps up to this time.
+    /// The members that the request leaves out may have issued stamps up to this time. The
+    /// receiver's stamps must be later.
     public var afterMs: Int64
     /// See `Promises.bypassNumberToReport`.
     public var bypass: UInt64
@@ -39,11 +40,13 @@ public struct LeaseGrant: Equatable, Sendable {
     }
 }
 
-/// The leases that this node has granted.
+/// The leases that this node has granted to other nodes. `WriteLease` checks them before it grants
+/// a request that leaves a member out.
 ///
-/// A node acts as the write leader only while a majority's leases last. Two majorities share a
-/// member, and that member lets one lease expire before it grants a request that leaves its leader
-/// out. So two nodes that cannot reach each other are never the write leader at once.
+/// A node acts as the write leader only while it has leases from a majority. Any two majorities
+/// share a member. Suppose that A is the leader, and B asks without A. The shared member stops
+/// renewing A's lease, and grants B's request only after that lease has expired. So two nodes that
+/// cannot reach each other are never the write leader at once.
 struct Promises: Sendable {
     private struct Promise {
         var request: LeaseRequest
@@ -52,7 +55,7 @@ struct Promises: Sendable {
     }
 
     private var granted: [Origin: Promise] = [:]
-    /// A lease from before this node's start may last until then.
+    /// A restart forgets the granted leases. So any member may still have one until this time.
     private let unknownUntilMs: Int64
     private var bypasses: [Origin: UInt64] = [:]
     private var lastBypass: UInt64
@@ -62,15 +65,18 @@ struct Promises: Sendable {
         lastBypass = firstBypass
     }
 
-    /// `now` is when the request arrived. The promise lasts a third longer than its leader counts.
+    /// Records a grant. `now` is when the request arrived. This node honours the lease a third
+    /// longer than the leader uses it, as a safety margin.
     mutating func grant(_ request: LeaseRequest, to origin: Origin, at now: Int64) {
         let endMs = max(now + request.leaseMs * 4 / 3, granted[origin]?.endMs ?? now)
-        // A request can arrive after its own renewals.
+        // Keep the highest stamp time, because a request can arrive after its own renewals.
         let stampMs = max(request.stampMs, granted[origin]?.request.stampMs ?? 0)
         granted[origin] = Promise(request: request, endMs: endMs)
         granted[origin]?.request.stampMs = stampMs
         recordBypass(of: request.without)
-        // The two will agree with each other, because this request waits for the other's grant.
+        // An earlier leader left this requester out, but this request does not leave that leader
+        // out. The requester will wait for that leader's grant, so the two settle the handover
+        // themselves. Stop renewing the earlier lease, and stop counting it as a bypass.
         for (other, promise) in granted
         where promise.request.without.contains(origin) && !request.without.contains(other) {
             granted[other]?.request.without.removeAll { $0 == origin }
@@ -91,21 +97,22 @@ struct Promises: Sendable {
         for origin in origins { granted[origin]?.isRenewable = false }
     }
 
-    /// The member has stopped serving, so nobody has to wait for its lease.
+    /// Call when a member has shut down. It no longer writes, so nobody has to wait for its lease.
     mutating func forget(_ origin: Origin) { granted[origin] = nil }
 
     func haveExpired(_ origins: [Origin], at now: Int64) -> Bool {
         origins.allSatisfy { now >= granted[$0]?.endMs ?? unknownUntilMs }
     }
 
-    /// The latest time in a stamp that these members can have given under their leases.
+    /// The latest time that can be in a stamp which these members issued under their leases.
     func latestPossibleStampMs(of origins: [Origin]) -> Int64 {
         origins.compactMap { granted[$0] }.reduce(0) {
             max($0, $1.request.stampMs + $1.request.leaseMs)
         }
     }
 
-    /// Records that a write leader goes on without these members.
+    /// Records a *bypass* of these members: a write leader goes on without their grants, and so
+    /// perhaps without their last writes.
     mutating func recordBypass(of origins: [Origin]) {
         for origin in origins {
             lastBypass &+= 1
@@ -113,9 +120,12 @@ struct Promises: Sendable {
         }
     }
 
-    /// A number that changes whenever this node helps a write leader to go on without the member; 0
-    /// if it never has. While such a lease lasts, its leader may begin at any time, so each report
-    /// differs.
+    /// The number that this node puts into its grants and receipts for a member. It changes
+    /// whenever this node helps a write leader to go on without that member, and is 0 if it never
+    /// has. The member reacts to a new number with `WriteLease.Output.overtaken`.
+    ///
+    /// While such a leader's lease lasts, the leader may begin to write at any moment. So during
+    /// that time every call changes the number.
     mutating func bypassNumberToReport(of origin: Origin, at now: Int64) -> UInt64 {
         let number = bypasses[origin] ?? 0
         if granted.values.contains(where: { now < $0.endMs && $0.request.without.contains(origin) })

@@ -1,11 +1,11 @@
 /// Why a member of a cluster does not run its clients' writes as usual.
 public enum WriteBlock: Sendable {
-    /// The lease is slow to come. Plain writes go on without it, and the others wait.
+    /// The write lease is late. Plain writes go on without it, and read-modify-writes keep waiting.
     case slow
-    /// Writes that read first are refused.
+    /// Read-modify-writes are refused.
     case noMajority, noMajorityOfGroup, diskFull
-    /// The write was accepted, but this node no longer holds its group. Other nodes know this
-    /// refusal by its sentence, which therefore must not change.
+    /// The write was accepted, but its group has since moved away from this node. Other nodes
+    /// recognise this refusal by the text of its `message`, so that text must not change.
     case moved
     /// All writes are refused.
     case starting, unconfirmed, removed, clock, noJournal

@@ -1,42 +1,48 @@
 import Safety
 
-/// Decides which node is the leader: the one node that may run writes that read first, such as
-/// INCR.
+/// Decides which node is the *write leader*: the one node that may run read-modify-writes, such as
+/// INCR, on eventual tables. If two nodes ran them at once, one of the updates would be lost. The
+/// host calls `request` when a write needs the lease, passes in messages, calls `tick` once a turn,
+/// and writes only while `isHere`.
 ///
-/// Leadership moves to the node that needs it. That node asks every live member. A member grants
-/// the request at once, unless it is the write leader or has asked earlier; then it first finishes
-/// its own work. A grant names the changes that its sender has, and the requester applies them
-/// before it decides anything. This is the mutual exclusion algorithm of Ricart and Agrawala. A
-/// node stays the write leader until another node asks.
+/// Leadership moves to the node that needs it. That node asks every living member for a *grant*. A
+/// member grants at once, unless it is the write leader or has asked earlier; then it first
+/// finishes its own work. A grant names the changes that its sender has, and the requester applies
+/// them before it writes. This is the mutual exclusion algorithm of Ricart and Agrawala. A node
+/// stays the write leader until another node asks.
 ///
-/// A silent member is left out. Where the leader needs a majority, each grant is therefore also a
-/// lease, which the leader renews. A request names the members that it leaves out, and is granted
-/// only after their leases have expired: see `Promises`.
+/// The requester does not wait for a silent member, but that member may be a write leader that is
+/// only cut off. So if `Conditions.needsMajority` is set, each grant is also a lease, which expires
+/// unless the leader renews it. A request names the members that it leaves out, and is granted only
+/// after their leases have expired. See `Promises`.
 public struct WriteLease: Sendable {
     /// The host's current view of the other members.
     public struct Conditions: Sendable {
-        /// The other members that may be alive, and have not reported that they are sick.
+        /// The other members that may be alive, and have not reported that they are unhealthy.
         public var living: Set<Origin>
         /// This node's position in each member's chain of changes. Includes dead members and this
         /// node itself.
         public var marks: [Origin: Mark]
-        /// A node that lacks changes does not ask to be the write leader, because the others would
-        /// wait while it catches up.
+        /// This node has all changes that it knows of. If not, it delays its request, because the
+        /// others would have to wait while it catches up.
         public var isCaughtUp: Bool
-        /// This node has acknowledged or confirmed writes that no chain has yet. A grant would not
-        /// name them, so it has to wait.
+        /// This node has acknowledged or confirmed writes that are in no chain yet. It grants
+        /// nothing meanwhile, because a grant would not name them, and the next leader would miss
+        /// them.
         public var hasUnchainedWrites = false
         /// Members that may still hold writes which this node lost in a crash.
         public var membersWithLostChanges: Set<Origin> = []
-        /// False: each side of a partition has a write leader of its own.
+        /// Whether a write leader needs grants from a majority. If not, each side of a partition
+        /// can have a write leader of its own.
         public var needsMajority = false
         /// This node cannot write.
         public var isUnhealthy = false
-        /// The time in the stamps that this node gives now.
+        /// The time in the stamps that this node issues now.
         public var stampMs: Int64 = 0
         /// The other members that count towards a majority; nil: all in `marks`.
         public var voters: Set<Origin>?
-        /// Under a map, the marks that a grant names: see `ReceivedMarks`.
+        /// The marks that this node's grants name instead of `marks`, in a cluster with a map. See
+        /// `ReceivedMarks`.
         public var grantMarks: [Origin: Mark]?
 
         public init(living: Set<Origin>, marks: [Origin: Mark], isCaughtUp: Bool) {
@@ -57,34 +63,39 @@ public struct WriteLease: Sendable {
 
     public enum Output: Equatable, Sendable {
         case send(PeerMessage, to: Origin)
-        /// The host applies all changes that it has received, then calls `didAcquire`.
-        /// `hasMajority`: most members have granted, and this node has everything that they had.
-        /// Its stamps must be later than `afterMs`, or the last writes of a former leader could
-        /// replace its own.
+        /// The lease has been granted. The host applies all changes that it has received, and then
+        /// calls `didAcquire`. Its new stamps must be later than `afterMs`, or the last writes of a
+        /// former leader could replace its own.
+        ///
+        /// `hasMajority` says that a majority has granted, and that this node has all changes which
+        /// those members had.
         case acquire(hasMajority: Bool, afterMs: Int64)
-        /// The host finishes the writes in progress, puts them into its chain, then calls
-        /// `didRelease`.
+        /// This node must give up the lease. The host finishes the writes in progress, puts them
+        /// into its chain, and then calls `didRelease`.
         case release
-        /// This member is alive, but its grant or its changes did not come within `timeoutMs`.
+        /// This node no longer waits for the member. It is alive, but its grant or its changes did
+        /// not come within `timeoutMs`.
         case skipped(Origin)
-        /// Only this member has some changes of a silent one. The host gets them from it.
+        /// This member has changes of a silent member that this node lacks. The host fetches them
+        /// from it.
         case fetch(from: Origin)
-        /// Others may have gone on without this node's writes so far. They can still arrive there,
-        /// but may lose to later ones, so no receipt confirms them.
+        /// Another write leader may have gone on without the writes that this node has made so far.
+        /// Those writes can still reach the others, but may lose to later ones there. So the host
+        /// must not treat any receipt as a confirmation of them.
         case overtaken
     }
 
     private enum Phase { case away, requesting, acquiring, here, releasing }
 
-    /// How long to wait for a live member. This is longer than a leader election in the engine,
-    /// during which gaps in a chain cannot be filled.
+    /// How long to wait for a living member. This is longer than a leader election in NATS, during
+    /// which gaps in a chain cannot be filled.
     public static let timeoutMs: Int64 = 15_000
     /// How long to wait for changes that must come from a silent member's chain.
     static let majorityWaitMs: Int64 = 3000
-    /// How long a plain write waits for the lease.
+    /// How long a plain write, such as SET, waits for the lease before it goes on without it.
     static let slowMs: Int64 = 1000
-    /// After this time the waiting writes are refused, whatever holds the lease up. That may be this
-    /// node's own shards, which have to merge or finish their work first.
+    /// After this time the waiting writes are refused, whatever delays the lease. The cause may be
+    /// this node's own shards, which must first merge changes or finish their work.
     public static let refusalMs: Int64 = 25_000
     static let repeatMs: Int64 = 100
 
@@ -94,14 +105,16 @@ public struct WriteLease: Sendable {
     private var phase = Phase.away
     private var wantedSinceMs: Int64?
     private var wantsMajority = false
-    /// The grants may be out of date.
+    /// The grants may be out of date, so this node must ask again before it writes.
     private var isDoubtful = false
-    /// This node's request, and the highest ticket of any node. The lower ticket goes first.
+    /// This node's request, and the highest ticket seen from any node. If two nodes ask at once,
+    /// the one with the lower ticket goes first.
     private var ownRequest = LeaseRequest()
     private var highest: UInt64
-    /// The time in the stamps that the request announces, less the monotonic time.
+    /// The stamp time minus the monotonic time, fixed when a request begins. The request and its
+    /// renewals use it to announce their `stampMs`.
     private var stampOffsetMs: Int64 = 0
-    /// The highest `afterMs` of an arrival.
+    /// The highest `afterMs` of any `Output.acquire` so far. This node's stamps are later than it.
     private var floorMs: Int64 = 0
     private var repeatDueMs: Int64 = 0
     private var fetchDueMs: Int64 = 0
@@ -112,16 +125,18 @@ public struct WriteLease: Sendable {
     private var requests: [(origin: Origin, request: LeaseRequest, sinceMs: Int64, atMs: Int64)] =
         []
     private var promises: Promises
-    /// What each member last said about going on without this node.
+    /// The last bypass number from each member. A new one means that the member has helped another
+    /// leader to go on without this node. See `Promises.bypassNumberToReport`.
     private var bypasses: [Origin: UInt64] = [:]
     private var isOvertaken = false
 
-    /// Living members that this node does not wait for, until they grant and it has their changes
-    /// up to the mark.
+    /// Living members that timed out, and that this node no longer waits for. A member leaves this
+    /// list when it has granted, and this node has its chain up to the mark in that grant.
     public private(set) var skipped: [Origin: Mark] = [:]
-    /// Why writes do not get the lease: `slow`, `noMajority` or nil.
+    /// Why writes do not get the lease at the moment: `slow` or `noMajority`; nil if nothing is
+    /// wrong.
     public private(set) var block: WriteBlock?
-    /// The end of the lease under which this node is the write leader.
+    /// When this node's lease expires, in monotonic time. The host must not write after that.
     public private(set) var leaseEndMs = Int64.max
 
     /// `firstTicket` must differ from the tickets of earlier runs. `silenceMs` is the time after
@@ -138,20 +153,22 @@ public struct WriteLease: Sendable {
 
     public var isHere: Bool { phase == .here && !isDoubtful }
 
-    /// Whether a tick would do nothing but notice a majority's coming or going.
+    /// Whether this node neither has nor wants the lease, and has no request to answer. A tick
+    /// would then only update `block`.
     var isIdle: Bool { phase == .away && !isWaiting }
 
     /// Whether this node or another one waits for a grant.
     var isWaiting: Bool { wantedSinceMs != nil || !requests.isEmpty }
 
-    /// Whether a member has waited for this node's grant for nearly `timeoutMs`. The host tells
-    /// all members, so that they do not wait in turn. Meanwhile this node does not ask.
+    /// Whether a member has waited for this node's grant for nearly `timeoutMs`. The host reports
+    /// that to all members, so that each of them need not wait for its own timeout. Meanwhile this
+    /// node does not ask for the lease.
     public func isGrantOverdue(at now: Int64) -> Bool {
         requests.first.map { now - $0.sinceMs >= Self.timeoutMs - Self.slowMs } ?? false
     }
 
-    /// Records that a write needs this node to be the write leader. With `anew`, the members are
-    /// asked again even if it already is.
+    /// Records that a write needs this node to be the write leader. With `anew`, this node asks the
+    /// members again even if it is the leader already.
     public mutating func request(anew: Bool, at now: Int64) {
         if (phase == .acquiring && !isDoubtful) || (phase == .here && !anew) { return }
         if phase == .here { isDoubtful = true }
@@ -166,14 +183,14 @@ public struct WriteLease: Sendable {
         if wantedSinceMs != nil { wantedSinceMs = now }
     }
 
-    /// Call when the members have changed. No earlier request or grant counts any longer.
+    /// Call when a new map has arrived. Earlier requests and grants no longer count.
     mutating func resetForNewMembers(at now: Int64) {
         requests = []
         markInDoubt(at: now)
     }
 
-    /// Call when this node has got all records. It refused writes only because it lacked them, and
-    /// the next tick finds any other reason.
+    /// Call when this node has received all records of the lease's group. It refused writes because
+    /// it lacked them. If there is another reason too, the next tick finds it.
     mutating func clearWriteBlock() { block = nil }
 
     // MARK: Messages
@@ -186,7 +203,8 @@ public struct WriteLease: Sendable {
         case .requestLease(let theirs):
             highest = max(highest, theirs.ticket)
             promises.stopRenewing(theirs.without)
-            // A member that has skipped this node grants nothing until it gets a grant.
+            // A member that leaves this node out will not grant its present request. So withdraw
+            // the request: this node then grants the member's, and asks again with a new ticket.
             if phase == .requesting, theirs.without.contains(me), theirs.ticket >= ownRequest.ticket
             {
                 phase = .away
@@ -214,7 +232,7 @@ public struct WriteLease: Sendable {
         return nil
     }
 
-    /// The message that confirms a member's chain up to the mark.
+    /// Makes the receipt which tells a member that this node has applied its chain up to the mark.
     public mutating func makeReceipt(upTo mark: Mark, for origin: Origin, at now: Int64)
         -> PeerMessage
     {
@@ -226,8 +244,9 @@ public struct WriteLease: Sendable {
         isOvertaken = true
     }
 
-    /// Call once the other members' changes are applied. False: this node is not the write leader
-    /// after all, and asks again.
+    /// Call after `Output.acquire`, once the other members' changes are applied. Returns false if
+    /// the grants have become doubtful meanwhile. This node is then not the write leader, and asks
+    /// again.
     public mutating func didAcquire() -> Bool {
         invariant(phase == .acquiring, "the lease arrived although it was not on its way")
         phase = isDoubtful ? .away : .here
@@ -245,8 +264,9 @@ public struct WriteLease: Sendable {
 
     // MARK: A turn
 
-    /// Call once a turn, after the node has published its chain up to its mark in `conditions`, and
-    /// before it acts on receipts.
+    /// Call once a turn. The node must first have published its chain up to its own mark in
+    /// `conditions`, because grants name that mark. It must act on receipts only afterwards,
+    /// because the tick may return `Output.overtaken`.
     public mutating func tick(at now: Int64, conditions: Conditions) -> [Output] {
         var conditions = conditions
         if flaw == .minorityDecides { conditions.needsMajority = false }
@@ -267,7 +287,8 @@ public struct WriteLease: Sendable {
             renewLease(at: now, conditions: conditions, into: &outputs)
         }
         if phase == .here {
-            // A member that comes back may have been the write leader on its side of a partition.
+            // Give up the lease if it is doubtful, if another node wants it, or if a member has
+            // come back. That member may have been the write leader on its side of a partition.
             consulted.formIntersection(conditions.living)
             guard isDoubtful || !requests.isEmpty || consulted != conditions.living else {
                 return outputs
@@ -280,11 +301,12 @@ public struct WriteLease: Sendable {
         }
         guard var sinceMs = wantedSinceMs else { return outputs }
         if phase == .requesting, consulted != conditions.living { phase = .away }
-        // A node that cannot catch up asks anyway, while a third of the timeout is left for the
-        // replies.
+        // A node that cannot catch up asks anyway after two thirds of the timeout. That leaves a
+        // third for the replies.
         if phase == .away, conditions.isCaughtUp || now - sinceMs >= Self.timeoutMs * 2 / 3 {
             beginRequest(at: now, conditions: conditions)
-            // A repeated request gets that third too: leases may have to expire first.
+            // A repeated request also gets at least a third of the timeout, because other leases
+            // may have to expire first.
             sinceMs = max(sinceMs, now - Self.timeoutMs * 2 / 3)
             wantedSinceMs = sinceMs
         }
@@ -318,11 +340,13 @@ public struct WriteLease: Sendable {
         at now: Int64, conditions: Conditions, into outputs: inout [Output]
     ) {
         guard phase == .away || phase == .requesting else { return }
-        // A member repeats its request for as long as it waits.
+        // A member repeats its request for as long as it waits, so an old request was abandoned.
         requests.removeAll { [leaseMs] in now - $0.atMs > leaseMs }
-        // From here on a request waits for other members, so this node is not overdue.
+        // This node is ready to grant. Any further delay is caused by other members, so it must not
+        // count towards `isGrantOverdue`.
         for index in requests.indices { requests[index].sinceMs = now }
-        // A grant to one of these would renew the lease that an earlier request waits for.
+        // The members whose leases must expire before an earlier request can succeed. They get no
+        // grant, because that would extend their leases.
         var leftOut = Set(phase == .requesting ? ownRequest.without : [])
         for (origin, theirs, _, atMs) in requests where !leftOut.contains(origin) {
             guard phase == .away || (theirs.ticket, origin) < (ownRequest.ticket, me) else {
@@ -384,7 +408,8 @@ public struct WriteLease: Sendable {
             (ownRequest.sentMs, ownRequest.stampMs) = (now, now + stampOffsetMs)
             // A member that was skipped is asked too: its grant shows that it has recovered.
             for origin in reachable.sorted() {
-                // After a relay the source's grant names other marks.
+                // With a map, ask the source for a new grant. Once it has relayed the missing
+                // changes, its grant no longer names them. See `ReceivedMarks`.
                 let needsGrant =
                     grants[origin] == nil || (conditions.grantMarks != nil && origin == source)
                 outputs.append(
@@ -444,8 +469,9 @@ public struct WriteLease: Sendable {
         grants = grants.filter { conditions.isVoter($0.key) }
         let newest = grants.values.map(\.requestedMs).sorted(by: >).dropFirst(conditions.quorum - 1)
         leaseEndMs = newest.first.map { $0 + leaseMs } ?? now
-        // A stamp from a faster clock can carry this node's stamps past those that it has announced.
-        // The next leader would not go above them, so the lease ends as if that time had passed.
+        // Merging a stamp from a faster clock can push this node's stamps past the time that it has
+        // announced. The next leader starts only above the announced time, so its writes could lose
+        // to this node's. The lease therefore also ends when the stamps reach its end.
         let stampMs = max(conditions.stampMs, floorMs)
         if max(now, stampMs - stampOffsetMs) >= leaseEndMs { isDoubtful = true }
         guard now >= ownRequest.sentMs + leaseMs / 4, !isDoubtful else { return }
