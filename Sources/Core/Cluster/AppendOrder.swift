@@ -1,14 +1,16 @@
-/// Lets nodes take turns at appending to one subject.
+/// Lets nodes take turns at appending to the strong log, so that none of them starves.
 ///
-/// The last node to append learns the new sequence first, so under load it would win every race. A
-/// losing node announces the sequence at which it began to wait, and the node that has waited
-/// longest goes first. Safety does not depend on this.
+/// The node that appended last learns the new sequence first, so under load it would win every
+/// race. So a node that has lost announces the sequence at which it began to wait. Each node asks
+/// `isTurnToAppend` before it appends, and the one that has waited longest goes first. This is only
+/// for fairness. Safety does not depend on it.
 public struct AppendOrder: Sendable {
-    /// How long a waiting node can delay the others on a fast network, for example because it has
-    /// died.
+    /// How long the others yield to a waiting node, on a fast network. Without a limit, a node that
+    /// died while it waited would block them for ever.
     public static let baseWaitMs: Int64 = 100
-    /// A node on the leader's machine appends in one round trip. A waiting node elsewhere takes two
-    /// and a half, from the last append to the news of its own.
+    /// How many round trips are added to `baseWaitMs`. A node on the machine of the NATS leader
+    /// appends in one round trip. A waiting node elsewhere needs two and a half, from the previous
+    /// append until the others hear of its own.
     private static let appendsPerWait: Int64 = 3
     private static let samplesMax = 8
 
@@ -18,7 +20,8 @@ public struct AppendOrder: Sendable {
 
     public init() {}
 
-    /// The fastest recent append shows the distance. The others may have waited for an election.
+    /// The fastest recent append is the best estimate of a round trip. Slower ones may have waited
+    /// for an election.
     private var waitMs: Int64 { Self.baseWaitMs + Self.appendsPerWait * (appendsMs.min() ?? 0) }
 
     /// Records the time from sending one of this node's appends to its reply.
@@ -26,7 +29,8 @@ public struct AppendOrder: Sendable {
         appendsMs = appendsMs.suffix(Self.samplesMax - 1) + [tookMs]
     }
 
-    /// `delayMs`: how much longer its append may take, because it queues behind large messages.
+    /// Records a node's announcement that it has waited since this sequence. `delayMs` is the extra
+    /// time that its append may need, because it queues behind large messages.
     public mutating func recordWait(
         by origin: Origin, since: UInt64, at now: Int64, delayMs: Int64 = 0
     ) {

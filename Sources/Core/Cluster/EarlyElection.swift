@@ -1,11 +1,12 @@
-/// Decides when to make the engines elect a new leader of the strong log, instead of waiting 4 to
-/// 9 s for their own timers. See docs/internals/decisions/0044.
+/// Decides when to make the NATS servers (the *engines*) elect a new Raft leader for the strong
+/// log. Their own election timeout is 4 to 9 s, and strong writes would wait that long. See
+/// docs/internals/decisions/0044.
 ///
-/// One value lasts for one append that has no verdict. Once a tick, the host asks all engines for
-/// their state in the Raft group. The rule counts ticks and not time, so that a stall of this node
-/// is no evidence against the leader.
+/// The host makes a new value for each append that gets no reply. Every `tickMs` it asks all
+/// engines for their Raft state, and passes the replies to `tick`. The rule counts ticks and not
+/// time, so that a stall of this node does not look like a dead leader.
 public struct EarlyElection: Sendable {
-    /// What one engine says of itself. Engines are named by their ids in the group.
+    /// One engine's Raft state. Engines are named by their ids in the Raft group.
     public struct Report: Equatable, Sendable {
         public enum Role: Sendable { case follower, candidate, leader }
 
@@ -31,28 +32,32 @@ public struct EarlyElection: Sendable {
             )
         }
 
-        /// It has refused a vote, so its short timer may be running.
+        /// The engine seems to have refused a vote, so it may be about to campaign.
         fileprivate var mayCampaign: Bool { role == .follower && leader == nil && votedFor == nil }
     }
 
     public enum Output: Equatable, Sendable {
-        /// Ask for votes for a candidate with an empty log. Each engine refuses, and campaigns soon.
+        /// Send a vote request for a candidate with an empty log. Each engine refuses it, because
+        /// its own log is better, and then campaigns within 800 ms.
         case requestVotes(term: UInt64, candidate: String)
         /// A new leader may begin to take appends at any moment.
         case expectLeader
-        /// The leader may not have seen the append. That is certain if it is new.
+        /// Send the append again, because the leader may not have seen it. A new leader certainly
+        /// has not.
         case repeatAppend(isLeaderNew: Bool)
-        /// An engine has this version, so the rule leaves the election to the engines.
+        /// An engine runs this version, which is not in `testedVersions`. No early election is
+        /// tried.
         case untested(version: String)
     }
 
-    /// The first tick is this long after the append, too.
+    /// The time between two ticks, and between the append and the first tick.
     public static let tickMs: Int64 = 50
     /// The vote request is private to NATS. Add a version once
     /// Tests/System/cluster/test_failover.py passes with it.
     static let testedVersions = ["2.15."]
     static let quietTicksMin = 3
-    /// Longer than the short timer of 800 ms, which another request would restart.
+    /// How long to wait if an engine may be about to campaign. This is longer than the engine's
+    /// timer of up to 800 ms, because another vote request would restart that timer.
     static let campaignTicks = 18
     static let requestsMax = 4
     /// An append is not repeated in its first 200 ms, in which it is usually only slow.
@@ -60,7 +65,7 @@ public struct EarlyElection: Sendable {
 
     private var last: [String: Report] = [:]
     private var ticks = 0
-    /// The ticks in which a majority has answered, without a leader and without a change.
+    /// The number of ticks in which a majority has answered, with no leader and no change of state.
     private var quietTicks = 0
     private var requests = 0
     /// The term of the last leader that may have got the append.
@@ -69,8 +74,8 @@ public struct EarlyElection: Sendable {
     public init() {}
 
     /// - Parameters:
-    ///   - replies: those since the last tick, oldest first.
-    ///   - running: this node's engine, and those of the nodes that it has just seen.
+    ///   - replies: the engines' reports since the last tick, oldest first.
+    ///   - running: this node's engine, and the engines of the nodes that it has just heard from.
     public mutating func tick(_ replies: [Report], running: Set<String>) -> [Output] {
         ticks += 1
         let reports = Dictionary(replies.map { ($0.engine, $0) }) { _, newer in newer }
@@ -87,7 +92,8 @@ public struct EarlyElection: Sendable {
         if hasLeader, term > appendedTerm ?? term {
             outputs = [.expectLeader, .repeatAppend(isLeaderNew: true)]
         } else if hasLeader, ticks == Self.graceTicks + 1 {
-            // It may have taken over before the first tick. More repeats would slow a busy one.
+            // The leader may have taken over before the first tick, and so have missed the append.
+            // Repeat it only once, because more repeats would slow down a busy leader.
             outputs = [.repeatAppend(isLeaderNew: false)]
         } else if !hasLeader, hasMajority, ticks > Self.graceTicks {
             outputs = [.expectLeader]
@@ -115,8 +121,8 @@ public struct EarlyElection: Sendable {
     ) -> [Output] {
         let peers = Set(reports.values.flatMap(\.peers))
         let silent = peers.subtracting(reports.keys)
-        // An engine does not answer while it syncs its disk. It is only slow if its node is
-        // reachable.
+        // An engine does not answer while it syncs its disk. If its node is still reachable, the
+        // engine is slow and not dead, so no election is forced.
         guard silent.isDisjoint(with: running), requests < Self.requestsMax, term < .max,
             let candidate = silent.min() ?? peers.min()
         else { return [] }

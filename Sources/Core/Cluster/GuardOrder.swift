@@ -1,9 +1,9 @@
 public import Keyspace
 
-/// A `Batch`, a `FlowBatch` or a published message as it travels, with a stamp of the strong log that
-/// covers all guards of its sender.
+/// A `Batch`, a `FlowBatch` or a published message on its way between nodes. `guardStamp` is a
+/// stamp of the strong log that covers all guards which the sender had. See `GuardOrder`.
 public struct GuardedMessage: Equatable, Sendable {
-    /// The messages inside begin with another number.
+    /// The first byte. The wrapped messages begin with other values, so the two can be told apart.
     private static let format: UInt8 = 2
     private static let headBytes = 9
 
@@ -15,7 +15,8 @@ public struct GuardedMessage: Equatable, Sendable {
         self.guardStamp = guardStamp
     }
 
-    /// The engine's streams may still have batches without a stamp. Those wait for nothing.
+    /// Also accepts a bare message, because the streams of NATS may still hold batches without a
+    /// guard stamp. Such a message gets the stamp 0, and never waits.
     public init(packed: [UInt8]) {
         var from = Unpacker(Array(packed.prefix(Self.headBytes)))
         guard from.read(UInt8.self) == Self.format else {
@@ -33,18 +34,22 @@ public struct GuardedMessage: Equatable, Sendable {
     }
 }
 
-/// Keeps the data of other nodes behind the guards that those nodes had.
+/// Holds back another node's messages until this node enforces all guards that the sender had.
+/// Otherwise, for example, a subscriber whose token was revoked could still receive a write that
+/// was made after the revocation.
 ///
-/// A guard is a record that decides who sees, gets or changes entries: a rule, a revocation, an
-/// account, an API key or a hook. Guards travel in the strong log, and so come before later agreed
-/// entries by themselves. Plain writes, published messages and forwarded requests take other ways, in
-/// a `GuardedMessage`. That waits here until the shards have put the log's guards into effect up to
-/// its stamp.
+/// A *guard* is a record that decides who sees, gets or changes entries: a rule, a revocation, an
+/// account, an API key or a hook. Guards travel in the strong log, so later entries of that log
+/// cannot overtake them. Plain writes, published messages and forwarded requests take other paths,
+/// and so come wrapped in a `GuardedMessage`.
+///
+/// The host asks `mustHold` for each such message, and passes it to `hold` if so. `release` returns
+/// the message once the shards have put the guards up to its stamp into effect.
 public struct GuardOrder<Message> {
-    /// Guards that the shards have got, and may not have put into effect yet.
+    /// Guards that were sent to the shards, but may not be in effect on all of them yet.
     private struct Fence {
         var number: UInt64
-        /// The log's stamp before these guards.
+        /// The stamp of the strong log just before these guards.
         var previous: Stamp
     }
 
@@ -53,11 +58,11 @@ public struct GuardOrder<Message> {
         var bytes = 0
     }
 
-    /// Beyond this, a sender's messages are dropped.
+    /// If more than this is held for one sender, its next message drops all the held ones.
     public static var heldBytesMax: Int { 16 << 20 }
 
     private var fences: ArraySlice<Fence> = []
-    /// The shards have got the log up to this stamp.
+    /// The strong log was sent to the shards up to this stamp.
     private var sent = Stamp(rawValue: 0)
     private var held: [Origin: Queue] = [:]
 
@@ -68,19 +73,20 @@ public struct GuardOrder<Message> {
 
     private var inEffect: Stamp { fences.first?.previous ?? sent }
 
-    /// Records that the shards have got the log up to a stamp. `fence` numbers the guards in that
-    /// part, if it has any.
+    /// Records that the strong log was sent to the shards up to a stamp. If that part of the log
+    /// has guards, `fence` is the number that the shards report once those are in effect.
     public mutating func didSendLog(upTo stamp: Stamp, fence: UInt64?) {
         if let fence { fences.append(Fence(number: fence, previous: sent)) }
         sent = stamp
     }
 
-    /// Whether a message has to go to `hold`. A sender's messages keep their order.
+    /// Whether a message must be passed to `hold`. That is also so while an earlier message of its
+    /// sender is held, so that a sender's messages keep their order.
     public func mustHold(from sender: Origin, guardStamp: Stamp) -> Bool {
         guardStamp > inEffect || held[sender] != nil
     }
 
-    /// Returns the messages that were dropped to make room.
+    /// Holds a message. Returns the sender's earlier messages if they were dropped to make room.
     public mutating func hold(
         _ message: Message, bytes: Int, from sender: Origin, guardStamp: Stamp
     ) -> [Message] {
@@ -96,7 +102,8 @@ public struct GuardOrder<Message> {
         return dropped
     }
 
-    /// The messages that may be handled, now that the shards have passed this fence.
+    /// Call when all shards have passed the fence with this number. Returns the messages that may
+    /// be handled now.
     public mutating func release(afterFence passed: UInt64) -> [Message] {
         fences = fences.drop { $0.number <= passed }
         guard !held.isEmpty else { return [] }
@@ -113,7 +120,8 @@ public struct GuardOrder<Message> {
         return released
     }
 
-    /// Drops and returns the messages that wait, because the streams that they belong to are gone.
+    /// Drops and returns all held messages. Call it when NATS restarts, because they may belong to
+    /// streams that no longer exist.
     public mutating func dropHeldMessages() -> [Message] {
         defer { held = [:] }
         return held.values.flatMap { $0.messages.map(\.message) }

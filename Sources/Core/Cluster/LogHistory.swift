@@ -2,15 +2,17 @@ public import Keyspace
 
 /// Tells whether a proposal is part of this node's strong log, even after the log was trimmed.
 ///
-/// If NATS loses the end of the log, two nodes may go on without a proposal that a third one has
-/// acknowledged. `LogPosition` shows that only while the log still has the message. A node that
-/// returns later asks this type instead, before it lets a copy delete any of its records.
+/// If NATS loses the end of the log, two nodes may go on without a proposal that a third node has
+/// acknowledged. `LogPosition` reveals that only while the log still has the message. So a node
+/// that returns later looks up its own last proposal in the `LogHistory` of a copy's source, before
+/// it lets the copy delete any of its records.
 ///
-/// It is enough to know the first and the last proposal of each run of each member. A node proposes
-/// only on top of what it has applied, and never changes its history within a run. So a log that has
-/// a later proposal of the same run also has all that was acknowledged before the earlier one.
+/// It is enough to keep the first and the last proposal of each *run*, which is one epoch of one
+/// member. A node proposes only on top of what it has applied, and never changes its history within
+/// a run. So if a log has a later proposal of the same run, it also has everything that was
+/// acknowledged before the earlier one.
 public struct LogHistory: Equatable, Sendable {
-    /// The stamps name the member.
+    /// The proposals of one member in one epoch. The member is the origin of the stamps.
     private struct Run: Equatable {
         let epoch: UInt32
         let first: Stamp
@@ -18,7 +20,8 @@ public struct LogHistory: Equatable, Sendable {
     }
 
     private var runs: [Run] = []
-    /// Runs up to this stamp may be missing: they were forgotten, or version 2.0.0 has applied them.
+    /// Runs up to this stamp may be missing. They were forgotten, or were applied by version 2.0.0,
+    /// which kept no history.
     private var knownAfter: Stamp
 
     public init(knownAfter: Stamp = Stamp(rawValue: 0)) { self.knownAfter = knownAfter }
@@ -30,17 +33,20 @@ public struct LogHistory: Equatable, Sendable {
         runs[index].last = stamp
     }
 
-    /// Whether the log has all that was acknowledged up to the proposal with this stamp.
+    /// Whether the log is known to contain everything that was acknowledged up to the proposal with
+    /// this stamp.
     public func includes(proposalAt stamp: Stamp) -> Bool {
         runs.contains { $0.first.origin == stamp.origin && $0.first <= stamp && stamp <= $0.last }
     }
 
-    /// Whether the log, which has come as far as this proposal, is sure to have gone on without it.
+    /// Whether the log is known to have gone on without this proposal. Ask only if the log has
+    /// reached the stamp. For an old proposal, both this and `includes` may be false.
     public func lacks(proposalAt stamp: Stamp) -> Bool {
         stamp > knownAfter && !includes(proposalAt: stamp)
     }
 
-    /// Every member has passed the horizon, so none will ask about an earlier proposal.
+    /// Forgets the runs that ended before the horizon. Every member has passed the horizon, so none
+    /// will ask about them.
     public mutating func forgetRuns(before horizon: Stamp) {
         runs.removeAll { $0.last < horizon }
         knownAfter = max(knownAfter, horizon)

@@ -4,7 +4,7 @@ public import Keyspace
 public enum LogFault: UInt8, Sendable {
     /// The strong log has not advanced for a long time, although a majority answers.
     case stalled = 1
-    /// A stream ends before a message that NATS has acknowledged.
+    /// A stream ends before a message that NATS has acknowledged, so NATS has lost that message.
     case lostTail
     /// NATS has stored two different histories of the strong log.
     case forked
@@ -14,14 +14,15 @@ public enum LogFault: UInt8, Sendable {
 public struct LogReport: Equatable, Sendable {
     /// The furthest message that the member has applied, in this run or an earlier one.
     public var position: LogPosition
-    /// The stamp of the last message whose records it has.
+    /// The stamp of the last message whose records the member has.
     public var stamp: Stamp
     public var membershipNumber: UInt64
     public var fault: LogFault?
     public var wantsRecovery = false
-    /// Its disk or its clock lets it write nothing. That explains a stall, and prevents a recovery.
+    /// The member cannot write, because of its disk or its clock. A stall is then not blamed on
+    /// NATS, and no recovery begins.
     public var isUnhealthy = false
-    /// Its own NATS server stores what the log gets.
+    /// The member's own NATS server keeps up with the strong log.
     public var isEngineCurrent = false
 
     public init(position: LogPosition, stamp: Stamp, membershipNumber: UInt64) {
@@ -31,8 +32,12 @@ public struct LogReport: Equatable, Sendable {
     }
 }
 
-/// Decides whether NATS has lost data, and which member begins the recovery. `StrongGroup` keeps a
-/// damaged log from doing harm meanwhile. See docs/internals/decisions/0053.
+/// Detects that NATS has lost data, and decides which member begins the recovery. In a recovery,
+/// all members start empty NATS servers and send each other their records. Until then,
+/// `StrongGroup` keeps a damaged log from doing harm. See docs/internals/decisions/0053.
+///
+/// The host passes in the members' `LogReport`s and what it sees of NATS. It then calls
+/// `updateFaultState`, and reads `fault` and `beginsRecovery`.
 public struct LogMonitor: Sendable {
     /// The subjects to which a node appends.
     public enum Subject: Sendable { case strongLog, ownChain, membership }
@@ -47,9 +52,9 @@ public struct LogMonitor: Sendable {
         public var isUnhealthy = false
         /// The node's own NATS server stores nothing, even with new files.
         public var isEngineIncurable = false
-        /// Nothing but NATS can be the reason if this node applies no message.
+        /// The node should be applying messages now, so only NATS can be to blame if none come.
         public var expectsProgress = true
-        /// The node has received a new message in this run, and not only read old ones.
+        /// Since its start, the node has received a new message, and not only read old ones.
         public var hasFollowedLog = true
 
         public init(others: [Origin], membershipNumber: UInt64) {
@@ -58,14 +63,17 @@ public struct LogMonitor: Sendable {
         }
     }
 
-    /// A deposed leader may name an old end, until it learns of its successor.
+    /// How long NATS must keep reporting a last sequence that is too low before that counts as
+    /// `lostTail`. A deposed leader may report an old one until it learns of its successor.
     public static let lostTailMs: Int64 = 5000
-    /// A node repeats its appends every second. Evidence that is not renewed no longer counts.
+    /// A sign of a lost tail is forgotten if it is not seen again within this time. A node repeats
+    /// its appends every second, so real damage keeps showing.
     static let evidenceMs: Int64 = 3000
-    /// Two elections take less.
+    /// How long the log must stand still to count as `stalled`. This is longer than two elections.
     public static let stalledMs: Int64 = 20_000
-    /// How long a stall must last if it may well end by itself: other members go on, or this node
-    /// has just started. After a power cut of all members, only NATS may have the last writes.
+    /// How long to wait before a recovery if the stall may end by itself: other members still
+    /// advance, or this node has just started. A hasty recovery could lose data, because after a
+    /// power cut of all members only NATS may have the last writes.
     static let longStallMs: Int64 = 300_000
 
     public private(set) var fault: LogFault?
@@ -76,7 +84,8 @@ public struct LogMonitor: Sendable {
     private let me: Origin
     private let silenceMaxMs: Int64
     private var reports: [Origin: (report: LogReport, atMs: Int64)] = [:]
-    /// When the leader of NATS first and last named an end before an acknowledged message.
+    /// For each subject, when the leader of NATS first and last reported a last sequence below one
+    /// that it had acknowledged.
     private var shortEnds: [Subject: ClosedRange<Int64>] = [:]
     /// Since when no member has advanced, while a majority answered.
     private var stalledSinceMs: Int64?
@@ -102,8 +111,8 @@ public struct LogMonitor: Sendable {
             .mapValues(\.report)
     }
 
-    /// Whether this node knows how far a majority has come. Each acknowledged write has reached a
-    /// member of that majority.
+    /// Whether a majority, counting this node, has recently reported its position. Each
+    /// acknowledged write has reached at least one member of that majority.
     public func hasRecentReportsFromMajority(of others: [Origin], at now: Int64) -> Bool {
         let reachableCount = others.count { isRecent(reports[$0]?.atMs, at: now) }
         return 2 * (reachableCount + 1) > others.count + 1
@@ -121,8 +130,8 @@ public struct LogMonitor: Sendable {
         if subject == .strongLog { (stalledSinceMs, waitingSinceMs) = (nil, nil) }
     }
 
-    /// Call when the leader has named a subject's `last` sequence. `known` is the highest one that
-    /// NATS had acknowledged when the node asked.
+    /// Call when the leader of NATS has reported a subject's `last` sequence. `known` is the
+    /// highest sequence that NATS had acknowledged when this node asked.
     public mutating func recordLastSequence(
         of subject: Subject, last: UInt64, known: UInt64, at now: Int64
     ) {
@@ -135,14 +144,16 @@ public struct LogMonitor: Sendable {
 
     /// Renews `fault`, `wantsRecovery` and `beginsRecovery`.
     public mutating func updateFaultState(_ conditions: Conditions, at now: Int64) {
-        // NATS was probably frozen together with this node.
+        // After a long pause of this node, restart the stall timers. NATS was probably frozen too.
         if !isRecent(evaluatedMs, at: now) { (stalledSinceMs, waitingSinceMs) = (nil, nil) }
         evaluatedMs = now
         let recent = recentReports(of: conditions.others, at: now)
         let reachesMajority = hasRecentReportsFromMajority(of: conditions.others, at: now)
-        // The NATS server of a node that is cut off may still take itself for the leader.
+        // Without a majority, a low sequence proves nothing. The NATS server of a cut-off node may
+        // still believe that it is the leader.
         if !reachesMajority { shortEnds = [:] }
-        // A damaged NATS often loses its leader. What has been proved outlasts that.
+        // Forget old evidence. Keep it longer once it has proved a lost tail, because a damaged
+        // NATS often loses its leader, and then reports nothing for a while.
         shortEnds = shortEnds.filter { _, time in
             now - time.upperBound
                 <= (time.count > Self.lostTailMs ? Self.stalledMs : Self.evidenceMs)
@@ -154,7 +165,8 @@ public struct LogMonitor: Sendable {
         stalledSinceMs = isStalling ? stalledSinceMs ?? now : nil
         waitingSinceMs = isStalling && allReply ? waitingSinceMs ?? now : nil
 
-        // A fork never goes away, and any member may be on the wrong side of it.
+        // A fork never heals by itself. Any member may be on the wrong side of it, so one member's
+        // report is enough.
         if fault == .forked || conditions.isForked || recent.values.contains(where: \.isForked) {
             fault = .forked
         } else if shortEnds.values.contains(where: { $0.count > Self.lostTailMs }) {
@@ -163,14 +175,16 @@ public struct LogMonitor: Sendable {
             fault = now - (stalledSinceMs ?? now) >= Self.stalledMs ? .stalled : nil
         }
 
-        // A member that returns may end a stall, so it gets the time for that.
+        // A returning member may end a stall. So the wait for a recovery counts from
+        // `waitingSinceMs`, which starts only when all members answer.
         let isHopeless = fault == .stalled && conditions.hasFollowedLog
         let timeoutMs = isHopeless ? Self.stalledMs : Self.longStallMs
         wantsRecovery =
             fault == .forked || fault == .lostTail || conditions.isEngineIncurable
             || now - (waitingSinceMs ?? now) >= timeoutMs
 
-        // The others take over the membership document of the member that begins.
+        // The member with the newest `Membership` begins, because the others take over its
+        // document. Among equals, the lowest origin begins.
         let isFirst = recent.allSatisfy { origin, report in
             (conditions.membershipNumber, origin) > (report.membershipNumber, me)
         }

@@ -1,8 +1,9 @@
 public import Keyspace
 
-/// A message of the strong log, and with it the whole history before that message.
+/// Identifies a message of the strong log, and with it the whole history before that message. It
+/// plays the part of an index and a term in Raft.
 ///
-/// The sequence alone does not name a history: NATS gives its numbers out again after it has lost
+/// The sequence alone is not enough, because NATS uses the same sequences again after it has lost
 /// the end of a stream.
 public struct LogPosition: Equatable, Sendable {
     public var sequence: UInt64
@@ -26,8 +27,8 @@ public struct LogPosition: Equatable, Sendable {
 }
 
 extension Proposal {
-    /// Identifies this proposal and all before it. No two proposals have the same id, so the
-    /// entries need not be read. It guards against accidents, and is no signature.
+    /// Identifies this proposal and all before it. Ids are unique, so it is enough to hash the id
+    /// and the predecessor's hash, without the entries. It detects accidents, but not forgery.
     public var hash: UInt64 {
         var hash = predecessorHash
         for word in [UInt64(id.origin) << 32 | UInt64(id.epoch), id.number] {

@@ -1,9 +1,11 @@
-/// How late a living member's heartbeats and appends may be. They queue behind large messages,
-/// in the engines and on the network.
+/// Estimates how late a living member's heartbeats and appends may be, because they queue behind
+/// large messages in NATS and on the network. The host adds `delayMs` to its timeouts, so that a
+/// large value does not make a healthy member look dead.
 public struct QueueDelay: Sendable {
-    /// A link of 100 Mbit/s, on which each message goes to two other nodes.
+    /// The assumed bandwidth: a link of 100 Mbit/s, on which each message goes to two other nodes.
     private static let bytesPerMs = 6250
-    /// A node does not see a message until it has arrived, so it judges by the earlier ones.
+    /// How long a message counts: for this period and the next. A node cannot see a message that is
+    /// still on its way, so it estimates from the recent ones.
     private static let periodMs: Int64 = 5000
 
     private var period: Int64 = 0

@@ -1,11 +1,11 @@
 import Safety
 
-/// A proposed change to a group of a strong table: the records that result from a few operations.
-/// It commits if it is stored as the next message of the group's subject in `S`.
+/// One message of the strong log: the records that result from a few operations. A proposal commits
+/// if NATS stores it as the next message of the log's subject in the stream `S`.
 public struct Proposal: Equatable, Sendable {
     /// The proposing node, its epoch, and the proposal's number in that epoch.
     public var id: ID
-    /// The hash of the proposal on whose result this one was decided.
+    /// The hash of the last proposal that the proposer had applied when it computed this one.
     public var predecessorHash: UInt64
     public var entries: [Entry]
 
@@ -16,7 +16,8 @@ public struct Proposal: Equatable, Sendable {
     }
 }
 
-/// All records of a group as of one message. For a node whose missing messages were trimmed.
+/// A snapshot of a `StrongGroup`'s records at one position of the log. A node needs one when the
+/// messages that it lacks were trimmed.
 public struct GroupCopy: Sendable {
     public var position: LogPosition
     public var entries: [Entry]
@@ -31,10 +32,11 @@ public struct GroupCopy: Sendable {
     public var sequence: UInt64 { position.sequence }
 }
 
-/// A group's records and the last message applied from its subject.
+/// The state to which a `StrongGroup` applies its log: the records, and the position of the last
+/// applied message. The host implements this protocol.
 public protocol GroupRecords {
     var position: LogPosition { get }
-    /// Applies a message. Its records and its position are journaled as one record.
+    /// Applies a message. Its records and its position must be journaled atomically.
     mutating func apply(_ proposal: Proposal, at position: LogPosition)
     mutating func replace(with copy: GroupCopy)
 }
@@ -43,24 +45,29 @@ extension GroupRecords {
     public var sequence: UInt64 { position.sequence }
 }
 
-/// One group of strong tables on one node: agrees with the other nodes on the result of each
-/// operation, then applies it, then answers.
+/// One node's part in the *strong log*, which makes strong tables linearizable. The nodes agree on
+/// the result of each operation. Only then does a node apply the result and reply. The host calls
+/// `submit` for each operation and `tick` once a turn, and executes the outputs.
 ///
-/// Operations are decided on this node's own state, and the result is appended with the sequence of
-/// that state. If it is refused, another node was first: its message is read and applied, and the
-/// operations are decided again. So it does not matter for safety which node decides. One proposal
-/// is in flight; what arrives meanwhile goes into the next.
+/// NATS runs Raft, and this type uses its conditional append as a compare-and-swap. A node
+/// *decides* operations, which means that it computes their results on its own records. It then
+/// appends the results as a `Proposal`, on the condition that the log still ends at the last
+/// message that it has applied. If another node was first, this node applies the other's message
+/// and decides again. So any node may decide, and safety needs no leader among the nodes. One
+/// proposal is in flight at a time. Operations that arrive meanwhile go into the next.
 ///
-/// A read is an operation without a result to store. It is decided after it arrived, and answered
-/// once its proposal is stored, so it sees every write that was acknowledged before it began.
+/// A read is an operation that changes no record. It is decided after it arrived, and answered once
+/// its proposal is stored. So it sees every write that was acknowledged before it began.
 ///
-/// NATS may lose the end of the subject, and then store other messages under the same sequences.
-/// So the members tell each other their positions. A node decides nothing while one of them is
-/// ahead, and it applies a message only once it is sure that the message is part of their history.
+/// After damage to its files, NATS may lose the end of the log and then store other messages under
+/// the same sequences. So the members tell each other their `LogPosition`s. A node decides nothing
+/// while a member is ahead of it, and applies a message only once it is sure that the message
+/// belongs to the history that the members have.
 public struct StrongGroup<Operation: Sendable, Reply: Sendable>: Sendable {
     public enum Outcome: Sendable {
         case completed(Reply)
-        /// The operation may have taken effect. The messages that would show it were trimmed.
+        /// The operation may or may not have taken effect. The messages that would tell were
+        /// trimmed.
         case unknown
     }
 
@@ -78,7 +85,7 @@ public struct StrongGroup<Operation: Sendable, Reply: Sendable>: Sendable {
     public enum Output: Sendable {
         case append(Proposal, expecting: UInt64)
         case read(after: UInt64)
-        /// Asks any member for the whole group.
+        /// Asks any member for a `GroupCopy`, which the host passes to `applyCopy`.
         case requestCopy
         case reply(ticket: UInt64, Outcome)
     }
@@ -105,8 +112,8 @@ public struct StrongGroup<Operation: Sendable, Reply: Sendable>: Sendable {
     public static var operationsMax: Int { 1024 }
     static var replyWaitMs: Int64 { 1000 }
     static var handoverWaitMs: Int64 { 20 }
-    /// Only proposals up to this size are repeated sooner during a handover. Larger ones would fill
-    /// the connection.
+    /// While NATS changes its leader, only proposals up to this size are repeated quickly. Larger
+    /// ones would saturate the connection.
     static var handoverBytesMax: Int { 64 << 10 }
 
     private let origin: Origin
@@ -124,9 +131,11 @@ public struct StrongGroup<Operation: Sendable, Reply: Sendable>: Sendable {
     /// The positions of members that are ahead of this node.
     private var ahead: [Origin: LogPosition] = [:]
     private var reachesMajority = false
-    /// The next message, while this node can't tell whether it has replaced a lost one.
+    /// The next message, received but not yet applied. It waits until this node is sure that NATS
+    /// has not stored it in place of a lost message. See `applyIfConfirmed`.
     private var unconfirmed: Message?
-    /// NATS or a member has another history than this node. The group does nothing more.
+    /// NATS or a member has a different history than this node. From then on, this value neither
+    /// proposes nor applies anything. `LogMonitor` starts the recovery.
     public private(set) var isForked = false
 
     public init(_ origin: Origin, epoch: UInt32, flaw: Flaw? = nil) {
@@ -139,8 +148,8 @@ public struct StrongGroup<Operation: Sendable, Reply: Sendable>: Sendable {
         waiting.append(Waiting(ticket: ticket, operation: operation))
     }
 
-    /// When the proposal in flight was first sent; nil if there is none, or if another one is known
-    /// to have come first.
+    /// When the proposal in flight was first sent; nil if there is none, or if another proposal is
+    /// known to have been stored first.
     public var pendingSinceMs: Int64? {
         guard let inFlight, known <= inFlight.expected else { return nil }
         return inFlight.firstSentMs
@@ -151,8 +160,8 @@ public struct StrongGroup<Operation: Sendable, Reply: Sendable>: Sendable {
         if evenIfLarge || isProposalSmall { appendDueMs = 0 }
     }
 
-    /// Call when the engines are about to change their leader. Appends get no reply meanwhile, so
-    /// they are repeated sooner for the next second.
+    /// Call when NATS is about to change its leader. Appends get no reply during the change, so a
+    /// small one is repeated more often for the next second.
     public mutating func expectEngineLeaderChange(at now: Int64) {
         handoverUntilMs = now + Self.replyWaitMs
         if isProposalSmall { appendDueMs = min(appendDueMs, now + Self.handoverWaitMs) }
@@ -170,7 +179,8 @@ public struct StrongGroup<Operation: Sendable, Reply: Sendable>: Sendable {
         _ position: LogPosition, of member: Origin, _ records: inout some GroupRecords
     ) -> [Output] {
         guard flaw != .sequenceTrusted else { return [] }
-        // A member that is behind makes this comparison itself.
+        // Only equal sequences can be compared. If the member is behind, it makes the comparison
+        // itself when it reaches this node's position.
         if position.sequence == records.sequence, !position.matches(records.position) {
             isForked = true
         }
@@ -185,8 +195,9 @@ public struct StrongGroup<Operation: Sendable, Reply: Sendable>: Sendable {
     /// Call when a member's `LogHistory` lacks a message that this node has applied.
     public mutating func markForked() { isForked = true }
 
-    /// Records `LogMonitor.hasRecentReportsFromMajority`. Call it after the positions that have
-    /// changed it.
+    /// Passes in `LogMonitor.hasRecentReportsFromMajority`. Call `recordPosition` for the new
+    /// reports first. Otherwise this node could apply a message without knowing that a member is
+    /// ahead.
     public mutating func update(reachesMajority: Bool, _ records: inout some GroupRecords)
         -> [Output]
     {
@@ -199,8 +210,12 @@ public struct StrongGroup<Operation: Sendable, Reply: Sendable>: Sendable {
         unconfirmed?.position ?? records.position
     }
 
-    /// A proposal that was on its way when NATS lost its tail can be stored instead of that tail.
-    /// No member proposes after it, because a member of each majority is further.
+    /// Applies the `unconfirmed` message if a member has applied the same one, or if a majority has
+    /// reported and no member is ahead.
+    ///
+    /// The wait is needed because NATS may lose the end of the log, and then store a delayed
+    /// proposal in place of the lost messages. That can affect only the log's last message. No
+    /// member proposes on top of it, because every majority includes a member that is ahead.
     private mutating func applyIfConfirmed(_ records: inout some GroupRecords) -> [Output] {
         guard let position = unconfirmed?.position else { return [] }
         let reached = ahead.values.filter { $0.sequence <= position.sequence }
@@ -230,8 +245,9 @@ public struct StrongGroup<Operation: Sendable, Reply: Sendable>: Sendable {
 
     // MARK: Proposing
 
-    /// Once a turn: proposes waiting operations and repeats unanswered requests.
-    /// `decide` may return nil until it has a result for the present records.
+    /// Call once a turn. It proposes waiting operations and repeats unanswered requests. `decide`
+    /// runs operations on the present records. It may return nil if its result is not ready yet,
+    /// and is then called again at a later tick.
     public mutating func tick(
         at now: Int64, _ records: some GroupRecords, decide: ([Operation]) -> Decision?
     ) -> [Output] {
@@ -300,9 +316,9 @@ public struct StrongGroup<Operation: Sendable, Reply: Sendable>: Sendable {
 
     // MARK: Following
 
-    /// Handles a message of the subject, live or from a read. Live messages may be lost. `previous`
-    /// is the sequence that its append expected. It reveals a gap, although sequences are not
-    /// consecutive.
+    /// Handles a message of the log, which came live or from a read. `previous` is the sequence
+    /// that the message's append expected. Live messages may be lost, and sequences are not
+    /// consecutive, so only `previous` reveals a gap.
     public mutating func receive(
         _ proposal: Proposal, sequence: UInt64, after previous: UInt64,
         _ records: inout some GroupRecords
@@ -319,9 +335,10 @@ public struct StrongGroup<Operation: Sendable, Reply: Sendable>: Sendable {
             isForked = flaw != .sequenceTrusted
             return []
         }
-        // A late live message may have closed the gap; if it did not, the next read says so.
+        // A late live message may have closed the gap that called for a copy. If not, the next read
+        // sets `needsCopy` again.
         needsCopy = false
-        // The proposer of this message was sure of the one before.
+        // This message confirms the one before it, because its proposer had applied that one.
         let outputs = applyUnconfirmed(&records)
         unconfirmed = Message(proposal: proposal, position: position)
         return outputs + applyIfConfirmed(&records)
@@ -355,8 +372,8 @@ public struct StrongGroup<Operation: Sendable, Reply: Sendable>: Sendable {
         readDueMs = 0
         guard let inFlight else { return [] }
         self.inFlight = nil
-        // The copy includes the next proposal after the sequence that ours expected. That proposal
-        // may have been ours.
+        // The copy covers the message that followed the sequence which our proposal expected. That
+        // message may or may not have been our proposal, so the outcome is unknown.
         return inFlight.operations.map { .reply(ticket: $0.ticket, .unknown) }
     }
 
@@ -373,17 +390,18 @@ public struct StrongGroup<Operation: Sendable, Reply: Sendable>: Sendable {
     }
 }
 
-/// Computes which old messages of a group's subject may be trimmed.
+/// Decides how much of the strong log may be trimmed.
 public enum Trim {
-    /// Whether the log is kept for a member that is dead. When it returns, it reads what it has
-    /// missed much faster than it would take a copy, as long as that is a small part of the data.
+    /// Whether to keep the log for a dead member. When that member returns, reading the log is much
+    /// faster than taking a copy, as long as the log is small compared with the data.
     public static func waitsForDeadMember(untrimmedBytes: Int, dataBytes: Int) -> Bool {
         untrimmedBytes < dataBytes / 4
     }
 
-    /// The first message to keep. A majority has synced all earlier ones, and a member that lacks
-    /// them must take a copy. `synced` holds each living member's last synced sequence. Returns nil
-    /// if no majority is alive.
+    /// The first message to keep; nil if no majority is alive. `synced` holds the last sequence
+    /// that each living member has synced. With `waitsForAll`, every living member has synced the
+    /// earlier messages. Without it only a majority has, and a member that lacks them must take a
+    /// copy.
     public static func firstToKeep(synced: [UInt64], members: Int, waitsForAll: Bool) -> UInt64? {
         guard 2 * synced.count > members else { return nil }
         return waitsForAll ? synced.min() : synced.sorted(by: >)[members / 2]
