@@ -1,15 +1,19 @@
-/// A member's part in electing the planner. It is sent with each heartbeat.
+/// A member's vote in the election of the planner, the one member that makes the next map. Each
+/// heartbeat carries it. Without an election, the two ends of a broken link would undo each other's
+/// maps.
 ///
-/// Each member votes for the best one that it can reach: a ready one, then the one that reaches the
-/// most members, then the one with the lowest origin. A majority of votes elects, so there is one
-/// planner at most. The best member wins if it reaches a majority, whichever links are cut.
+/// Each member votes for the best member that it can reach, itself included. It prefers a ready
+/// member, then the one that reaches the most members, then the lowest origin. The planner needs
+/// the votes of a majority, so there is at most one. If the best member reaches a majority, it
+/// wins, whichever other links are broken.
 public struct Ballot: Equatable, Sendable {
     /// The member has caught up, is healthy, and reaches a majority.
     public var isReady: Bool
-    /// 0: the member has not voted yet.
+    /// The member that gets the vote; 0 if there is no vote yet.
     var choice: Origin
     var reachableCount: UInt8
-    /// The silent members that `CLUSTER RESHARD` has given up on this member.
+    /// The members that were silent when this member received `CLUSTER RESHARD`. The planner moves
+    /// their groups away without waiting any longer.
     public var givenUp: Set<Origin> = []
 
     public init(isReady: Bool, choice: Origin = 0, reachableCount: UInt8 = 0) {

@@ -1,6 +1,6 @@
 public import Keyspace
 
-/// The codecs of the map and of what exists only with it.
+/// Encodes and decodes the map, and the types that only a cluster with a map uses.
 extension Placement {
     public var packed: [UInt8] {
         var packer = Packer()
@@ -139,7 +139,8 @@ extension CopyHead.Part {
         packer.put(marks: firm)
     }
 
-    /// If this fails, `from` is no longer whole: the copy must not pass for one of all records.
+    /// A failure also makes `from` invalid. Otherwise the caller would see a header without a
+    /// `part`, and mistake the copy for one of all records.
     public init?(from: inout Unpacker) {
         guard let map = Placement(packed: from.readBytes()) else {
             from.fail()

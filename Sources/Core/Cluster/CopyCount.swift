@@ -1,6 +1,7 @@
 import Keyspace
 
-/// What a member lacks of the bytes of files. The fields are those of `MissingFiles`.
+/// How many files a member lacks the bytes of, by group. `MissingFiles` explains the fields:
+/// `reachable` is its `livingNodes`, and `whole` its `completeGroups`.
 public struct FileCounts: Equatable, Sendable {
     public var reachable: Set<Origin>?
     public var whole: GroupSet
@@ -15,16 +16,19 @@ public struct FileCounts: Equatable, Sendable {
     }
 }
 
-/// Counts the copies of records and files, from the map and the members' reports. Without a map,
-/// every member should have every group.
+/// Counts how many replicas the groups and files have, from the map and the members' reports. The
+/// host uses it to warn of too few replicas, and to tell what the removal of a member would lose.
+/// Without a map, every member should have every group.
 public struct CopyCount: Equatable, Sendable {
-    /// What would be gone with some members.
+    /// What would be lost if some members were removed.
     public struct Loss: Equatable, Sendable {
         public var groups = 0
         public var files = 0
-        /// False: the other members have not counted their files since these fell silent.
+        /// False if `files` is not reliable yet, because the other members have not counted their
+        /// files since these members fell silent.
         public var isCounted = true
-        /// No fetch between the living members can prevent the loss.
+        /// Waiting will not help: the living members cannot prevent the loss by fetching from each
+        /// other.
         public var isFinal = false
 
         /// Such as "2 groups of records and 1 file"; nil: nothing is known to be lost.
@@ -43,7 +47,7 @@ public struct CopyCount: Equatable, Sendable {
 
     public var map: Placement?
     public var members: Set<Origin> = []
-    /// With this node.
+    /// The living members, including this node.
     public var living: Set<Origin> = []
     public var reports: [Origin: Report] = [:]
     public var needsMajority = false
@@ -72,10 +76,11 @@ public struct CopyCount: Equatable, Sendable {
         }
     }
 
-    /// Without a map: all members live, and one of them does not have the records yet.
+    /// Whether a cluster without a map only waits for a new member's first copy: all members are
+    /// alive, but one does not have the records yet.
     public var awaitsFirstCopy: Bool { map == nil && living == members && !shortGroups.isEmpty }
 
-    /// The groups that refuse read-modify-writes, for want of a majority.
+    /// The groups that refuse read-modify-writes, because no majority is alive.
     public var refusingGroups: GroupSet {
         guard needsMajority else { return [] }
         guard 2 * living.count > members.count else { return .all }
@@ -83,7 +88,8 @@ public struct CopyCount: Equatable, Sendable {
             ?? []
     }
 
-    /// False: a member is still reading the records of files.
+    /// Whether the counts of files are complete. They are not while a member is still reading the
+    /// files' records.
     public var isCounted: Bool { fileCounts(of: members).allSatisfy { $0.reachable != nil } }
 
     /// At least this many files have fewer living copies than were asked for.
@@ -96,8 +102,9 @@ public struct CopyCount: Equatable, Sendable {
         }
     }
 
-    /// Whether a move is unfinished, and it is for this member to notice if it stalls: only a member
-    /// that copies sees its own progress.
+    /// Whether a move is unfinished, and this member must raise the alarm if it stalls. Only a
+    /// member that copies can see its own progress, so those members watch. If none copies, all
+    /// watch.
     public func mustWatchForStalledMove(as me: Origin) -> Bool {
         guard let map else { return false }
         let isEmptying = map.weights.contains { $1 == 0 && !map.groups(keptBy: $0).isEmpty }
@@ -109,7 +116,8 @@ public struct CopyCount: Equatable, Sendable {
         return copying.isEmpty || copying.contains(me)
     }
 
-    /// The count of files is an upper bound: a group's other replicas may lack different ones.
+    /// What would be lost without these members. The number of files is an upper bound, because
+    /// each of a group's other replicas may lack different files.
     public func loss(without gone: Set<Origin>) -> Loss {
         var loss = Loss()
         for group in 0..<Slot.groups {
@@ -118,7 +126,8 @@ public struct CopyCount: Equatable, Sendable {
             let isAffected = !sources.isDisjoint(with: gone)
             if isAffected, sources.isSubset(of: gone) { loss.groups += 1 }
             if isAffected, sources.subtracting(gone).isDisjoint(with: living) {
-                // A silent replica may have missed any upload.
+                // No living replica remains. Count all files as lost, because a silent replica may
+                // have missed any upload.
                 loss.files += total
                 if total > 0 || loss.groups > 0 { loss.isFinal = true }
                 continue

@@ -1,8 +1,8 @@
 public import Keyspace
 
-/// A key or a prefix whose changes a node gets from another.
+/// A key or a prefix whose changes this node gets from another node, for its own subscribers.
 public struct FeedTopic: Equatable, Sendable {
-    /// The topic's hash and its table's number on the subscribing node.
+    /// The topic's hash. Like `table`, it is the value that the subscribing node uses.
     public var id: UInt64
     public var table: TableNumber
     public var space: Space
@@ -29,13 +29,15 @@ public struct FeedSource: Hashable, Sendable {
     public var shard: Int
 }
 
-/// Decides where one shard gets the changes of its groups from: from its own records, or through a
-/// *feed* from a replica.
+/// Decides where one shard gets the changes for its subscribers in spread tables. For a group that
+/// this node serves, they come from its own records. For any other group they come through a
+/// *feed*, which is a flow from a shard of a replica. After each call, the shard takes the outputs
+/// with `nextOutput` and executes them.
 ///
-/// A feed carries events and catch-up pages in the replica's order, so a subscriber sees "the
-/// present state, then every change" as it does between shards. A group keeps its source for as
-/// long as that serves it. Two sources are never in step, so a change of the source is announced by
-/// `reset`.
+/// A feed carries both live events and the pages with which a subscriber catches up, in the
+/// replica's order. So a subscriber sees the present state and then every change, as it does on a
+/// single node. A group keeps its source for as long as that source serves it. Two replicas are
+/// never exactly in step, so subscribers get a `reset` when the source changes.
 public final class FeedRouter<Request> {
     public enum Output {
         /// From now on the feed shall carry these groups. Opens the feed if there is none.
@@ -58,9 +60,10 @@ public final class FeedRouter<Request> {
 
     private final class Feed {
         var groups: GroupSet = []
-        /// `since`: all changes of the topic after this one of the shard have come.
+        /// The topics that the feed carries. All changes of a topic after this shard's change
+        /// number `since` have arrived. `since` is `.max` until the topic's first page has come.
         var topics: [UInt64: (topic: FeedTopic, since: UInt64)] = [:]
-        /// The topics, in the order in which they are checked for subscribers.
+        /// The topics, in the order in which `tick` checks whether they still have subscribers.
         var round: ArraySlice<UInt64> = []
         var inFlight: [UInt32: Pending] = [:]
         var queued: ArraySlice<Pending> = []
@@ -68,9 +71,10 @@ public final class FeedRouter<Request> {
 
     /// The most requests in flight on a feed. The replica buffers a page for each.
     static var inFlightMax: Int { 32 }
-    /// The most requests that wait, as many as a shard has subscriptions.
+    /// The most requests that may wait. It equals the most subscriptions that a shard can have.
     static var waitingMax: Int { 262_144 }
-    /// How long a node gets no new groups after it has failed or refused some.
+    /// How long a node is not chosen as a source after its feed has ended, or it has refused
+    /// groups.
     static var avoidMs: UInt64 { 200 }
     static var retryMs: UInt64 { 20 }
     static var sweepMs: UInt64 { 250 }
@@ -79,15 +83,15 @@ public final class FeedRouter<Request> {
 
     /// The groups of this shard.
     public let groups: GroupSet
-    /// Those that this node serves.
+    /// The groups of this shard that this node serves itself.
     public private(set) var local: GroupSet
     private let shards: Int
     private let flaw: Flaw?
     private var mapView: MapView?
     private var feeds: [FeedSource: Feed] = [:]
     private var sources = [FeedSource?](repeating: nil, count: Slot.groups)
-    /// For each group, the shard's change since which it has had its source; `.max` while that has
-    /// sent nothing.
+    /// For each group, this shard's change number since which the group has had its present source.
+    /// It is `.max` while that source has sent nothing.
     private var since = [UInt64](repeating: 0, count: Slot.groups)
     private var shardCounts: [Origin: Int] = [:]
     private var avoidedUntilMs: [Origin: UInt64] = [:]
@@ -110,7 +114,7 @@ public final class FeedRouter<Request> {
         feeds.values.reduce(parked.count) { $0 + $1.queued.count } >= Self.waitingMax
     }
 
-    /// When `tick` has work.
+    /// When `tick` must next be called; nil if it has nothing to do.
     public var dueMs: UInt64? {
         [parked.first?.dueMs, feeds.isEmpty ? nil : sweepDueMs].compactMap { $0 }.min()
     }
@@ -130,13 +134,14 @@ public final class FeedRouter<Request> {
         local = served
     }
 
-    /// A feed has ended.
+    /// Call when a feed has ended. Its groups get a new source with the next request.
     public func feedDidEnd(_ source: FeedSource, at nowMs: UInt64) {
         avoidedUntilMs[source.node] = nowMs + Self.avoidMs
         removeGroups(.all, from: source)
     }
 
-    /// A source does not serve these groups, or has them on another of its shards.
+    /// Call when a source replies that it does not serve these groups, or has them on another
+    /// shard. `shards` is the number of shards on the source's node.
     public func dropGroups(_ groups: GroupSet, of source: FeedSource, shards: Int, at nowMs: UInt64)
     {
         let wasKnown = shardCounts[source.node] ?? self.shards == shards
@@ -177,7 +182,8 @@ public final class FeedRouter<Request> {
         feeds.sorted { ($0.key.node, $0.key.shard) < ($1.key.node, $1.key.shard) }
     }
 
-    /// The sources of foreign groups. A group that has none gets its first living replica.
+    /// Returns the sources of these groups, which this node does not serve. A group without a
+    /// source gets the first replica that is not being avoided.
     private func assignSources(of groups: GroupSet, at nowMs: UInt64) -> [FeedSource] {
         var found: [FeedSource] = []
         var grown: Set<FeedSource> = []
@@ -201,7 +207,8 @@ public final class FeedRouter<Request> {
         let node = mapView.servers[group].first {
             $0 != mapView.me && avoidedUntilMs[$0] ?? 0 <= nowMs
         }
-        // A node with another number of shards says so.
+        // Assume that the node has as many shards as this one. If not, it says so: see
+        // `dropGroups`.
         return node.map {
             FeedSource(
                 node: $0, shard: Slot.shard(ofGroup: group, shards: shardCounts[$0] ?? shards))
@@ -211,7 +218,8 @@ public final class FeedRouter<Request> {
     // MARK: Requests
 
     /// Routes the request for a subscription's next page, and registers its topic at all sources.
-    /// Returns the groups of that page if this node has to make it.
+    /// If this node must make the page itself, it returns the page's groups. It returns nil if the
+    /// request goes to a feed, or has to wait.
     public func route(
         _ request: Request, topic: FeedTopic?, position: ListPosition, at nowMs: UInt64
     ) -> GroupSet? {
@@ -232,7 +240,7 @@ public final class FeedRouter<Request> {
         return nil
     }
 
-    /// Keeps a request that can't be answered now.
+    /// Keeps a request that cannot be answered now. `tick` returns it in `Output.retry`.
     public func park(_ request: Request, at nowMs: UInt64) {
         parked.append((request, nowMs + Self.retryMs))
     }
@@ -243,7 +251,8 @@ public final class FeedRouter<Request> {
             feed.round.append(topic.id)
             newTopics += 1
         }
-        // Topics must be forgotten faster than they come.
+        // Look for unused topics early when many are new. Otherwise topics could be added faster
+        // than they are removed.
         if 2 * newTopics >= Self.stepsPerTick { sweepDueMs = 0 }
         outputs.append(.subscribe(topic, source))
     }
@@ -256,7 +265,8 @@ public final class FeedRouter<Request> {
         }
     }
 
-    /// Whether this shard has recorded all changes of a topic after its change `seq`.
+    /// Whether this shard has received every change of a topic after its change number `seq`. If
+    /// so, a subscriber can resume from there.
     public func canReplay(topic id: UInt64, in groups: GroupSet, after seq: UInt64) -> Bool {
         groups.allSatisfy { group in
             guard since[group] <= seq else { return false }
@@ -267,15 +277,16 @@ public final class FeedRouter<Request> {
 
     // MARK: What a feed brings
 
-    /// Whether an event counts. It would become the shard's change `seq`.
+    /// Whether to deliver an event from a feed. It is refused if the feed is no longer the group's
+    /// source. `seq` is the change number that the event would get on this shard.
     public func acceptEvent(in group: Int, from source: FeedSource, seq: UInt64) -> Bool {
         guard sources[group] == source else { return false }
         since[group] = min(since[group], seq)
         return true
     }
 
-    /// The request that a page answers; nil if it was routed again meanwhile. `seq` is a change
-    /// number that no subscriber has seen yet.
+    /// Call when a page has arrived. Returns the request that it answers; nil if that request was
+    /// routed again meanwhile. `seq` is a change number that no subscriber has seen yet.
     public func acceptPage(ticket: UInt32, from source: FeedSource, seq: UInt64) -> Request? {
         guard let feed = feeds[source], let pending = feed.inFlight.removeValue(forKey: ticket)
         else {
@@ -287,7 +298,8 @@ public final class FeedRouter<Request> {
         return pending.request
     }
 
-    /// The source can't answer a request now. It may not have registered its topic either.
+    /// Call when the source cannot answer a request now. The request is retried later. The source
+    /// may not have registered the topic either, so an unconfirmed topic is sent again.
     public func postponeRequest(ticket: UInt32, from source: FeedSource, at nowMs: UInt64) {
         guard let feed = feeds[source], let pending = feed.inFlight.removeValue(forKey: ticket)
         else {

@@ -14,7 +14,7 @@ public struct ForwardQueue<Request> {
     /// How many flows have ended since the last reply.
     public private(set) var attempts = 0
     private var waiting: [Entry] = []
-    /// By their numbers, which count the requests of the present flow.
+    /// The requests that await a reply, by number. The numbers count from 0 on each flow.
     private var sent: [UInt32: Entry] = [:]
     private var sentCount: UInt32 = 0
 
@@ -44,7 +44,8 @@ public struct ForwardQueue<Request> {
         return sent.removeValue(forKey: number)?.request
     }
 
-    /// The flow has ended. Returns the requests that are not sent again.
+    /// Call when the flow has ended. The unanswered requests that may be repeated are queued again,
+    /// in their order. Returns the others, each with the reason.
     public mutating func flowDidEnd(isRefused: Bool, at nowMs: UInt64) -> [(Request, Retry.Verdict)]
     {
         let count = sentCount
@@ -69,8 +70,9 @@ public struct ForwardQueue<Request> {
 }
 
 extension MapView {
-    /// Where a request goes after `attempts` flows have ended: to this node if it is a replica,
-    /// else to the living replicas in turn. An avoided one is asked only if there is no other.
+    /// Where a request goes after `attempts` flows have ended. That is this node if it is a
+    /// replica, and otherwise each living replica in turn. A replica that `isAvoided` is chosen
+    /// only if there is no other.
     public func chooseReplica(of group: Int, attempts: Int, avoiding isAvoided: (Origin) -> Bool)
         -> Origin?
     {

@@ -1,6 +1,7 @@
 import Keyspace
 
-/// A set of the 128 placement groups.
+/// A set of the 128 groups into which the keys are divided (see `Placement`), with one bit for
+/// each.
 public struct GroupSet: Hashable, Sendable, Sequence, ExpressibleByArrayLiteral {
     public var rawValue: UInt128
 

@@ -1,21 +1,27 @@
 import Keyspace
 
-/// What a node has under a map. It is on the disk together with the cursors.
+/// Which groups this node has, in a cluster with a map. The host saves it to disk together with the
+/// cursors.
 ///
-/// A group is *whole* on a node if the node's cursors are true for it: the node has the group's
-/// changes up to them, and up to its sequence of the strong log. That is a fact about this node
-/// alone. It stays true under any map, because the node refuses a batch that omits such a change.
+/// A group is *whole* on a node if the node has all of the group's changes up to its cursors in the
+/// members' chains, and up to its position in the strong log. That is a fact about this node alone,
+/// whatever map the others have. It stays true because the node refuses any batch that omits a
+/// change of a whole group.
 public struct Inventory: Equatable, Sendable {
     public internal(set) var map: Placement
     public internal(set) var whole: GroupSet
     /// The groups in which the map gives this node a role.
     public internal(set) var kept: GroupSet
-    /// The highest horizon of a replica that gave this node a group.
+    /// The highest horizon of any replica from which this node has gained a group. After a restart,
+    /// the node's own horizon is at least this.
     var floor = Stamp(rawValue: 0)
-    /// For each member, the mark that its claim here rests on. No cursor is set back beyond it.
+    /// For each member, the position in its chain that covers the claim which this node has
+    /// accepted. A gain never sets a cursor back before this mark, because the claim would no
+    /// longer be true.
     var firm: [Origin: Mark] = [:]
 
-    /// The inventory of a survivor of `CLUSTER FORGET … FORCE`, whose chains all begin again.
+    /// The inventory to keep when the members regroup, as after `CLUSTER FORGET … FORCE`. All
+    /// chains begin again then, so the old marks no longer apply.
     public var regrouped: Inventory {
         var inventory = self
         inventory.firm = [:]
@@ -23,23 +29,23 @@ public struct Inventory: Equatable, Sendable {
     }
 }
 
-/// What a member reports to the planner. `number`, `whole`, `isNew` and `isSwept` describe its
-/// disk.
+/// A member's progress, from which the `Planner` decides the next step of each move. `number`,
+/// `whole`, `isNew` and `isSwept` describe what the member has synced to its disk.
 public struct Report: Equatable, Sendable {
-    /// The number of its map; 0: it has none.
+    /// The number of the member's map; 0 if it has none.
     public var number: UInt64
     public var whole: GroupSet
     public var isNew = false
-    /// It has no record of a group in which it has no role.
+    /// The member has deleted all records of the groups in which it has no role.
     public var isSwept = true
-    /// It has no space for more groups.
+    /// The member has no space for more groups.
     public var isFull = false
-    /// How far it has the chains of the members that it cannot reach.
+    /// How far the member has applied the chains of the members that it cannot reach.
     public var marks: [Origin: Mark] = [:]
-    /// nil: it knows of no file.
+    /// The files whose bytes the member lacks; nil if it knows of no files.
     public var files: FileCounts?
 
-    /// The groups of which it lacks no file that a move waits for.
+    /// The groups for which the member has all files that a move must wait for.
     public var withFiles: GroupSet { files?.whole ?? .all }
 
     public init(number: UInt64, whole: GroupSet) {
@@ -48,16 +54,18 @@ public struct Report: Equatable, Sendable {
     }
 }
 
-/// The state of a replica that exists only under a map.
+/// The part of a `Replica`'s state that exists only in a cluster with a map.
 struct Spread: Sendable {
-    /// How far some groups, and the tables that are not spread, are ahead of a member's cursor.
+    /// Says that some groups are ahead of this node's cursor in a member's chain: they have all
+    /// changes up to `cursor`. So do the tables that are not spread. This happens when a copy
+    /// covers only some groups, or when a gain sets the cursor back.
     struct Reach {
         var groups: GroupSet
         var cursor: Cursor
         var firm: Mark
     }
 
-    /// The changes that were left out since a member's last batch.
+    /// The entries that were left out for one member since the last batch that it was sent.
     struct Unsent {
         var omitted: GroupSet = []
         var count: UInt32 = 0
@@ -65,30 +73,33 @@ struct Spread: Sendable {
     }
 
     var inventory: Inventory
-    // These three follow from the map.
+    // `refreshFromMap` derives these three from the map.
     private(set) var tables: UInt64 = 0
     private(set) var hasGainers = false
     private(set) var keptBy: [Origin: GroupSet] = [:]
 
     var unsent: [Origin: Unsent] = [:]
-    /// For each member, in descending order of the marks.
+    /// The reaches in each member's chain, the furthest first.
     var reaches: [Origin: [Reach]] = [:]
-    /// For each group, the number of the map that last ended a copy of it from this node.
+    /// For each group, the number of the last map that took it away from this node. An outgoing
+    /// copy of the group that began under an earlier map must be aborted.
     var spoiledAt: [Int: UInt64] = [:]
     var tablesSince: UInt64 = 0
 
-    /// The groups that a restart may find whole. Their records must stay.
+    /// The groups that the inventory on disk may still list as whole. Their records must not be
+    /// swept yet, because a restart would trust that inventory.
     var onDisk = GroupSet.all
-    /// The groups that may have records here although they are not whole.
+    /// The groups that may need a sweep, because they may have records here without being whole.
     var leftovers = GroupSet.all
     var sweeping: GroupSet?
     var lastSweep: (groups: GroupSet, upTo: Stamp, atMs: Int64) = ([], Stamp(rawValue: 0), .min / 2)
 
     var gain: Gain?
     var gainCount: UInt32 = 0
-    /// When the next gain may begin; nil: a map has just arrived.
+    /// When the next gain may begin; nil if a map has just arrived, and the delay has not started.
     var gainDueMs: Int64?
-    /// The replicas whose copies have failed since the last good one.
+    /// The replicas from which a gain has failed since the last successful one. Others are tried
+    /// first.
     var failed: Set<Origin> = []
     var wantsSync = true
 
@@ -99,7 +110,7 @@ struct Spread: Sendable {
         refreshFromMap()
     }
 
-    /// The groups whose entries no batch may omit.
+    /// The whole groups and those being gained. A batch that omits entries of them counts as a gap.
     var fenced: GroupSet { inventory.whole.union(gain?.request.groups ?? []) }
 
     mutating func refreshFromMap() {
@@ -120,7 +131,8 @@ struct Spread: Sendable {
         inventory.firm[member] = nil
     }
 
-    /// Records a reach. Each group stays only in the highest reach that has it.
+    /// Records a reach in a member's chain. Each group stays only in the furthest reach that has
+    /// it, and reaches that are not beyond `mark` are dropped.
     mutating func recordReach(_ reach: Reach, of member: Origin, beyond mark: Mark) {
         let epoch = max(reach.cursor.mark.epoch, reaches[member]?.first?.cursor.mark.epoch ?? 0)
         let all = (reaches[member] ?? []) + [reach]
@@ -135,7 +147,8 @@ struct Spread: Sendable {
         reaches[member] = useful
     }
 
-    /// The reach that all whole groups have in a member's chain, if each has one.
+    /// The position in a member's chain that all whole groups have reached; nil if one of them has
+    /// no reach.
     func commonReach(of member: Origin) -> Reach? {
         guard let all = reaches[member], var common = all.last else { return nil }
         for reach in all {
@@ -146,13 +159,14 @@ struct Spread: Sendable {
     }
 }
 
-/// Brings a node past a hole in the strong log. No member has all of the node's groups, so it
-/// takes copies from several.
+/// Finds where a node may resume the strong log after the messages that it needs were trimmed. With
+/// a map, no single member may have all of the node's groups. So the node collects copies from
+/// several members, and resumes at the lowest position among those that are past the trimmed part.
 struct StrongRepair: Sendable {
     struct Source {
         var origin: Origin
         var groups: GroupSet
-        /// How far the log was known to be trimmed when the copy was asked for.
+        /// How far this node knew the log to be trimmed when it asked for the copy.
         var trimmed: UInt64
     }
 
@@ -172,7 +186,8 @@ struct StrongRepair: Sendable {
         for origin in copies.keys { copies[origin]?.groups.subtract(groups) }
     }
 
-    /// The position in the log from which the node may go on, if there is one.
+    /// Records the copy that has just ended, whose source had applied the log up to `committed`.
+    /// Returns the position at which this node may resume; nil if it needs more copies.
     mutating func resumePosition(after committed: GroupCopy, inventory: Inventory, me: Origin)
         -> GroupCopy?
     {
@@ -184,7 +199,9 @@ struct StrongRepair: Sendable {
         copies[source.origin] = (source.groups, committed)
         let useful = copies.values.filter { $0.committed.sequence >= trimmed }
         let left = useful.reduce(inventory.whole) { $0.subtracting($1.groups) }
-        // If all replicas of a group are before the hole, nobody has more of it than this node now.
+        // No useful copy covers these groups. That is acceptable only if every other replica has
+        // sent a copy and is behind the trimmed part too. Then nobody has more of the group than
+        // this node has now.
         for group in left {
             for replica in inventory.map.groups[group].sources where replica != me {
                 guard let copy = copies[replica], copy.committed.sequence < trimmed else {
@@ -197,7 +214,7 @@ struct StrongRepair: Sendable {
 }
 
 extension Placement {
-    /// Equal for maps that spread the same tables.
+    /// A hash of which tables are spread. It is equal for maps that spread the same tables.
     var tablesDigest: UInt64 {
         exceptions.reduce(0) { sum, name in
             var hash: UInt64 = 1

@@ -1,8 +1,9 @@
-/// Bounds how often the map changes. Each new map makes every node sync, ends all leases, and may
-/// reset subscribers.
+/// Limits how often the map changes. Each new map makes every node sync, ends all leases, and may
+/// reset subscribers. The host records each change, and asks `allowsNewMap` before it plans.
 ///
-/// A map costs time, and the planner may spend only so far ahead. That allows a burst of 200 steps
-/// of moves and then two a second, or 20 changes of primaries or weights and then one in 5 s.
+/// It works like a token bucket whose tokens are milliseconds. It allows a burst of about 200 steps
+/// of moves, and then two a second. A change of only primaries or weights costs ten times as much:
+/// a burst of 20, and then one in 5 s.
 public struct MapPace: Sendable {
     private static let stepMs: Int64 = 500
     private static let changeMs: Int64 = 5000
@@ -22,6 +23,7 @@ public struct MapPace: Sendable {
         spentUntilMs + Self.changeMs <= now + Self.burstMs
     }
 
-    /// Stays true between two maps that the bound has spaced out.
+    /// Whether the limit has recently held maps back, so that more may follow. Unlike
+    /// `!allowsNewMap`, it stays true from one such map to the next.
     public func isMapStillChanging(at now: Int64) -> Bool { !allowsNewMap(at: now - Self.changeMs) }
 }

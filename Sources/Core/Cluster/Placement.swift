@@ -1,22 +1,29 @@
 public import Keyspace
 import Safety
 
-/// The map that says which members hold which groups. A cluster has one only after it has had more
-/// members than copies.
+/// The *map*, which says which members hold which groups. Every key belongs to one of 128 *groups*,
+/// and the records of a *spread* table exist only on the replicas of their group. The `Planner`
+/// makes each map, and the strong log delivers it to all members.
+///
+/// A cluster gets its first map when it has more members than `--replicas`. Until then, every
+/// member holds everything.
 public struct Placement: Equatable, Sendable {
     public enum Role: UInt8, Sendable {
-        /// The member takes the group's changes and copies its records. It serves nothing yet.
+        /// The member receives the group's new changes and copies its records. It serves no
+        /// requests yet.
         case gains
+        /// The member has all of the group's records, and answers its requests.
         case serves
-        /// The member still takes the group's changes, but forwards requests.
+        /// The member is about to lose the group. It still receives the changes, but forwards
+        /// requests.
         case leaves
     }
 
     public struct Group: Equatable, Sendable {
-        /// The replica that gets forwarded requests while it lives.
+        /// The replica to which other nodes forward requests, as long as it is alive.
         public var primary: Origin
         public var roles: [Origin: Role]
-        /// The replicas that the planner aims at, in ascending order.
+        /// The members that should hold the group once all moves are done, in ascending order.
         public var wanted: [Origin] = []
         /// The number of the map that last changed the roles.
         public var since: UInt64 = 0
@@ -30,14 +37,15 @@ public struct Placement: Equatable, Sendable {
         public var sources: [Origin] { roles.compactMap { $1 == .gains ? nil : $0 }.sorted() }
     }
 
-    /// Grows with every change.
+    /// The version of the map, which grows with every change.
     public var number: UInt64
     /// How many copies of each group the planner aims at.
     public var replicas: Int
     /// The shared tables whose rule `spread` differs from `isSpreadByDefault`.
     public var exceptions: Set<[UInt8]> = []
     public var groups: [Group]
-    /// The members whose share is not that of `defaultWeight`.
+    /// The members whose weight is not `defaultWeight`. A member's share of the groups is in
+    /// proportion to its weight.
     public var weights: [Origin: UInt16] = [:]
 
     public static let defaultWeight: UInt16 = 100
@@ -48,8 +56,9 @@ public struct Placement: Equatable, Sendable {
         self.groups = groups
     }
 
-    /// Redis' databases are on every node unless the admin says otherwise, because their commands
-    /// may name any keys. So are the records of files, whose bytes are spread.
+    /// Whether a table is spread if its rule does not say. Redis' databases are not, because their
+    /// commands may name any keys. The table of files is not either: every node has the files'
+    /// records, and only their bytes are spread.
     public static func isSpreadByDefault(_ name: some Collection<UInt8>) -> Bool {
         if name.first == UInt8(ascii: "f") {
             return unsafe !name.elementsEqual(Tables.filesName.unsafeBuffer)
@@ -57,7 +66,7 @@ public struct Placement: Equatable, Sendable {
         return !Tables.isRedisDatabase(name)
     }
 
-    /// Not for the node's own tables.
+    /// Whether a table is spread. Do not call it for the node's internal tables.
     public func isSpread(_ space: Space, table name: some Collection<UInt8>) -> Bool {
         guard space == .shared else { return true }
         return Self.isSpreadByDefault(name) != exceptions.contains { $0.elementsEqual(name) }
@@ -73,7 +82,7 @@ public struct Placement: Equatable, Sendable {
         groups { $0.roles[origin] == .serves }
     }
 
-    /// A member's share, where 1 is the usual one.
+    /// A member's weight relative to the default. For example, 2 means twice the usual share.
     public func weight(of origin: Origin) -> Double {
         Double(weights[origin] ?? Self.defaultWeight) / Double(Self.defaultWeight)
     }
@@ -89,8 +98,9 @@ public struct Placement: Equatable, Sendable {
         groups { $0.sources == [origin] }
     }
 
-    /// The first message that the strong log must keep: most replicas of each group have synced the
-    /// earlier ones. Without `waitsForAll`, one of the replicas in `synced` is enough.
+    /// The first message that the strong log must keep, so that no group loses changes to a trim.
+    /// With `waitsForAll`, a majority of each group's replicas has synced the earlier messages.
+    /// Without it, one of the group's replicas in `synced` is enough.
     public func firstSequenceToKeep(synced: [Origin: UInt64], waitsForAll: Bool) -> UInt64 {
         groups.reduce(.max) { lowest, group in
             let sources = group.sources
@@ -108,10 +118,10 @@ public struct Placement: Equatable, Sendable {
         }
     }
 
-    /// How many groups are on their way to or from a member.
+    /// How many groups have a member that is gaining or leaving them.
     public var moving: Int { groups.count { $0.roles.values.contains { $0 != .serves } } }
 
-    /// Like `moving`, with the groups that are between two steps.
+    /// Like `moving`, but it also counts the groups that are between two steps of a move.
     public var unsettled: Int {
         groups.count { group in
             group.roles.values.contains { $0 != .serves }
@@ -120,7 +130,8 @@ public struct Placement: Equatable, Sendable {
     }
 }
 
-/// One node's view of the map.
+/// The map combined with what this node knows about who is alive and ready. Shards use it to decide
+/// where a request goes. It is immutable, so threads can share it.
 public final class MapView: Equatable, Sendable {
     public let map: Placement
     public let me: Origin
@@ -132,8 +143,8 @@ public final class MapView: Equatable, Sendable {
     public let notReady: Set<Origin>
     /// The groups whose first replica is this node.
     public let primaryGroups: GroupSet
-    /// For each group, the replicas that may be asked, the primary first: the ready ones, or all
-    /// that live if none is ready. This node may be one of them.
+    /// For each group, the replicas that may be asked, the primary first. These are the ready
+    /// replicas, or all living ones if none is ready. This node may be one of them.
     public let servers: [[Origin]]
     /// The first of each group's servers; 0: there is none.
     private let firsts: [Origin]
@@ -159,15 +170,16 @@ public final class MapView: Equatable, Sendable {
         GroupSet { $0 < servers.count && servers[$0].contains(origin) }
     }
 
-    /// All nodes that reach the same members get the same answer.
+    /// The replica to ask first for a group; nil if none is alive. All nodes with the same view of
+    /// the members get the same answer.
     public func firstReplica(of group: Int) -> Origin? { firsts[group] == 0 ? nil : firsts[group] }
 
     public func location(of group: Int) -> KeyLocation {
         served.has(group) ? .here : firstReplica(of: group).map(KeyLocation.at) ?? .nowhere
     }
 
-    /// Whom to ask for each group: this node for those that it serves. Groups without a living
-    /// replica are in no set.
+    /// The groups to ask each node for. This node answers for the groups that it serves. A group
+    /// without a living replica is in none of the sets.
     public var sources: [Origin: GroupSet] {
         var sources: [Origin: GroupSet] = [:]
         for (group, first) in firsts.enumerated() where first != 0 {

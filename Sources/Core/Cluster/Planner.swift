@@ -1,25 +1,29 @@
 import Safety
 import Keyspace
 
-/// Makes the next map from the present one and from what the members report.
+/// Makes the next map from the present map and the members' reports. The member that `Ballot`
+/// elects fills in a `Planner`, calls `nextMap`, and proposes the result to the strong log.
 ///
-/// It first decides whom it wants to hold each group (`ReplicaAssignment`), and then moves each
-/// group's roles one step toward that. A step adds or removes one member of a group, and waits
-/// until the group's living members have the step before on their disks.
+/// It first decides which members should hold each group (`ReplicaAssignment`). Then it moves each
+/// group's roles one step toward that goal. A step adds or removes at most one member of a group.
+/// It is taken only when the group's living members have the previous step on their disks.
 public struct Planner: Equatable, Sendable {
     public struct Member: Equatable, Sendable {
         public enum State: Sendable {
             case living
-            /// It loses its primaries and what it was to gain.
+            /// The member does not answer. It keeps its groups, but stops being a primary and gains
+            /// none.
             case silent
-            /// It loses its groups too.
+            /// The member has been silent for too long, or was given up. Its groups move to other
+            /// members.
             case lost
         }
 
         public var state: State
         public var zone: String
         public var report: Report?
-        /// Otherwise it is the primary only of groups without a ready replica.
+        /// A member that is not ready becomes the primary only of groups that have no ready
+        /// replica.
         public var isReady = true
 
         public init(state: State, zone: String = "", report: Report?) {
@@ -33,11 +37,12 @@ public struct Planner: Equatable, Sendable {
     /// What the tables' rules ask for. See `Placement.exceptions`.
     public var exceptions: Set<[UInt8]>
     public var members: [Origin: Member] = [:]
-    /// Changes of the map's weights.
+    /// The weights that should change in the next map.
     public var weights: [Origin: Int] = [:]
-    /// The tables of `tablesToStopSpreading` that were found empty just now.
+    /// The tables of `tablesToStopSpreading` that were found empty just now. Only an empty table
+    /// can stop being spread.
     public var emptyTables: Set<[UInt8]> = []
-    /// The groups of the first map. The simulator has few.
+    /// How many groups the first map has. The simulator uses fewer than a real node.
     public var groupCount = Slot.groups
 
     public init(replicas: Int, exceptions: Set<[UInt8]> = []) {
@@ -83,7 +88,8 @@ public struct Planner: Equatable, Sendable {
         return next
     }
 
-    /// All that a member may change if it is not the elected planner. nil: the map has the weights.
+    /// The next map with only the weights changed; nil if there is nothing to change. This is the
+    /// only change that a member may propose without being the elected planner.
     public func reweightedMap(after map: Placement?) -> Placement? {
         guard var next = map, !weights.isEmpty, isNewest(mapNumber: next.number) else { return nil }
         next.weights = nextWeights(after: next)
@@ -101,7 +107,8 @@ public struct Planner: Equatable, Sendable {
             .filter { members[$0] != nil && $1 != Placement.defaultWeight }
     }
 
-    /// Until the first map every member has everything, unless it is new.
+    /// The first map; nil if the cluster needs none yet, or reports are missing. So far every
+    /// member has held everything, so each one serves all groups, unless it is new.
     private func firstMap() -> Placement? {
         guard members.count > replicas,
             members.values.allSatisfy({ $0.report != nil || $0.state == .lost })
@@ -116,8 +123,9 @@ public struct Planner: Equatable, Sendable {
         return map
     }
 
-    /// A table that stops being spread shows all of its records on every member. So no member may
-    /// have an old one left.
+    /// The `exceptions` of the next map. A table stops being spread only when it is empty, and all
+    /// members have swept the groups that left them. Every member then shows all its records of the
+    /// table, so a stale record that was hidden would reappear.
     private func nextSpreadExceptions(after map: Placement) -> Set<[UInt8]> {
         var waiting = tablesToStopSpreading(map)
         let isSwept = members.values.allSatisfy {
@@ -164,7 +172,9 @@ public struct Planner: Equatable, Sendable {
         }) {
             group.roles[ready] = .serves
         }
-        // A silent replica may come back with writes that only the member who goes has confirmed.
+        // Whether the group has enough replicas without this member. A living member may go only if
+        // enough living replicas remain, because a silent replica may come back with writes that
+        // only this member has confirmed.
         func isSpare(_ origin: Origin, among roles: [Origin: Placement.Role]) -> Bool {
             let others = roles.filter { $0 != origin && $1 == .serves }.keys
             guard isLiving(origin) else { return others.count >= replicas }
@@ -208,7 +218,8 @@ public struct Planner: Equatable, Sendable {
             abs(new.roles.count - old.roles.count) <= 1, "a map changes two members of a group")
     }
 
-    /// All replicas were forgotten. One member, the primary, begins the group again.
+    /// Restarts a group whose replicas were all removed from the cluster. One member founds it
+    /// again, and becomes its primary.
     private func recreateLostGroup(_ group: inout Placement.Group, hasGroup: (Origin) -> Bool) {
         let gainers = group.roles.keys.sorted().filter(isLiving)
         let candidates = gainers.filter { $0 == group.primary } + gainers + group.wanted
@@ -252,7 +263,8 @@ public struct Planner: Equatable, Sendable {
                 map.groups[index].primary = source
             }
         }
-        // A new primary resets subscribers, so primaries are evened out only once, after the moves.
+        // A change of the primary resets subscribers. So the primaries are balanced only once,
+        // after all moves have ended.
         var isUneven = map.groups.allSatisfy { group in
             group.wanted.allSatisfy { group.roles[$0] == .serves }
         }

@@ -1,33 +1,37 @@
 import Safety
 public import Keyspace
 
-/// What the host does so that groups come and go.
+/// An action that `Replica.advanceMoves` asks of the host, to move groups to or from this node.
 public enum Move: Sendable {
     /// Asks a replica for a copy. A host that is busy with another copy ignores it.
     case copy(CopyRequest, from: Origin)
-    /// Removes these groups' records and tombstones up to the stamp, without event or message, and
-    /// so that no restart after the next sync brings them back. Then the host calls `didSweep`.
+    /// Deletes these groups' records and tombstones up to the stamp, and then calls `didSweep`. The
+    /// deletion is local: subscribers and other nodes are not told. After the next sync, a restart
+    /// must not bring the records back.
     case sweep(GroupSet, upTo: Stamp)
-    /// A sync now would let the planner go on sooner.
+    /// Asks for an early sync. A `Report` describes the disk, so the planner waits for that sync.
     case sync
 }
 
-/// Some groups on their way to this node.
+/// One attempt to bring some groups to this node, with a copy from one replica.
 ///
-/// From the start of a gain no batch may omit their entries. So the node lacks only what stands
-/// before its cursors of that moment, and a copy from a replica that has come as far brings that.
+/// Once a gain has started, this node refuses batches that omit entries of these groups. So it
+/// lacks only the changes before its cursors of that moment. A copy from a replica that has reached
+/// those cursors brings them.
 struct Gain: Sendable {
     enum Stage { case requesting, sweepDue, sweeping, copying }
 
-    /// A member's cursor at the start.
+    /// Where this node stood in one member's chain when the gain started.
     struct Start {
         var mark: Mark
-        /// A claim from an earlier epoch, whose changes the new epoch may still be repeating.
+        /// The member's claim if it dates from an earlier epoch; otherwise 0. The new epoch may
+        /// still be resending the changes that it covers, so the source must have this claim too.
         var oldClaim: Stamp
     }
 
     var request: CopyRequest
-    /// This node itself, for groups that have lost all replicas and begin empty.
+    /// The replica that sends the copy. It is this node itself for groups that have lost all their
+    /// replicas, and so begin empty.
     var source: Origin
     var starts: [Origin: Start] = [:]
     var stage = Stage.requesting
@@ -36,7 +40,8 @@ struct Gain: Sendable {
     var requestDueMs: Int64
 }
 
-/// The reports that are on their way to the disk, and then to `E`.
+/// The stages of this node's `Report`. It is captured when a sync begins, waits for that sync and
+/// then for `E`, and is only then released to the planner.
 struct Reporting: Sendable {
     var syncing: (report: Report, tables: UInt64?)?
     var synced: (report: Report, position: UInt64)?
@@ -45,22 +50,25 @@ struct Reporting: Sendable {
     var marks: [Origin: Mark] = [:]
 }
 
-/// A node's side of the moves: it adopts maps, gains groups, sweeps those that it has lost, and
-/// reports to the planner.
+/// This node's part in moving groups. It adopts maps, *gains* new groups by copying them, *sweeps*
+/// (deletes) the records of groups that have left, and reports its progress to the planner. The
+/// module's README lists the steps of a move.
 extension Replica {
-    /// Time for the others to adopt a map. A gain that began sooner would refuse their batches.
+    /// How long a gain waits after a new map, so that the other members can adopt the map too.
+    /// Until they have, their batches omit the new groups, and a gain would refuse those batches.
     private static let gainDelayMs: Int64 = 200
     private static let requestEveryMs: Int64 = 200
-    /// After this time a replica that cannot reach all living members may send the copy too.
+    /// At first the source must have reached this node's cursors for all living members. After this
+    /// time `minimumMark` is enough, because the source may be cut off from one of them.
     private static let requestGraceMs: Int64 = 2000
     private static let requestSilenceMs: Int64 = 4000
     private static let copySilenceMs: Int64 = 10_000
-    /// A sweep reads all records.
+    /// Sweeps are spaced out, because each one reads all records.
     private static let sweepEveryMs: Int64 = 2000
     private static let fullMs: Int64 = 600_000
 
-    /// Adopts a newer map. Entries of the strong log may be dropped only under a map that was
-    /// passed here.
+    /// Adopts a map, unless it is not newer than the present one. The host may skip the strong
+    /// log's entries of other groups only under a map that it has passed here.
     public mutating func adoptMap(_ map: Placement, _ records: inout some Records) {
         guard map.number > spread?.inventory.map.number ?? 0 else { return }
         let kept = map.groups(keptBy: origin)
@@ -71,8 +79,9 @@ extension Replica {
         } else if map.exceptions != mapState.inventory.map.exceptions {
             applySpreadTableChanges(of: map, &records)
         }
-        // A group that lost all replicas has begun again. Its founder lacks what this node has left
-        // of it, and a later gain would keep that here alone.
+        // If a group has none of its old replicas left, it was founded again, empty, on one member.
+        // Relay the records that this node still has of the group. Otherwise the founder would lack
+        // them, and after a later gain they would exist only here.
         let isRefounded = zip(mapState.inventory.map.groups, map.groups).contains { old, new in
             !new.sources.isEmpty && !old.sources.contains(where: new.sources.contains)
         }
@@ -95,7 +104,8 @@ extension Replica {
     private mutating func applySpreadTableChanges(of map: Placement, _ records: inout some Records)
     {
         let old = mapState.inventory.map
-        // A table stops being spread while it is empty, but a write may race with the map.
+        // A table stops being spread only while it is empty, but a write can race with the new map.
+        // A relay brings such a write to all members.
         let changed = old.exceptions.symmetricDifference(map.exceptions)
         if changed.contains(where: { old.isSpread(.shared, table: $0) }) { scheduleRelay(&records) }
         if copying?.head.part != nil { abortReceivingCopy(&records) }
@@ -124,8 +134,8 @@ extension Replica {
         if mapState.gain?.request.groups.isEmpty == true { abortGain(&records) }
     }
 
-    /// Once a turn. `living` are the other members that this node can reach, and `sequence` is how
-    /// far it has applied the strong log.
+    /// Advances gains and sweeps. Call it once a turn. `living` are the other members that this
+    /// node can reach, and `sequence` is how far it has applied the strong log.
     public mutating func advanceMoves(
         at now: Int64, living: Set<Origin>, reports: [Origin: Report], sequence: UInt64,
         _ records: inout some Records
@@ -163,7 +173,7 @@ extension Replica {
 
     // MARK: Gains
 
-    /// Call when there is no space for the groups that this node gains.
+    /// Call when this node has no space for more groups. It then gains none for ten minutes.
     public mutating func refuseGains(at now: Int64) { reporting.fullUntilMs = now + Self.fullMs }
 
     private mutating func chooseGain(
@@ -201,8 +211,9 @@ extension Replica {
         mapState.gain = gain
     }
 
-    /// The living replicas that have the most changes of the group's silent members. Such a replica
-    /// may be the only one with a write that it confirmed.
+    /// The replicas to copy a group from: the living ones that have read furthest in the chains of
+    /// the group's silent replicas. One of them may have confirmed a write of a silent replica, and
+    /// be the only living node that has it.
     private func bestCopySources(
         of group: Placement.Group, living: Set<Origin>, reports: [Origin: Report]
     ) -> [Origin] {
@@ -236,7 +247,9 @@ extension Replica {
             }
             moves.append(.copy(gain.request, from: gain.source))
         } else if gain.stage == .sweepDue, mapState.sweeping == nil {
-            // Up to the horizon the replica has every record. What else is here was deleted.
+            // First delete this node's old records of the groups, up to the horizon. The copy
+            // brings all of those that still exist, and the rest were deleted while the groups were
+            // away.
             gain.stage = .sweeping
             mapState.sweeping = gain.request.groups
             moves.append(
@@ -250,12 +263,14 @@ extension Replica {
         }
     }
 
-    /// How far a replica must have a member's chain. This node can read the rest again.
+    /// The least that a copy's source must have of a member's chain. If the source is behind
+    /// `start`, this node sets its cursor back and reads the rest again. See `Inventory.firm`.
     private func minimumMark(of member: Origin, start: Gain.Start) -> Mark {
         min(start.mark, mapState.inventory.firm[member] ?? Mark(0, 0))
     }
 
-    /// Whether a copy with this header has all that the gain lacks.
+    /// Whether the copy answers the running gain, and covers all changes that this node has skipped
+    /// for the gained groups.
     func isCopySufficientForGain(_ head: CopyHead) -> Bool {
         guard let gain = spread?.gain, head.part?.ticket == gain.request.ticket,
             head.cursors.count == members.count + 1, head.cursors[origin] != nil
@@ -275,7 +290,8 @@ extension Replica {
 
     mutating func beginGain(_ head: CopyHead, _ records: inout some Records) {
         mapState.gain?.stage = .sweepDue
-        // The replica has dropped the tombstones that would meet an older entry of a chain.
+        // Take over the source's horizon. The source has dropped its tombstones up to there, so an
+        // older entry from a chain could otherwise bring a deleted record back.
         horizon = max(horizon, head.horizon)
         mapState.inventory.floor = horizon
         records.persist(mapState.inventory)
@@ -291,7 +307,9 @@ extension Replica {
             guard let theirs = head.cursors[origin], theirs.mark < start.mark,
                 var cursor = members[origin]?.cursor
             else { continue }
-            // Only the origin, which is silent, is sure to have the changes in between.
+            // The source was behind this node in this chain, so set the cursor back. Only the
+            // chain's silent origin is sure to have the changes in between. The reach remembers
+            // that the groups which were already whole have them.
             let firm = mapState.inventory.firm[origin] ?? Mark(0, 0)
             mapState.recordReach(
                 Spread.Reach(groups: whole, cursor: cursor, firm: firm), of: origin,
@@ -325,16 +343,19 @@ extension Replica {
 
     // MARK: Sweeps
 
-    /// A gain is removing old records, so no piece of its copy may be merged yet.
+    /// Whether a gain still has to delete old records. Until then, no piece of its copy may be
+    /// merged.
     public var isSweeping: Bool {
         guard let stage = spread?.gain?.stage else { return false }
         return stage == .sweepDue || stage == .sweeping
     }
 
-    /// Call when the host has merged records of groups in which this node may have no role.
+    /// Call when the host has merged records of groups that this node may not keep. A later sweep
+    /// then checks all groups.
     public mutating func markLeftovers() { spread?.leftovers = .all }
 
-    /// Records above the horizon stay, hidden: this node may have to send them again.
+    /// Deletes the records of groups that this node does not keep, up to the horizon. Newer records
+    /// stay, hidden from clients, because this node may still have to relay them.
     private mutating func sweepLeftovers(at now: Int64, into moves: inout [Move]) {
         let inventory = mapState.inventory
         let last = mapState.lastSweep
@@ -349,7 +370,7 @@ extension Replica {
             .sweep(groups, upTo: flaw == .sweptAboveHorizon ? Stamp(rawValue: .max) : horizon))
     }
 
-    /// The sweep has ended. `isClean`: no record of its groups is left.
+    /// Call when a sweep has ended. `isClean` says that no record of its groups is left.
     public mutating func didSweep(isClean: Bool) {
         guard let groups = spread?.sweeping.take() else { return }
         if !isClean { mapState.leftovers.formUnion(groups) }
@@ -358,7 +379,7 @@ extension Replica {
 
     // MARK: Reports
 
-    /// nil until the first sync of this run.
+    /// What this node tells the planner; nil until the first report since its start is released.
     public var report: Report? {
         var report = flaw == .readyBeforeSync ? presentReport : reporting.released
         report?.isFull = reporting.fullUntilMs != nil
@@ -387,8 +408,9 @@ extension Replica {
         if reporting.synced == nil, !isRepeating { reporting.synced = (report, last) }
     }
 
-    /// A report waits until `E` has the writes from before its map. A replica that the planner then
-    /// drops is not the only other member that has one of them.
+    /// Releases a synced report once `E` has stored this node's earlier writes. The planner may
+    /// react to the report by dropping a replica. Without this wait, that replica could be the only
+    /// other member that has one of those writes.
     mutating func releaseReportIfStored() {
         guard let (report, position) = reporting.synced, isFenced, unstoredStart >= position else {
             return

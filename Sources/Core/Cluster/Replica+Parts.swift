@@ -1,16 +1,18 @@
 import Safety
 import Keyspace
 
-/// Chains under a map: each member is sent only its part, and checks that the part is enough.
-/// The stream `E` is never filtered.
+/// Filters the chains in a cluster with a map. A node sends each member only the entries that this
+/// member keeps, and the receiver checks that nothing it needs was left out. The stream `E` is
+/// never filtered, so the receiver can read the missing entries there.
 extension Replica {
     public var inventory: Inventory? { spread?.inventory }
     public var map: Placement? { spread?.inventory.map }
-    /// See `Inventory`.
+    /// The groups for which this node has all changes up to its cursors. See `Inventory`.
     public var whole: GroupSet { spread?.inventory.whole ?? .all }
 
-    /// Like `marks`, for one whole group; nil: for the tables that are not spread. Unlike a cursor,
-    /// these marks do not go back when another group is gained.
+    /// How far this node has each member's chain for one whole group, or with nil for the tables
+    /// that are not spread. Gaining another group can set a cursor back, and `marks` with it, but
+    /// not these marks.
     public func marks(of group: Int?) -> [Origin: Mark] {
         var marks = marks
         for (origin, reaches) in spread?.reaches ?? [:] {
@@ -20,15 +22,17 @@ extension Replica {
         return marks
     }
 
-    /// Whether this node may tell a member that it has the results of that member's splices. A copy
-    /// can overtake a splice, so both must have the same map, and one in which nobody gains.
+    /// Whether this node may confirm to a member that it has the results of that member's splices.
+    /// `number` is that of the member's map. Both nodes must have the same map, and no member may
+    /// be gaining a group, because a copy can overtake a splice.
     public func mayConfirmSplices(underMap number: UInt64) -> Bool {
         number == spread?.inventory.map.number ?? 0 && spread?.hasGainers != true
     }
 
     // MARK: Sending
 
-    /// Brings a member's cursor up to the end of this node's chain, now or at the next tick.
+    /// Tells a member about the entries that were left out for it, so that its cursor reaches the
+    /// end of this node's chain. If some changes are not published yet, the next tick does that.
     public mutating func sendUnsentChanges(to member: Origin) -> [Output] {
         guard let unsent = spread?.unsent[member] else { return [] }
         guard published == last else {
@@ -43,7 +47,8 @@ extension Replica {
         at now: Int64, into outputs: inout [Output], _ records: some Records
     ) {
         if published < unstoredStart {
-            // Changes already in `E` are not sent live. The members find the gap.
+            // Changes that are already in `E` are not sent live. The members notice the gap, and
+            // read `E`.
             published = unstoredStart
             mapState.unsent = [:]
             markLeftovers()
@@ -81,7 +86,8 @@ extension Replica {
         }
     }
 
-    /// Makes a batch that ends at `published` begin where the member's last one ended.
+    /// Addresses a batch that ends at `published` to one member. The batch also counts the entries
+    /// that were left out since the member's last batch, so that the member sees no gap.
     private mutating func makeSendOutput(of batch: Batch, for member: Origin, at now: Int64)
         -> Output
     {
@@ -97,14 +103,16 @@ extension Replica {
 
     // MARK: Receiving
 
-    /// The fence. Such a batch counts as a gap, which `E` or the origin fills.
+    /// Whether the sender may have left out entries that this node needs, for example because the
+    /// sender has an older map. Such a batch counts as a gap, which `E` or the sender fills.
     func omitsNeededEntries(_ batch: Batch) -> Bool {
         guard let filter = batch.filter, filter.omits, flaw != .maskUnchecked else { return false }
         guard let spread, spread.tables == filter.tables else { return true }
         return !filter.omitted.intersection(spread.fenced).isEmpty
     }
 
-    /// Merges an entry of a member's chain, unless both maps say that it is not for this node.
+    /// Merges an entry of a member's chain. It skips the entry only if this node does not keep its
+    /// group, and the sender's map spreads the same tables as this node's.
     mutating func merge(_ entry: Entry, of batch: Batch, _ records: inout some Records) {
         clock.advance(to: entry.stamp)
         if spread != nil, let group = records.group(of: entry, under: mapState.inventory.map),
@@ -116,8 +124,9 @@ extension Replica {
         records.merge(entry)
     }
 
-    /// Counts a claim only when `E` has what it covers. Then every replica can reach that mark even
-    /// if the origin dies, and the claim stays true for a group that this node gains later.
+    /// Accepts a member's claim only once `E` has stored the changes that it covers, and keeps it
+    /// in `pending` until then. Every replica can then read those changes even if the member dies.
+    /// So the claim stays true for a group that this node gains later.
     mutating func applyStoredClaim(
         of batch: Batch, isStored: Bool, into member: inout Member, _ records: inout some Records
     ) {

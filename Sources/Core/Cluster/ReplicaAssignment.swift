@@ -1,8 +1,10 @@
 import Keyspace
 
-/// How many groups a member has, for its weight.
+/// How many groups a member has, relative to its weight.
 struct Load {
-    /// The cost of one group on a member. A move pays if it leads to a lower one.
+    /// The cost of one group on a member: the fraction `halves / weight`. `last` is the cost of the
+    /// member's last group, and `next` that of one more. A move improves the balance if the
+    /// receiver's `next` is lower than the donor's `last`.
     struct Cost: Comparable {
         fileprivate var halves: Int
         fileprivate var weight: Int
@@ -21,8 +23,11 @@ struct Load {
     var last: Cost { Cost(halves: 2 * count - 1, weight: Int(weight)) }
 }
 
-/// Decides which members should hold each group. It changes as little as it can: it fills missing
-/// copies, and then the fullest member gives a group to the emptiest until they differ by one.
+/// Decides which members should hold each group. The `Planner` then moves the groups there.
+///
+/// It changes as little as it can. First it gives each group the right number of replicas, in
+/// different zones if possible. Then the fullest member gives a group to the emptiest, again and
+/// again, until members of equal weight differ by one group at most.
 struct ReplicaAssignment {
     private struct Assignee {
         var origin: Origin
@@ -30,9 +35,9 @@ struct ReplicaAssignment {
         var weight: UInt16
         var isLiving: Bool
         var wanted: GroupSet = []
-        /// The groups that it has without a copy.
+        /// The groups whose records the member already has, so that it needs no copy.
         var held: GroupSet = []
-        /// The groups that it may be given.
+        /// The groups that may be assigned to the member.
         var eligible: GroupSet = []
 
         var load: Load { Load(count: wanted.count, weight: weight) }
@@ -43,14 +48,16 @@ struct ReplicaAssignment {
     private static let shards: [[GroupSet]] = [2, 3, 4, 8, 16].map { count in
         (0..<count).map { shard in GroupSet { $0 % count == shard } }
     }
-    /// In this order the groups of one shard follow each other, for any power of two.
+    /// The group numbers in bit-reversed order: 0, 64, 32, 96 and so on. In this order the groups
+    /// of one shard are adjacent, if the number of shards is a power of two.
     private static let order = (0..<Slot.groups).map { index in
         (0..<7).reduce(0) { $0 << 1 | index >> $1 & 1 }
     }
 
     private var assignees: [Assignee] = []
     private let replicas: Int
-    /// The groups that can move. One whose replicas are all dead stays where it is.
+    /// The groups that can move. A group whose replicas are all dead stays, because nobody can copy
+    /// it.
     private var open: GroupSet = []
     private var zoneCount = 0
 
@@ -142,8 +149,9 @@ struct ReplicaAssignment {
         }
     }
 
-    /// How full the shard is that has the group on a member. Ties are broken at random: members
-    /// that always share their groups could not take over each other's.
+    /// A score for how full the member's shard for this group is, summed over the usual numbers of
+    /// shards. A hash decides between similar scores. Otherwise some members would always get the
+    /// same groups, and could not take over each other's.
     private func shardLoad(of group: Int, on assignee: Assignee) -> Int {
         let count = Self.shards.reduce(0) {
             $0 + $1.count * $1[group % $1.count].intersection(assignee.wanted).count
@@ -154,7 +162,8 @@ struct ReplicaAssignment {
 
     // MARK: Balance
 
-    /// Moves one group if that pays. A free move causes no further copy.
+    /// Moves one group if that improves the balance, and returns whether it did. With `onlyFree`,
+    /// it considers only moves that cause no additional copy.
     private mutating func rebalanceOneGroup(onlyFree: Bool) -> Bool {
         let living = assignees.indices.filter { assignees[$0].isLiving && assignees[$0].weight > 0 }
         let donors = living.sorted { (assignees[$1].load.last, $0) < (assignees[$0].load.last, $1) }
