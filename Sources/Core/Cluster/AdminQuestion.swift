@@ -1,6 +1,6 @@
 import Keyspace
 
-/// What the admin asks of each member about its clients.
+/// An admin's request about clients, which one node passes on to the other members.
 public enum AdminQuestion: Equatable, Sendable {
     case connections(ClientSearch)
     /// Closes the connection with this address.
@@ -10,9 +10,9 @@ public enum AdminQuestion: Equatable, Sendable {
 
 /// Narrows a list to one user, to one topic, or to both.
 public struct ClientSearch: Equatable, Sendable {
-    /// The names that the user may have. Empty: any user, or none.
+    /// The names that the user may have. If it is empty, the list is not narrowed by user.
     public var names: [String]
-    /// Empty: any topic, or none.
+    /// If it is empty, the list is not narrowed by topic.
     public var topic: String
 
     public init(names: [String] = [], topic: String = "") {

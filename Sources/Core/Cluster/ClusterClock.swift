@@ -1,15 +1,17 @@
 import Keyspace
 
-/// The time of day that a member uses for stamps and for expiry.
+/// The time of day that a member uses for stamps and for expiry. The host passes in the readings
+/// from the members' heartbeats, and gets the time from `tick`.
 ///
-/// It follows the system's clock, but not its steps: one wrong hour would expire keys and stay in
-/// the stamps. A step is taken only when most other members' clocks agree with it.
+/// It follows the system clock, but ignores sudden jumps. A jump of one hour ahead would expire
+/// keys early, and would stay in the stamps, which never go back. A jump is accepted only when the
+/// system clocks of most reachable members agree with it.
 public struct ClusterClock: Sendable {
     /// A member's clocks at one moment, in milliseconds since 1970.
     public struct Reading: Equatable, Sendable {
         public var systemMs: Int64
         public var usedMs: Int64
-        /// The time in its stamps, which never goes back.
+        /// The time in the member's stamps, which never goes back.
         public var stampMs: Int64
 
         public init(systemMs: Int64, usedMs: Int64, stampMs: Int64) {
@@ -21,17 +23,18 @@ public struct ClusterClock: Sendable {
 
     public static let stepMsMin: Int64 = 1000
 
-    /// The time in use, less the monotonic time.
+    /// The time in use minus the monotonic time.
     public private(set) var offsetMs: Int64
-    /// Most members that this node can reach have another time, by more than a minute.
+    /// This node's time differs by more than a minute from that of most members that it can reach.
     public private(set) var isFar = false
-    /// A majority of all members has had the time in use, since the start or the last step.
+    /// A majority of all members has agreed with the time in use, to within a minute. This is false
+    /// after a start and after a larger jump, until they agree again.
     public private(set) var isConfirmed = false
     private var readings: [Origin: (reading: Reading, atMs: Int64)] = [:]
 
     public init(systemMs: Int64, at now: Int64) { offsetMs = systemMs - now }
 
-    /// The time to use: the system's, unless it has stepped away from the expected time.
+    /// Returns the system time, or the expected time if the system clock has jumped away from it.
     @inlinable public static func trustedTimeMs(systemMs: Int64, expectedMs: Int64) -> Int64 {
         abs(systemMs - expectedMs) <= stepMsMin ? systemMs : expectedMs
     }

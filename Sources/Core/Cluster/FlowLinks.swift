@@ -1,28 +1,32 @@
 import Safety
 
-/// Carries the packets of all flows between this node and each other one: in order and once, or not
-/// at all.
+/// Carries the packets of all flows between this node and each other node. The flows between two
+/// nodes share one *link*. Like TCP, a link delivers packets in order and once, or else it breaks.
+/// The host passes in packets and batches, calls `tick`, and executes the outputs.
 ///
-/// The engine may drop a live message, and nothing is sent twice. Instead the batches of a link are
-/// numbered, and a gap or a silence breaks the link with all its flows. The node that notices takes
-/// a new number for its end of the link, which tells the other node.
+/// NATS may drop a live message, and a link never retransmits. Instead its batches are numbered,
+/// and a gap or a long silence breaks the link and ends all its flows. Each *end* of a link has an
+/// id. The node that notices a break takes a new id for its end, and the other node learns of the
+/// break when it sees that id.
 public struct FlowLinks: Sendable {
     public enum Output: Equatable, Sendable {
         case send(FlowBatch, to: Origin)
         case deliver([FlowPacket], from: Origin)
-        /// All flows with this node have ended. Packets of new ones must name the generation.
+        /// The link to this node has broken, and all its flows have ended. The packets of new flows
+        /// must be sent with this generation.
         case broke(Origin, generation: UInt64)
     }
 
-    /// The most bytes on their way to one node. The engine's connection drops what exceeds 16 MiB.
+    /// The most unacknowledged bytes on their way to one node. It stays well below the 16 MiB
+    /// beyond which the connection to NATS drops messages.
     static let windowBytes = 2 << 20
     private static let batchBytesMax = 256 << 10
-    /// A link breaks if this much waits for its window.
+    /// A link breaks if this many bytes wait for room in its window.
     private static let queuedBytesMax = 1 << 30
 
     private struct Link {
         let end: UInt64
-        /// 0 until the other node's first batch has come.
+        /// The id of the other node's end; 0 until its first batch has come.
         var otherEnd: UInt64 = 0
         var isFirst = true
         var sent: UInt64 = 0
@@ -31,7 +35,7 @@ public struct FlowLinks: Sendable {
         var queuedBytes = 0
         var inFlight: ArraySlice<(number: UInt64, bytes: Int)> = []
         var inFlightBytes = 0
-        /// Bytes received since the last batch was sent.
+        /// The bytes received since this node last sent a batch. Each batch acknowledges them.
         var unconfirmedBytes = 0
         var lastSeenMs: Int64
         var heartbeatDueMs: Int64
@@ -70,16 +74,16 @@ public struct FlowLinks: Sendable {
     private var generations: [Origin: UInt64] = [:]
     private var lastNumber: UInt64
 
-    /// `firstNumber` must exceed the numbers that this process has used, and differ from those of
-    /// the node's earlier runs.
+    /// `firstNumber` seeds the ids of link ends and the generations. It must exceed all that this
+    /// process has used, and differ from those of the node's earlier runs.
     public init(_ me: Origin, silenceMs: Int64, firstNumber: UInt64) {
         self.me = me
         self.silenceMs = silenceMs
         lastNumber = firstNumber
     }
 
-    /// Queues packets for `tick`. It drops those of a shard that has not learned of the last break
-    /// yet.
+    /// Queues packets for `tick`. Packets with an old `generation` are dropped: their shard has not
+    /// learned of the last break yet, and their flows have ended.
     public mutating func send(
         _ packets: [FlowPacket], to peer: Origin, generation: UInt64, at nowMs: Int64
     ) {
@@ -94,12 +98,13 @@ public struct FlowLinks: Sendable {
         let peer = batch.origin
         var link = takeLink(to: peer, at: nowMs)
         defer { links[peer] = link }
-        // The batch is for an earlier link. This link's next batch tells the sender.
+        // Ignore a batch for an earlier link. This link's next batch tells the sender of the break.
         guard batch.receiverEnd == 0 || batch.receiverEnd == link.end else { return [] }
         var outputs: [Output] = []
         if link.otherEnd != 0, link.otherEnd != batch.senderEnd {
             outputs.append(recordBreak(with: peer))
-            // The end stays, or the two nodes would break each other's links for ever.
+            // The other node has a new end. Keep the id of this end, because a new one would look
+            // like another break, and the two nodes would break each other's links for ever.
             link = Link(end: link.end, sent: link.sent, lastSeenMs: nowMs, heartbeatDueMs: nowMs)
         }
         guard link.otherEnd == 0 ? batch.isFirst : batch.number == link.received &+ 1 else {
@@ -137,7 +142,8 @@ public struct FlowLinks: Sendable {
         return outputs
     }
 
-    /// Removes the link, so that it changes without a copy. If there is none, makes a new one.
+    /// Takes the link out of `links`, so that changing it does not copy its queues. If there is no
+    /// link, it makes a new one.
     private mutating func takeLink(to peer: Origin, at nowMs: Int64) -> Link {
         if let link = links.removeValue(forKey: peer) { return link }
         lastNumber += 1

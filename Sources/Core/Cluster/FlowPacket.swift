@@ -1,16 +1,19 @@
 import Keyspace
 
-/// One step of a flow: an ordered, two-way sequence of messages between shards of two nodes.
+/// One packet of a *flow*, which is an ordered, two-way sequence of messages between shards of two
+/// nodes. Flows carry forwarded requests and feeds, for example. `FlowLinks` delivers the packets.
 public struct FlowPacket: Equatable, Sendable {
     public enum Kind: UInt8, Sendable {
-        /// `value` says what the flow is for.
+        /// Opens a flow. `value` says what the flow is for.
         case open
-        /// A part of a long message. The last part is a `message`, whose `value` is its tag.
+        /// A long message is sent as `piece`s and a final `message`, and a short one as a `message`
+        /// alone. The `value` of a `message` is its tag.
         case piece, message
-        /// The receiver has consumed `value` more bytes.
+        /// Flow control: the sender of this packet has consumed `value` more bytes.
         case credit
         case close
-        /// The receiver ends the flow, and has carried out nothing that it has not answered.
+        /// Ends the flow like `close`, and promises that no unanswered request has run or will run.
+        /// So those requests can safely be sent elsewhere.
         case refuse
     }
 
@@ -20,7 +23,7 @@ public struct FlowPacket: Equatable, Sendable {
     /// The number that the opener gave the flow.
     public var flow: UInt64
     public var isFromOpener: Bool
-    /// The receiving node takes this modulo its number of shards.
+    /// The shard that gets the packet. The receiving node takes this modulo its number of shards.
     public var shard: UInt16
     public var value: UInt32
     public var bytes: [UInt8]
@@ -43,7 +46,8 @@ public struct FlowPacket: Equatable, Sendable {
 /// The packets that one node sends to another in one turn. Without packets it is a heartbeat.
 public struct FlowBatch: Equatable, Sendable {
     public var origin: Origin
-    /// The sender's end of the link, and the receiver's end as far as the sender knows it (else 0).
+    /// The id of the sender's end of the link. `receiverEnd` is the id of the other end, or 0 if
+    /// the sender does not know it yet.
     var senderEnd: UInt64
     var receiverEnd: UInt64
     /// The sender has sent nothing on this link before.

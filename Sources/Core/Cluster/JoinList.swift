@@ -1,17 +1,18 @@
-/// Decides what a node that belongs to no cluster does with the list of addresses in `JOIN`.
+/// Decides whether a node that belongs to no cluster founds one, joins one, or waits. The host asks
+/// each address in the option `JOIN`, makes a `JoinList` of the answers, and calls `nextStep`.
 ///
-/// A silent node may hold the cluster's data. So a cluster is founded only when every node has
-/// answered, and a first node that has lost its disk never founds a second one.
+/// A silent node may hold the cluster's data. So an empty node founds a cluster only when every
+/// node has answered. Otherwise a first node that has lost its disk would found a second cluster.
 public struct JoinList: Sendable {
     public enum Verdict: Equatable, Sendable {
-        /// The address is that of the node which asks.
+        /// The address leads to this node itself.
         case me
-        /// The node has no data. `first` begins its own list.
+        /// The node has no data. `first` is the first address in that node's own `JOIN`.
         case empty(first: String)
         /// The node has data, and runs alone.
         case single
         case member
-        /// The node is silent, or has not proved CLUSTER_SECRET.
+        /// The node does not answer, or has not proved that it knows CLUSTER_SECRET.
         case unknown(reason: String)
     }
 
@@ -20,7 +21,7 @@ public struct JoinList: Sendable {
         case found
         case join(anyOf: [String])
         case wait(for: [String], reason: String)
-        /// The node has data, and would have to join another.
+        /// This node has data of its own, so it must not join the others.
         case refuse
     }
 
@@ -44,7 +45,8 @@ public struct JoinList: Sendable {
                 for: singles, reason: "each runs alone with its own data: empty all but one")
         }
         if singles.isEmpty { return waitForUnknown ?? stepAmongEmptyNodes }
-        // A single node meets one engine at a time. All nodes sort alike, whatever their lists.
+        // A node that runs alone can take in only one other at a time. So the empty nodes join in
+        // the order of their addresses, which is the same on all nodes even if their lists differ.
         for case (let address, .empty) in nodes where address < ownAddress ?? "" {
             return .wait(for: [address], reason: "it joins first")
         }
@@ -52,7 +54,8 @@ public struct JoinList: Sendable {
     }
 
     private var stepAmongEmptyNodes: Step {
-        // A name that resolves wrongly may stand for a node with data.
+        // Two addresses lead to this node. One may be a name that resolves wrongly, and really
+        // belongs to a node with data.
         guard addresses(with: .me).count <= 1 else {
             return .wait(
                 for: addresses(with: .me), reason: "each leads to this node: correct the list")

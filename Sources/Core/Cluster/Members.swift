@@ -1,7 +1,7 @@
-/// Tracks the cluster's members, and which of them are alive.
+/// A failure detector: it tracks when each member was last heard from, and so which ones are alive.
 ///
-/// Nodes may disagree for a moment about who is alive. No promise depends on it: eventual tables
-/// use `WriteLease`, and strong tables use conditional appends.
+/// Nodes may disagree for a moment about who is alive. No guarantee depends on their agreement,
+/// because eventual tables use `WriteLease`, and strong tables use conditional appends.
 public struct Members: Sendable {
     public let me: Origin
     /// A member counts as dead after this time without a message.
@@ -13,7 +13,7 @@ public struct Members: Sendable {
         self.silenceMaxMs = silenceMaxMs
     }
 
-    /// `now` is nil for a member that counts as dead until it is seen.
+    /// Adds a member as last seen at `now`. With nil, it counts as dead until its first message.
     public mutating func add(_ origin: Origin, at now: Int64?) {
         if origin != me { lastReceivedMs[origin] = now ?? .min / 2 }
     }

@@ -1,7 +1,7 @@
 public import Keyspace
 
-/// The cluster's member list: one document, which a node can change only after reading its latest
-/// state.
+/// The list of the cluster's members. It is one document, stored in NATS. A node changes it with a
+/// conditional append, so it can change only the latest version.
 public struct Membership: Equatable, Sendable {
     public struct Member: Equatable, Sendable {
         public var origin: Origin
@@ -11,7 +11,7 @@ public struct Membership: Equatable, Sendable {
         public var address: String
         /// The address at which the member's engine listens for the other engines.
         public var engineAddress: String
-        /// The engine's name, which no other node ever had.
+        /// The name of the member's NATS server. No other node has ever had this name.
         public var engineName: String
 
         public init(
@@ -25,15 +25,16 @@ public struct Membership: Equatable, Sendable {
             self.engineName = engineName
         }
 
-        /// Whether both describe one member. A recreated engine's name has a suffix after `+`.
+        /// Whether both describe the same member. A NATS server that was recreated has a suffix
+        /// after `+` in its name, which is ignored here.
         public func isSame(as other: Member) -> Bool {
             origin == other.origin
                 && engineName.prefix { $0 != "+" } == other.engineName.prefix { $0 != "+" }
         }
     }
 
-    /// The origin of a removed member, and the time of removal. The origin is not reused until
-    /// every node has read its last changes.
+    /// The origin of a removed member, and the time of removal. The origin stays unused for
+    /// `formerMs`, so that every node can first read the member's last changes.
     public struct Former: Equatable, Sendable {
         public var origin: Origin
         public var sinceMs: Int64
@@ -43,7 +44,7 @@ public struct Membership: Equatable, Sendable {
     public var number: UInt64 = 0
     public var members: [Member] = []
     public var former: [Former] = []
-    /// The cluster has had three members, so two are a problem that its operator has to know of.
+    /// The cluster has had three or more members. If it is down to two, the operator is warned.
     public private(set) var expectsThree = false
 
     /// How long the number of a removed member stays unused.
@@ -55,8 +56,8 @@ public struct Membership: Equatable, Sendable {
 
     public var origins: [Origin] { members.map(\.origin) }
 
-    /// Adds a member under a free number; nil if all 254 are taken. Removes any previous member at
-    /// that address, since a node with a new disk is a new member.
+    /// Adds a member under a free origin, and returns it; nil if all 254 are taken. Any previous
+    /// member at that address is removed, because a node with a new disk is a new member.
     public mutating func add(_ member: Member, at now: Int64) -> Member? {
         former.removeAll { now - $0.sinceMs > Membership.formerMs }
         for gone in members where gone.address == member.address { remove(gone.origin, at: now) }
@@ -80,7 +81,8 @@ public struct Membership: Equatable, Sendable {
         number += 1
     }
 
-    /// `CLUSTER FORGET` with FORCE. The survivors begin again, as a cluster of their size.
+    /// Removes members for `CLUSTER FORGET` with FORCE. The survivors start again as a cluster of
+    /// their own size, so two survivors do not expect a third.
     public mutating func removeByForce(_ origins: [Origin], at now: Int64) {
         for origin in origins { remove(origin, at: now) }
         expectsThree = members.count >= 3
@@ -95,7 +97,8 @@ public struct Membership: Equatable, Sendable {
         return true
     }
 
-    /// Takes over a member's addresses, and returns whether they were new. `number` stays.
+    /// Updates a member's addresses, and returns whether they have changed. It does not raise
+    /// `number`.
     public mutating func updateAddresses(of member: Member) -> Bool {
         guard let index = members.firstIndex(where: member.isSame) else { return false }
         let before = members[index]

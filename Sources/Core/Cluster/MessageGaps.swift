@@ -25,33 +25,36 @@ public struct MessageCounts: Equatable, Sendable {
             channels: channels - min(channels, other.channels))
     }
 
-    /// Stands for an unknown number of messages of the kinds that are counted here.
+    /// One for each kind of message whose count is not zero. It stands for a loss of unknown size.
     var oneOfEach: MessageCounts {
         MessageCounts(topics: min(1, topics), channels: min(1, channels))
     }
 }
 
-/// Finds the published messages of other members that have not arrived.
+/// Detects that published messages of other members were lost, so that subscribers can be told.
+/// Such messages are not stored, and are never sent again.
 ///
-/// Each message says how many its node has published before. Each heartbeat says so too, which
-/// reveals the loss of the last ones. NATS keeps a sender's order, so a late message is no gap.
+/// Each message says how many messages its node has published before it. Each heartbeat has that
+/// count too, which reveals a loss even if no message follows. NATS keeps a sender's order, so a
+/// count that is higher than expected means a loss, and not a delay.
 public struct MessageGaps: Sendable {
     /// What a member has published since its start.
     public struct SenderCounts: Equatable, Sendable {
         public let origin: Origin
-        /// Differs with each start.
+        /// Identifies one run of the member. It changes with each start.
         let run: UInt64
         var counts = MessageCounts.zero
-        /// The age of the last of these messages.
+        /// The time since the member last published, or since its start if it has not.
         var quietMs: Int64 = 0
-        /// The member stops, and publishes no more.
+        /// The member is shutting down, and will publish no more.
         var isFinal = false
     }
 
     private var own: SenderCounts
     private let startedMs: Int64
     private var publishedMs: Int64
-    /// The messages up to these have arrived, or were reported as missed.
+    /// For each member, the counts up to which its messages have arrived or were reported as
+    /// missed.
     private var known: [Origin: SenderCounts] = [:]
 
     public init(_ me: Origin, run: UInt64, at now: Int64) {
@@ -82,7 +85,8 @@ public struct MessageGaps: Sendable {
 
     // MARK: Receiving
 
-    /// Handles a member's own counts, and the message that they came with. Returns what was missed.
+    /// Handles the counts that a member has sent, with a message or in a heartbeat. Returns how
+    /// many of its messages this node has missed.
     public mutating func detectMissed(
         _ senderCounts: SenderCounts, with message: MessageCounts = .zero, at now: Int64
     ) -> MessageCounts {
@@ -90,14 +94,15 @@ public struct MessageGaps: Sendable {
         var next = senderCounts
         next.counts.add(message)
         if let last = known[senderCounts.origin], last.run == senderCounts.run {
-            // A witness may have reported later messages.
+            // Never lower the counts. A witness may already have reported later messages.
             next.counts.add(last.counts.subtracting(next.counts))
         }
         known[senderCounts.origin] = next
         return missed
     }
 
-    /// Handles a witness's counts for a member that this node cannot reach.
+    /// Handles the counts of a member that this node cannot reach, which a witness has forwarded
+    /// (see `ServingRule`).
     public mutating func detectMissed(relayed senderCounts: SenderCounts, at now: Int64)
         -> MessageCounts
     {
@@ -109,12 +114,15 @@ public struct MessageGaps: Sendable {
 
     private func countMissed(before senderCounts: SenderCounts, at now: Int64) -> MessageCounts {
         guard let last = known[senderCounts.origin] else {
-            // Nobody subscribed here before this node's start.
+            // These are the first counts from this member. Messages from before this node's start
+            // are no loss, because it had no subscribers then. If there are later ones, their
+            // number is unknown.
             return senderCounts.quietMs > now - startedMs ? .zero : senderCounts.counts.oneOfEach
         }
         if last.run == senderCounts.run { return senderCounts.counts.subtracting(last.counts) }
         var missed = senderCounts.counts
-        // Nobody knows what a publishing member had accepted just before it crashed.
+        // The member has restarted. If it crashed, it may have accepted messages that it never
+        // sent, so assume a loss of each kind that it used to publish.
         if !last.isFinal { missed.add(last.counts.oneOfEach) }
         return missed
     }

@@ -1,24 +1,24 @@
 import Keyspace
 
-/// What a member says about itself. The others do not wait for one that is sick.
+/// What a member reports about its own health. The others do not wait for one that `isUnhealthy`.
 public enum Health: UInt8, Sendable {
     case well
-    /// It is slow to apply the others' changes.
+    /// The member is slow to apply the others' changes.
     case behind
     case diskFull, clock
-    /// It has left a request for the lease unanswered.
+    /// The member has left a request for the write lease unanswered.
     case overdue
-    /// It was out of the receiver's reach, and may lack changes of that time.
+    /// The member was out of the receiver's reach, and may lack the changes from that time.
     case catchingUp
 
     public var isUnhealthy: Bool { self != .well && self != .behind && self != .catchingUp }
 }
 
-/// A part of the list of connections, or of problems.
+/// One member's part of an admin's list of connections, activity or problems.
 public struct ConnectionRows: Equatable, Sendable {
-    /// How many are open, or how many were closed. The text may show fewer.
+    /// How many connections are open, or how many were closed. `text` may list fewer.
     public var count: Int
-    /// JSON objects, each followed by a comma, or by a newline if they are activity.
+    /// JSON objects. Each is followed by a comma, or by a newline in a list of activity.
     public var text: [UInt8]
 
     public init(count: Int = 0, text: [UInt8] = []) {
@@ -41,14 +41,15 @@ public enum PeerMessage: Equatable, Sendable {
     case renewed(ticket: UInt64, requestedMs: Int64)
     /// Sent with each heartbeat.
     case health(Health, ClusterClock.Reading, Ballot)
-    /// The sender wants an acknowledgement of its chain up to this mark.
+    /// Asks for a `receipt` for the sender's chain up to this mark.
     case check(Mark)
     /// The sender has applied the receiver's chain up to this mark. For `bypass`, see `Promises`.
     case receipt(Mark, bypass: UInt64)
     /// The sender is shutting down. Peers need not wait for it.
     case farewell
-    /// Asks the receiver for a position in its chain that covers all its acknowledged writes.
-    /// With `isPrompt`, it names the present end without waiting for its shards.
+    /// Asks the receiver for an `end`: a position in its chain that covers all its acknowledged
+    /// writes. With `isPrompt`, the receiver names the present end of its chain without waiting for
+    /// its shards.
     case requestEnd(id: UInt64, isPrompt: Bool = false)
     case end(id: UInt64, Mark)
     /// Precedes `end`: the sender has applied the strong log up to this sequence.
@@ -56,39 +57,42 @@ public enum PeerMessage: Equatable, Sendable {
     /// How many subscribers does a key have on the receiver?
     case requestSubscribers(id: UInt64, table: [UInt8], key: [UInt8])
     case subscribers(id: UInt64, UInt32)
-    /// The sender has a gap in the receiver's chain.
+    /// The sender has a gap in the receiver's chain, and asks for the changes after this mark.
     case resend(after: Mark)
-    /// The sender has waited since this sequence to append to the strong log.
+    /// The sender has waited since this sequence to append to the strong log. See `AppendOrder`.
     case awaitsTurn(since: UInt64)
     /// The sender has the strong log on its disk up to here.
     case synced(sequence: UInt64)
     /// Sent with each heartbeat.
     case strongLog(LogReport)
-    /// These members form a new cluster.
+    /// Tells the receiver to regroup: these members start again with empty NATS servers, under this
+    /// cluster id.
     case regroup(Membership, clusterID: String)
-    /// Does the receiver have these versions, or newer ones, on its disk? If not, it stays silent.
-    /// `map` is the number of the sender's map, or 0.
+    /// Asks whether the receiver has these versions of records, or newer ones, on its disk. It
+    /// replies with `hasVersions` if so, and otherwise not at all. `map` is the number of the
+    /// sender's map, or 0.
     case requestVersions(id: UInt64, [Entry], map: UInt64 = 0)
     case hasVersions(id: UInt64)
-    /// The receiver answers with `connections`.
+    /// Asks an admin's question about clients. The receiver answers with `connections`.
     case requestClients(id: UInt64, AdminQuestion)
     /// The receiver lists its problems, and answers with `connections`.
     case requestProblems(id: UInt64)
     /// The sender's problems, as JSON objects with commas between them.
     case problems(String)
     case connections(id: UInt64, ConnectionRows)
-    /// The sender can work with a map. It adds its report once it has one.
+    /// Says that the sender can work with a map. It includes the sender's `Report` once there is
+    /// one.
     case mapStatus(zone: String, Report?)
     /// Messages about the leases of groups, under the map with this number.
     case groups(map: UInt64, [GroupMessage])
-    /// The sender lacks changes of a silent member that the receiver has.
+    /// Asks for a relay, because the receiver has changes of a silent member that the sender lacks.
     case requestRelay
-    /// Sent with each heartbeat. The counts are the sender's, and those of the members it has
-    /// chosen.
+    /// Sent with each heartbeat. It has the sender's counts of published messages, and those of the
+    /// members that the sender, as a witness, has chosen to stop serving (see `ServingRule`).
     case serving(ServingRule.Report, [MessageGaps.SenderCounts])
 
-    /// Whether the receiver can act on the message only once it has reached the end of the sender's
-    /// chain.
+    /// Whether the message refers to the end of the sender's chain. The receiver can act on it only
+    /// when its cursor is there, so the host calls `Replica.sendUnsentChanges` first.
     public var namesOwnMark: Bool {
         switch self {
         case .grant, .check, .end, .requestVersions: true

@@ -1,9 +1,11 @@
 public import Keyspace
 
-/// What a member sends another one on that one's own port, where no engine is needed.
+/// A request, or its reply, with which a node checks that it is still the member that its directory
+/// says. The node may have been removed while it was down, or may run on a backup or a clone. A
+/// roll call goes directly to another member's port, so it works without NATS.
 ///
-/// The reply has only facts. The caller evaluates them against its state at the time of receipt, so
-/// a slow reply cannot raise a false alarm.
+/// The reply has only facts, and no verdict. The caller compares them with its own state when the
+/// reply arrives, so a slow reply cannot raise a false alarm.
 public struct RollCall: Equatable, Sendable {
     /// How far a member's chain of changes has come. Both values are on that member's disk before
     /// another member sees them.
@@ -25,7 +27,8 @@ public struct RollCall: Equatable, Sendable {
         /// The reply says nothing about the caller.
         case unrelated
         case confirmed
-        /// The member has run on from another directory: this one is a backup or a clone.
+        /// The other member has seen more progress from the caller than the caller has on disk. So
+        /// the caller's directory is a backup or a clone, and the real member has run on elsewhere.
         case copy
         case removed
         /// The members have regrouped while the caller was away, and they wait for its records.
@@ -38,7 +41,8 @@ public struct RollCall: Equatable, Sendable {
     public var sender: Membership.Member
     public var progress: Progress
     public var wallMs: Int64
-    /// In a reply: what the sender has seen of the caller. nil: the caller is no member there.
+    /// Only in a reply: how much of the caller's progress the sender has seen; nil if the sender
+    /// does not list the caller as a member.
     public var seen: Progress?
     /// In a reply with `seen`: the sender's members.
     public var membership: Membership?
@@ -54,9 +58,10 @@ public struct RollCall: Equatable, Sendable {
         self.wallMs = wallMs
     }
 
-    /// What a reply means for the node that would send this call now.
+    /// What a reply means for this node. `self` must be the roll call that this node would send
+    /// now, not the one that it sent.
     ///
-    /// - Parameter plansRegrouping: the node is about to take a new cluster id, as the other
+    /// - Parameter plansRegrouping: this node is about to take a new cluster id, which the other
     ///   survivors may have done already.
     public func verdict(forReply reply: RollCall, members: [Origin], plansRegrouping: Bool)
         -> Verdict
@@ -107,9 +112,10 @@ public struct RollCall: Equatable, Sendable {
     }
 }
 
-/// The parts of a cluster's id. The id changes when the members regroup.
+/// A cluster's id, split into its parts: `lineage_generation_tag`. The id changes whenever the
+/// members regroup, which means that they start again with empty NATS servers.
 public struct ClusterID {
-    /// What all ids of the cluster begin with.
+    /// The part that stays the same in all ids of one cluster.
     public let lineage: Substring
     /// The version of the membership with which the id began; 0 for the first id.
     public let generation: UInt64
@@ -120,10 +126,12 @@ public struct ClusterID {
         generation = parts.dropFirst().first.flatMap { UInt64($0) } ?? 0
     }
 
-    /// The first id of a cluster whose founder has a lineage. `tag` tells its foundings apart.
+    /// The first id of a cluster whose founder already has a lineage. The same node may found a
+    /// cluster more than once, and `tag` makes those ids differ.
     public static func first(lineage: String, tag: Substring) -> String { "\(lineage)_0_\(tag)" }
 
-    /// The id under which these members go on. `tag` tells equal generations apart.
+    /// The id that these members use after they regroup. `tag` distinguishes two regroupings with
+    /// the same generation.
     public func next(for membership: Membership, tag: String) -> String {
         "\(lineage)_\(membership.number)_\(tag)"
     }

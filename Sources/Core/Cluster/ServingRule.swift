@@ -1,10 +1,12 @@
 import Keyspace
 
-/// Why a node is not ready to serve, and lets its clients go.
+/// Why a node is not ready to serve. Such a node disconnects its clients, so that they move to
+/// other nodes.
 public enum NotReadyReason: UInt8, Sendable {
     case cutOff = 1
     case diskStalled, brokenLink
-    /// The node runs alone at a member's address. It refuses reads and writes too.
+    /// The node runs alone, at an address where a cluster expects one of its members. It also
+    /// refuses reads and writes.
     case wrongData
 
     public var message: StaticString {
@@ -17,21 +19,25 @@ public enum NotReadyReason: UInt8, Sendable {
     }
 }
 
-/// Decides whether this node is ready to serve.
+/// Decides whether this node is ready to serve clients. The host passes in the members' reports,
+/// calls `updateReadiness`, and sends `report` with each heartbeat.
 ///
-/// Neither end of a broken link can tell it from the other's death. So a witness, which reaches
-/// both, chooses one of them. See docs/internals/decisions/0046.
+/// The hard case is a broken link between two living nodes. Their clients would miss each other's
+/// messages, so one of the two must stop serving. But each of them sees only silence, as if the
+/// other had died. So a *witness*, a third member that reaches both, *chooses* the one that stops.
+/// See docs/internals/decisions/0046.
 public struct ServingRule: Sendable {
     /// What the node knows of itself.
     public struct Conditions: Sendable {
-        /// The other members that it can reach.
+        /// The other members that this node can reach.
         public var reachable: Set<Origin>
         public var memberCount: Int
         public var acceptsMinorityWrites = false
         public var isDiskStalled = false
-        /// A cluster expects a member with other data at its address.
+        /// A cluster expects a member at this node's address, but this node has other data.
         public var hasWrongData = false
-        /// The strong log's messages arrive, so it reaches the leader of NATS.
+        /// Messages of the strong log arrive, which shows that this node reaches the leader of
+        /// NATS.
         public var receivesLog = true
 
         public init(reachable: Set<Origin>, memberCount: Int) {
@@ -40,10 +46,11 @@ public struct ServingRule: Sendable {
         }
     }
 
-    /// Of the two ends of a broken link, the one with the later case is chosen.
+    /// How badly placed a node is to serve, from best to worst. Of the two ends of a broken link,
+    /// the witness chooses the worse one to stop serving.
     enum Handicap: UInt8, Sendable {
         case none, lacksLog
-        /// It has started or was cut off, and its links come back one after another.
+        /// The node has just started or was cut off, and its links are coming back one by one.
         case returning
         case chosen, notReady
     }
@@ -52,7 +59,7 @@ public struct ServingRule: Sendable {
     public struct Report: Equatable, Sendable {
         var reachable: Set<Origin> = []
         var handicap = Handicap.returning
-        /// The members that the sender has chosen as a witness.
+        /// The members that the sender, as a witness, has chosen to stop serving.
         public internal(set) var chosen: Set<Origin> = []
     }
 
@@ -62,9 +69,11 @@ public struct ServingRule: Sendable {
     }
 
     static let cutOffMs: Int64 = 5000
-    /// NATS tries a lost route again every second, so a restart breaks a link for less than this.
+    /// How long a link must be broken before a witness acts. NATS retries a lost route every
+    /// second, so a mere restart breaks a link for less than this.
     static let brokenMs: Int64 = 3000
-    /// A choice outlasts its last report, so that another witness can take over.
+    /// A chosen node stays unready for this long after the last report that chose it, so that
+    /// another witness has time to take over.
     static let chosenMs: Int64 = 1000
     private static let returningMs: Int64 = 15_000
 
@@ -78,14 +87,14 @@ public struct ServingRule: Sendable {
 
     public init(_ me: Origin) { self.me = me }
 
-    /// The members that live according to those which this node can reach.
+    /// The members that are alive according to the members that this node can reach.
     public var reachableByOthers: Set<Origin> { Set(others.values.flatMap(\.report.reachable)) }
 
     public mutating func receive(_ report: Report, from sender: Origin, at now: Int64) {
         others[sender] = (report, now)
     }
 
-    /// Renews `report`. nil: the node is ready.
+    /// Updates `report`. Returns why the node is not ready, or nil if it is ready.
     public mutating func updateReadiness(_ conditions: Conditions, at now: Int64) -> NotReadyReason?
     {
         others = others.filter { conditions.reachable.contains($0.key) }
@@ -140,7 +149,8 @@ public struct ServingRule: Sendable {
                 let link = Link(low: low, high: high)
                 let sinceMs = brokenSinceMs[link] ?? now
                 broken[link] = sinceMs
-                // Only new reports of both ends count, so a death is never taken for a broken link.
+                // Both ends must have kept reporting for `brokenMs` after the link broke. A dead
+                // node cannot do that, so a death is never mistaken for a broken link.
                 guard min(one.atMs, other.atMs) - sinceMs >= Self.brokenMs else { continue }
                 let firstWitness = one.report.reachable.intersection(other.report.reachable).min()
                 guard firstWitness == me, chosen.isDisjoint(with: [low, high]) else { continue }
@@ -154,7 +164,8 @@ public struct ServingRule: Sendable {
     }
 
     private func rank(of origin: Origin, reporting theirs: Report) -> (UInt8, Int) {
-        // The member's report may be older than this node's last choice.
+        // The member's report may be older than this node's last choice. Keep to that choice, so
+        // that clients have to move only once.
         let minimum: Handicap = report.chosen.contains(origin) ? .chosen : .none
         return (max(theirs.handicap.rawValue, minimum.rawValue), -theirs.reachable.count)
     }

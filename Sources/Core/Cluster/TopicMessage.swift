@@ -1,17 +1,18 @@
 public import Keyspace
 
-/// A message for the subscribers of a key, which is not stored. It reaches each node at most once.
+/// A published message for the subscribers of a key, as it travels between nodes. It is not stored,
+/// and reaches each node at most once.
 public struct TopicMessage: Equatable, Sendable {
-    /// The first byte between nodes. It differs from `Batch.format`, which begins the message of a
-    /// Redis channel on the same subject.
+    /// The first byte of the encoding. Messages of Redis channels use the same NATS subject and
+    /// begin with `Batch.format`, so the two values must differ.
     private static let format: UInt8 = 0x80
-    /// Messages are never conflated, so each subscriber's shard may have to queue many.
+    /// The limit is low because messages are never conflated, so a shard may have to queue many.
     public static let valueBytesMax = 64 * 1024
 
     public var table: [UInt8]
     public var key: [UInt8]
     public var value: [UInt8]
-    /// False: the value is any bytes.
+    /// Whether the value is JSON. If not, it may be any bytes.
     public var isJSON: Bool
     public var timeMs: Int64
     /// The sender's identifier and name.
@@ -53,7 +54,8 @@ public struct TopicMessage: Equatable, Sendable {
         packer.put(ownerName)
     }
 
-    /// What a node keeps of a message that it has to drop, so that its subscribers get `lagged`.
+    /// A small notice that replaces a message which the node has to drop. The message's subscribers
+    /// then get `lagged`.
     public var lost: TopicMessage {
         var notice = self
         notice.value = []
@@ -61,7 +63,8 @@ public struct TopicMessage: Equatable, Sendable {
         return notice
     }
 
-    /// No JSON is empty.
+    /// Whether this is such a notice. No real message looks like one, because valid JSON is never
+    /// empty.
     public var isLost: Bool { isJSON && value.isEmpty }
 
     /// About how much memory it takes in a queue.
