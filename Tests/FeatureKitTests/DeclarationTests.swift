@@ -1,3 +1,5 @@
+import HTTPAPI
+import HTTPServer
 import Monitoring
 import Options
 import Testing
@@ -66,6 +68,27 @@ import Testing
         #expect(server.findMistakeInRoutes() == nil)
         server.route(.get, path, summary: "") { $0.reply() }
         #expect(server.findMistakeInRoutes()?.contains(message) == true)
+    }
+
+    @Test func `a fallback route may begin with a parameter, and share its path`() throws {
+        var server = try Declarations(of: [])
+        for _ in 0..<2 {
+            server.route(
+                .get, "/{path...}", summary: "", fallbackIf: { _, _ in true },
+                handler: { call, _, _ in call.reply() })
+        }
+        #expect(server.findMistakeInRoutes() == nil)
+    }
+
+    @Test(arguments: [
+        ("/notes/{rest...}", true), ("/notes/{topic}", false), ("/notes/{topic}/{rest...}", false),
+    ])
+    func `a body is streamed only below a fixed path`(_ path: String, _ isValid: Bool) throws {
+        var server = try Declarations(of: [])
+        server.route(.put, path, summary: "", body: .bytes, traits: .streamsBody) { call, _, _ in
+            call.reply()
+        }
+        #expect((server.findMistakeInRoutes() == nil) == isValid)
     }
 
     @Test func `the long help and the reference list the options`() throws {

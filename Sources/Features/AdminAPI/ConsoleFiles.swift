@@ -18,8 +18,10 @@ enum ConsoleFiles {
     static func declare(in server: inout Declarations) {
         // Links to pages may carry parameters that another site added.
         let form: DeclaredRoute.Traits = [.anyQuery, .servedWhileLoading]
-        let page = form.union([.servedWhileNotReady, .servedWithoutMemory])
-        server.pages(where: { file(at: $0) != nil }, traits: page, handler: replyPage)
+        let page = form.union(.alwaysServed)
+        server.route(
+            .get, "/{path...}", summary: "A page or an asset", traits: page,
+            fallbackIf: { _, request in file(at: Array(request.path)) != nil }, handler: replyPage)
         server.route(.get, "/", summary: "The landing page", traits: page, handler: replyHome)
         server.route(.get, "/signup", summary: "The sign-up page", traits: form, handler: replyPage)
         server.route(

@@ -12,12 +12,12 @@ public enum DurableStreamsFeature: Feature {
             (.get, "Read or follow a log"), (.put, "Create a log"), (.post, "Append to a log"),
             (.delete, "Delete a log"),
         ]
-        // A `Call` would hold pipelined appends back, and a replica could not make one.
         for (method, summary) in operations {
-            server.routeWithoutCall(
+            server.route(
                 method, "/{table}/log/{key...}", summary: summary,
                 body: method == .put || method == .post ? .bytes : .none,
-                access: method == .get ? .reader : .writer, traits: .anyQuery,
+                access: method == .get ? .reader : .writer,
+                traits: [.anyQuery, .readsRequestItself],
                 handler: LogRoute.serve)
         }
         server.onEachShard { shard in

@@ -1,6 +1,7 @@
 import Accounts
 import Buffers
 import Cluster
+@_spi(Runtime) import FeatureKit
 import HTTPAPI
 import HTTPServer
 import Keyspace
@@ -11,10 +12,11 @@ import Wire
 
 /// From a request to a `DurableCall`, and from its reply to bytes.
 enum LogRoute {
-    static func serve(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        on shard: inout Shard
-    ) {
+    /// Takes the connection over, because a `Call` would hold pipelined appends back, and a replica
+    /// has none for a forwarded request.
+    static func serve(_ httpCall: Call, request: borrowing Request, on shard: inout Shard) {
+        guard let connection = httpCall.takeOver(on: &shard) else { return }
+        let format = httpCall.format
         let path = TablePath.parse(request.path, scratch: shard.requestScratch)
         let call: DurableCall
         do throws(DurableReply) {

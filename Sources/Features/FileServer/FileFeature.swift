@@ -1,5 +1,4 @@
 @_spi(Runtime) public import FeatureKit
-import HTTPServer
 import ShardRuntime
 
 /// Serves files over HTTP and FTP.
@@ -11,7 +10,6 @@ public enum FileFeature: Feature {
     }
 
     private static func attach(to shard: inout Shard) {
-        shard[.routes].acceptUploads(below: "/file/")
         shard.extensions.observe(.recordsArrived, with: FileTable.startStoreIfFilesExist)
         shard.extensions.observe(.membersChanged, with: FileTable.updateReplicas)
         shard.extensions.observe(.mapChanged, with: FileTable.updateReplicas)

@@ -2,6 +2,7 @@ import Accounts
 import Buffers
 public import HTTPAPI
 import HTTPServer
+import Identity
 import Keyspace
 import Live
 import Monitoring
@@ -26,37 +27,27 @@ public final class Call: Client {
     /// What the reply's head depends on.
     @_spi(Runtime) public var format: ReplyFormat
 
-    private let parameters: [String: String]?
+    private var parameters: [String: String]?
     private var queryValues: [String: String] = [:]
     private var hasBrokenQuery = false
-    private let headers: [String: String]
+    private var headers: [String: String] = [:]
     private var replyHeaders = ""
     private let memory: HeldBytes
     /// Who asks for what, should it be refused in a later turn.
     private var activity: ActivityEvent?
-    /// The handler may go on in a callback of the runtime.
-    var mayReplyLater = false
+    /// A marked handler may go on in a callback of the runtime. A safe one can't.
+    private var mayReplyLater = true
     private var isProducing = false
     private var hasSentHead = false
     /// It runs when the client has read most of the output, and all earlier replies have left.
     private var onOutputRead: Callback<(inout Shard) -> Void>?
 
-    init(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        path: PathPattern, on shard: inout Shard
-    ) {
-        method = request.method
+    /// The call knows nothing else of its request, not even the client's address, until `readHead`.
+    init(_ connection: Connection, method: HTTPMethod, format: ReplyFormat, on shard: inout Shard) {
+        self.method = method
         self.format = format
-        parameters = path.parameters(in: request.path)
-        headers = request.copiedFields
         memory = HeldBytes(countedIn: shard.clientMemory, for: shard.tenant(of: connection))
-        super.init(connection, at: shard.clientAddress(of: request, on: connection), on: shard)
-        var items = request.queryItems
-        while let item = items.next(in: request.span) {
-            let name = decodeQuery(request.slice(item.name))
-            let value = decodeQuery(request.slice(item.value))
-            if queryValues[name] == nil { queryValues[name] = value }
-        }
+        super.init(connection, at: IPAddress(high: 0, low: 0), on: shard)
     }
 
     // MARK: The request
@@ -154,7 +145,9 @@ public final class Call: Client {
         shard.beginResponse(receiver, on: connection)
     }
 
-    /// Leaves the reply to the feature, which writes it to the connection. nil: the call is over.
+    /// Ends the call, and leaves the reply to the feature, which writes it to the connection. Later
+    /// requests then no longer wait, so the feature must keep the order of replies. nil: the call was
+    /// over already.
     @_spi(Runtime)
     public func takeOver(on shard: inout Shard) -> Connection? {
         defer { detach(on: &shard) }
@@ -168,21 +161,36 @@ public final class Call: Client {
         handler: (borrowing Request, inout Shard) throws -> Void
     ) {
         guard let connection else { return }
-        identifyCaller(of: request, for: connection, on: &shard)
-        consistency = request.consistency ?? .inherited
-        activity = RefusedRequests.activityEvent(for: connection, request: request, on: &shard)
-        resume(on: &shard) { shard in
-            try chargeMemory(request.headBytes.count)
-            try handler(request, &shard)
-        }
+        resume(on: &shard) { try handler(request, &$0) }
         guard self.connection != nil, !isProducing else { return }
         isProducing = true
         shard.beginResponse(Producer(call: self), on: connection)
         if onOutputRead != nil { shard.makeRunnable(connection) }
     }
 
-    /// For a route without the marked import: checks the request, and copies its body.
+    /// Copies what a handler may ask for in a later turn, and identifies the caller.
+    func readHead(of request: borrowing Request, at path: PathPattern, on shard: inout Shard)
+        throws(Refusal)
+    {
+        guard let connection else { return }
+        parameters = path.parameters(in: request.path)
+        headers = request.copiedFields
+        address = shard.clientAddress(of: request, on: connection)
+        var items = request.queryItems
+        while let item = items.next(in: request.span) {
+            let name = decodeQuery(request.slice(item.name))
+            let value = decodeQuery(request.slice(item.value))
+            if queryValues[name] == nil { queryValues[name] = value }
+        }
+        identifyCaller(of: request, for: connection, on: &shard)
+        consistency = request.consistency ?? .inherited
+        activity = RefusedRequests.activityEvent(for: connection, request: request, on: &shard)
+        try chargeMemory(request.headBytes.count)
+    }
+
+    /// For a safe handler: checks the request, and copies its body.
     func accept(_ request: borrowing Request, needsToken: Bool, bodyMax: Int) throws(Refusal) {
+        mayReplyLater = false
         if needsToken, !credential.hasSignedIn { throw Refusal(.unauthorized, text: tokenRefusal) }
         if parameters == nil || hasBrokenQuery { throw Refusal(.badRequest, text: .badEscape) }
         if request.consistency == nil { throw Refusal(.badRequest, text: .badConsistency) }
@@ -235,7 +243,8 @@ public final class Call: Client {
     override func detach(on shard: inout Shard) {
         guard let connection else { return }
         super.detach(on: &shard)
-        memory.shrink(by: body.count)
+        // Releasing memory takes a lock that all shards share, even for no bytes.
+        if !body.isEmpty { memory.shrink(by: body.count) }
         body = []
         onOutputRead = nil
         guard isProducing else { return }

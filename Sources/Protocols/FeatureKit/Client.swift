@@ -28,7 +28,7 @@ public class Client {
     /// Why the client counts as anonymous.
     @_spi(Runtime) public internal(set) var tokenRefusal = ErrorText(TokenFault.missing)
     var consistency = TableConsistency.inherited
-    let address: IPAddress
+    var address: IPAddress
 
     private let inbox: ShardInbox
     /// What the running closure has asked for. It comes before what was asked for earlier.

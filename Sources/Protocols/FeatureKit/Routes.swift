@@ -41,63 +41,48 @@ extension Declarations {
             method, path, summary: summary, query: query, body: takesBody ? .bytes : .none,
             access: enforced
         ) { call, request, _ in
-            call.mayReplyLater = false
             try call.accept(request, needsToken: access != .anyone, bodyMax: bodyMax)
             try handler(call)
         }
     }
 
-    /// A route whose handler gets the request and the shard too. It may reply in any later callback of
-    /// that shard, and must do so. Only the request has the body. Of `access`, the node enforces `admin`.
+    /// The marked form of a route, for a handler that needs the request or the shard.
+    ///
+    /// The handler must reply, but may do so in any later callback of that shard. It replies through
+    /// the call, or it calls `takeOver` and writes to the connection. Only the request has the body.
+    /// Of `access`, the node enforces only `admin`.
+    ///
+    /// With `fallbackIf`, the route gets only the requests that this condition accepts, and that no
+    /// table and no other route has taken. Use it for paths that depend on the options. Such a route
+    /// reserves no name, may begin with a parameter, and is not listed in the reference.
     @_spi(Runtime)
     public mutating func route(
         _ method: HTTPMethod, _ path: String, summary: String, query: [String] = [],
         body: Route.Body = .none, access: Route.Access = .anyone, traits: DeclaredRoute.Traits = [],
+        fallbackIf condition: (@Sendable (Connection, borrowing Request) -> Bool)? = nil,
         handler: @escaping @Sendable (Call, borrowing Request, inout Shard) throws -> Void
     ) {
         let pattern = PathPattern(path)
-        routeWithoutCall(
-            method, path, summary: summary, query: query, body: body,
-            access: access, traits: traits
+        let route = DeclaredRoute(
+            method: method, path: pattern, summary: summary, query: query, body: body,
+            access: access, traits: traits, fallbackIf: condition
         ) { connection, request, format, shard in
-            let call = Call(connection, request: request, format: format, path: pattern, on: &shard)
-            call.mayReplyLater = true
-            call.serve(request, on: &shard) { try handler(call, $0, &$1) }
+            let call = Call(connection, method: request.method, format: format, on: &shard)
+            call.serve(request, on: &shard) { request, shard in
+                if !traits.contains(.readsRequestItself) {
+                    try call.readHead(of: request, at: pattern, on: &shard)
+                }
+                try handler(call, request, &shard)
+            }
         }
-    }
-
-    /// A route whose handler identifies its caller and keeps the order of replies itself. So the
-    /// connection's later requests need not wait, and nothing is copied.
-    @_spi(Runtime)
-    public mutating func routeWithoutCall(
-        _ method: HTTPMethod, _ path: String, summary: String, query: [String] = [],
-        body: Route.Body, access: Route.Access, traits: DeclaredRoute.Traits,
-        handler:
-            @escaping @Sendable (Connection, borrowing Request, ReplyFormat, inout Shard) -> Void
-    ) {
-        routes.append(
-            DeclaredRoute(
-                method: method, path: PathPattern(path), summary: summary, query: query, body: body,
-                access: access, traits: traits, handler: handler))
-    }
-
-    /// Serves GET at the paths that `exists` accepts, if no route and no table has them. They are pages
-    /// for people, so the reference does not list them.
-    @_spi(Runtime)
-    public mutating func pages(
-        where exists: @escaping @Sendable (_ path: [UInt8]) -> Bool, traits: DeclaredRoute.Traits,
-        handler: @escaping @Sendable (Call, borrowing Request, inout Shard) throws -> Void
-    ) {
-        route(.get, "/{path...}", summary: "A page", traits: traits, handler: handler)
-        let route = routes.removeLast()
-        onEachShard { $0[.routes].addPages(route, where: exists) }
+        routes.append(route)
     }
 
     func findMistakeInRoutes() -> String? {
         var seen = Set<String>()
         for route in routes {
             let name = "\(route.method.name) \(route.path.text)"
-            guard route.path.isWellFormed else {
+            guard route.path.isWellFormed || route.isFallback else {
                 return
                     "the route \(name) must begin with a slash and a name, and only its end may be {rest...}"
             }
@@ -111,6 +96,13 @@ extension Declarations {
             guard !isAdmins || !route.query.contains("access_token") else {
                 return "the route \(name) is the admin's, so it can't take access_token"
             }
+            let isPutOfRest =
+                route.method == .put && route.path.parameterCount == 1
+                && route.path.text.hasSuffix("...}")
+            guard !route.traits.contains(.streamsBody) || (isPutOfRest && !route.isFallback) else {
+                return "the route \(name) streams its body, so it must be like PUT /name/{rest...}"
+            }
+            if route.isFallback { continue }
             let own = route.path.text.withBytes(Route.matchFixedPath)?.row.operation(route.method)
             guard own == nil, seen.insert("\(route.method.name) \(route.path.shape)").inserted
             else {

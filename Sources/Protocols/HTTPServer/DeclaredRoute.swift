@@ -1,9 +1,14 @@
 package import HTTPAPI
 import Safety
+package import ShardRuntime
 package import Wire
 
 /// One method at a path that a feature serves.
 public struct DeclaredRoute: Sendable {
+    package typealias Handler =
+        @Sendable (Connection, borrowing Request, ReplyFormat, inout Shard) -> Void
+    package typealias Condition = @Sendable (Connection, borrowing Request) -> Bool
+
     /// How a route differs from the usual one, which is refused while the node can't serve.
     public struct Traits: OptionSet, Sendable {
         /// One bit for each trait.
@@ -20,10 +25,22 @@ public struct DeclaredRoute: Sendable {
         public static let servedWhileNotReady = Traits(rawValue: 1 << 2)
         /// It is served by a node that is short of memory.
         public static let servedWithoutMemory = Traits(rawValue: 1 << 3)
+        /// It is served whatever the state of the node.
+        public static let alwaysServed: Traits = [
+            .servedWhileLoading, .servedWhileNotReady, .servedWithoutMemory,
+        ]
         /// Its reply switches protocols, so HEAD does not go with its GET.
         public static let upgrades = Traits(rawValue: 1 << 4)
         /// It accepts any query parameter.
         public static let anyQuery = Traits(rawValue: 1 << 5)
+        /// Its handler gets all other methods too, even OPTIONS.
+        public static let anyMethod = Traits(rawValue: 1 << 6)
+        /// Its handler may be called before the body has arrived, so the body may be of any length.
+        /// See `UploadReceiver`. It must be a PUT whose only parameter is `{rest...}`.
+        public static let streamsBody = Traits(rawValue: 1 << 7)
+        /// Its handler takes all that it needs from the request. The call then copies nothing and
+        /// checks no token, which makes it cheap. It has no caller, parameters, query or headers.
+        public static let readsRequestItself = Traits(rawValue: 1 << 8)
     }
 
     package let method: HTTPMethod
@@ -33,11 +50,13 @@ public struct DeclaredRoute: Sendable {
     package let body: Route.Body
     package let access: Route.Access
     package let traits: Traits
-    let handler: Routes.DeclaredHandler
+    let fallbackCondition: Condition?
+    let handler: Handler
 
     package init(
         method: HTTPMethod, path: PathPattern, summary: String, query: [String], body: Route.Body,
-        access: Route.Access, traits: Traits, handler: @escaping Routes.DeclaredHandler
+        access: Route.Access, traits: Traits, fallbackIf condition: Condition?,
+        handler: @escaping Handler
     ) {
         self.method = method
         self.path = path
@@ -46,11 +65,16 @@ public struct DeclaredRoute: Sendable {
         self.body = body
         self.access = access
         self.traits = path.text.hasPrefix("/admin/") ? traits.union(.forOperators) : traits
+        fallbackCondition = condition
         self.handler = handler
     }
 
+    /// A fallback gets only requests that no table and no other route has taken.
+    package var isFallback: Bool { fallbackCondition != nil }
+
     func takes(_ requested: HTTPMethod) -> Bool {
-        requested == method || (requested == .head && method == .get && !traits.contains(.upgrades))
+        if requested == method || traits.contains(.anyMethod) { return true }
+        return requested == .head && method == .get && !traits.contains(.upgrades)
     }
 }
 
@@ -60,12 +84,19 @@ struct DeclaredRoutes {
     private var routes: [[UInt8]: [DeclaredRoute]] = [:]
     /// Those that begin with a table are apart, because each append to a log searches them.
     private var routesBelowTable: [DeclaredRoute] = []
+    private var fallbacks: [DeclaredRoute] = []
+    /// How the paths of the routes with the trait `streamsBody` begin.
+    private var uploadPrefixes: [[UInt8]] = []
     /// The first segments that would otherwise name a table, such as `notes`.
     private var reservedNames: Set<[UInt8]> = []
     /// Every request asks this, and reading it counts no reference.
     private(set) var reservesNames = false
 
     mutating func add(_ route: DeclaredRoute) {
+        if route.isFallback { return fallbacks.append(route) }
+        if route.traits.contains(.streamsBody) {
+            uploadPrefixes.append(Array(route.path.text.prefix { $0 != "{" }.utf8))
+        }
         guard let name = route.path.firstLiteral else { return routesBelowTable.append(route) }
         routes[name, default: []].append(route)
         routes[name]?.sort { $0.path.parameterCount < $1.path.parameterCount }
@@ -82,6 +113,19 @@ struct DeclaredRoutes {
         return routes[Self.firstName(in: segments), default: []].filter {
             $0.path.matches(segments)
         }
+    }
+
+    /// The fallback routes whose path and condition accept the request, whatever their method.
+    func fallbacks(for request: borrowing Request, on connection: Connection) -> [DeclaredRoute] {
+        let segments = PathPattern.segments(of: request.path)
+        return fallbacks.filter {
+            $0.path.matches(segments) && $0.fallbackCondition?(connection, request) == true
+        }
+    }
+
+    /// Whether a PUT at this path is routed before its body has arrived.
+    func streamsBody(at path: RawSpan) -> Bool {
+        uploadPrefixes.contains { path.begins(with: $0.bytes) }
     }
 
     /// Whether a path is below a reserved name. The name alone stays with the settings of its table,

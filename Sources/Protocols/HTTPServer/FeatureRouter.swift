@@ -5,6 +5,18 @@ import Wire
 
 /// Sends a request to the route that a feature has declared, after the checks that all routes share.
 enum FeatureRouter {
+    /// For a path that leads to no table. False: no feature serves it.
+    static func serveRouteOrFallback(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        on shard: inout Shard
+    ) -> Bool {
+        var routes = shard[.routes].declared.matching(request.path)
+        if routes.isEmpty {
+            routes = shard[.routes].declared.fallbacks(for: request, on: connection)
+        }
+        return serve(connection, request: request, format: format, among: routes, on: &shard)
+    }
+
     /// `routes` are those of the request's path. False: there are none.
     @inline(never)
     static func serve(

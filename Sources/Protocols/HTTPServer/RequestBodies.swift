@@ -19,7 +19,8 @@ enum RequestBodies {
         let acceptsBody =
             !connection.flags.contains(.refused)
             && shard[.routes].acceptsBody(
-                of: request, hasTestRoutes: shard.settings.testRoutes, scratch: shard.requestScratch
+                of: request, on: connection, hasTestRoutes: shard.settings.testRoutes,
+                scratch: shard.requestScratch
             )
         // The client decides whether it still sends a refused body, so the node could not tell
         // that body from the next request. This reply is final and closes the connection.

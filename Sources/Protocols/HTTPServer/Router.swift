@@ -298,17 +298,8 @@ enum Router {
             return serve(
                 route, for: connection, request: request, format: format, on: &shard)
         }
-        let declared = shard[.routes].declared.matching(request.path)
-        if FeatureRouter.serve(
-            connection, request: request, format: format, among: declared, on: &shard)
-        {
-            return
-        }
-        let handlers = shard[.routes].pathHandlers
-        if handlers.serve(connection, request: request, format: format, on: &shard) { return }
-        let pages = shard[.routes].pageRoutes(at: Array(request.path))
-        if FeatureRouter.serve(
-            connection, request: request, format: format, among: pages, on: &shard)
+        if FeatureRouter.serveRouteOrFallback(
+            connection, request: request, format: format, on: &shard)
         {
             return
         }

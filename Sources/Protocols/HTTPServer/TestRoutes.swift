@@ -65,8 +65,9 @@ enum TestRoutes {
         case "overrun": fillerCount = unsafe UInt64(request.bytes[request.bytes.count])
         case "crash": Glibc.abort()
         default:
-            let handlers = shard[.routes].pathHandlers
-            if handlers.serve(connection, request: request, format: format, on: &shard) { return }
+            let isServed = FeatureRouter.serveRouteOrFallback(
+                connection, request: request, format: format, on: &shard)
+            if isServed { return }
             return connection.replyError(
                 format, .notFound, message: "There is no such test route", on: &shard)
         }

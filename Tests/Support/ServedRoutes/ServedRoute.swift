@@ -23,7 +23,9 @@ public struct ServedRoute: Sendable {
         [HTTPMethod.get, .put, .post, .patch, .delete].compactMap { ServedRoute($0, of: route.row) }
     }
 
-    public static let declared = try! Declarations(of: shippedFeatures).routes.map(ServedRoute.init)
+    /// Fallback routes are left out: only their conditions know which paths they have.
+    public static let declared = try! Declarations(of: shippedFeatures).routes
+        .filter { !$0.isFallback }.map(ServedRoute.init)
 
     /// As in `GET /health`.
     public var name: String { "\(method) \(path)" }

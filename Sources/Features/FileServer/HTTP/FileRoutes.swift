@@ -19,7 +19,7 @@ enum FileRoutes {
             query: ["limit", "cursor", "access_token"], access: .reader, handler: serveFile)
         server.route(
             .put, "/file/{path...}", summary: "Upload a file, or make a folder", query: ["ttl"],
-            body: .bytes, access: .writer, handler: serveFile)
+            body: .bytes, access: .writer, traits: .streamsBody, handler: serveFile)
         server.route(
             .delete, "/file/{path...}", summary: "Delete a file, or an empty folder",
             access: .writer, handler: serveFile)

@@ -1,4 +1,5 @@
 import Cluster
+@_spi(Runtime) import FeatureKit
 import HTTPAPI
 import HTTPServer
 import Pusher
@@ -16,10 +17,10 @@ struct PusherCall {
 
     /// `/apps/ID/…`
     static func serveAPI(
-        of app: PusherApp, for connection: Connection, request: borrowing Request,
-        format: ReplyFormat, on shard: inout Shard
+        of app: PusherApp, to httpCall: Call, request: borrowing Request, on shard: inout Shard
     ) {
-        if shard.isLoading { return connection.replyLoading(format, on: &shard) }
+        guard let connection = httpCall.takeOver(on: &shard) else { return }
+        let format = httpCall.format
         let target = Array(request.rawTarget)
         do throws(APIRefusal) {
             let head = try APIRequest(
@@ -34,12 +35,12 @@ struct PusherCall {
 
     /// `GET /admin/channels`
     static func serveChannelList(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        on shard: inout Shard
+        _ httpCall: Call, request: borrowing Request, on shard: inout Shard
     ) {
+        guard let connection = httpCall.takeOver(on: &shard) else { return }
         let prefix = request.parameter("prefix", scratch: shard.requestScratch) ?? ""
         let call = APICall(overviewOf: PusherApp(shard.configuration), prefix: Array(prefix.utf8))
-        execute(call, for: connection, format: format, on: &shard)
+        execute(call, for: connection, format: httpCall.format, on: &shard)
     }
 
     private static func execute(

@@ -1,4 +1,5 @@
 import Accounts
+@_spi(Runtime) import FeatureKit
 import HTTPAPI
 import HTTPServer
 import Live
@@ -13,9 +14,11 @@ import Wire
 enum WebSocketUpgrade {
     /// For a path that supports only WebSocket.
     static func open(
-        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
-        for purpose: WebSocketSession.Purpose, on shard: inout Shard
+        _ call: Call, request: borrowing Request, for purpose: WebSocketSession.Purpose,
+        on shard: inout Shard
     ) {
+        guard let connection = call.takeOver(on: &shard) else { return }
+        let format = call.format
         if case .open = request.webSocketHandshake {
             let token = request.parameter("access_token", scratch: shard.requestScratch)
             let credential = Authorization.credential(

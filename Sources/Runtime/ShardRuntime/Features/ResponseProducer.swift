@@ -10,7 +10,7 @@ public protocol ResponseProducer: AnyObject {
     func cancel(for connection: Connection, on shard: inout Shard)
 }
 
-/// A response that begins before the request's body has arrived. See `Routes.acceptUploads`.
+/// A response that begins before the request's body has arrived. Its route has the trait `streamsBody`.
 public protocol UploadReceiver: ResponseProducer {
     /// The route has returned. True: the body is still wanted, and then the connection may stay open
     /// as `keepsAlive` says.
