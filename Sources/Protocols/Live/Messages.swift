@@ -49,9 +49,10 @@ enum Messages {
         _ work: TableWork, isJSON: Bool, hasWaited: Bool, on shard: inout Shard
     ) -> Outcome {
         if let refusal = shard.publishRefusal { return refusal }
-        // Pusher's HTTP API has applied its own limit.
-        let isChecked = work.caller == .nodeComponent(.pusher)
-        guard work.valueCount <= TopicMessage.valueBytesMax || isChecked else {
+        // Pusher's HTTP API has applied its own limit. A caller that another node has forwarded has a
+        // login and a time of its check, which `irrevocable` leaves out of the comparison.
+        let isTooLong = work.valueCount > TopicMessage.valueBytesMax
+        if isTooLong, work.caller.irrevocable != .nodeComponent(.pusher) {
             return .error(.contentTooLarge, "A published message must be at most 64 KiB")
         }
         guard shard.store.hasCapacityForMessage else { return .later }
