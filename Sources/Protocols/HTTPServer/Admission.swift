@@ -34,11 +34,11 @@ public enum Admission {
         }
         if sender.isSignedIn || shard[.routes].isFromBackend(request, atMs: shard.turn.wallMs) {
             shard.setTenant(sender.isSignedIn ? Tenant(sender) : .backend, of: connection)
-            if !shard.isFromTrustedProxy(connection) { connection.flags.remove(.needsTenant) }
+            if !shard.isFromTrustedProxy(connection) { connection.settleTenant() }
         } else if shard.isFromTrustedProxy(connection) || !shard.tenant(of: connection).isAddress {
             shard.setTenant(
                 .address(shard.clientNetwork(of: request, on: connection)), of: connection)
-            connection.flags.insert(.needsTenant)
+            connection.expectTenant()
         }
         return shard.tenant(of: connection)
     }
@@ -146,7 +146,7 @@ public enum Admission {
             && shard.needsConsensus(
                 table: nil, requested: request.consistency ?? .inherited, isRead: true)
             && request.listsUnknownTable(in: &shard.store)
-        let hasWaited = connection.flags.remove(.hasWrite) != nil
+        let hasWaited = connection.takeAwaitedWrite()
         guard !hasWaited, field != nil || needsTable else { return false }
         let isHead = request.method == .head
         if field != nil, stamp == nil {
@@ -187,7 +187,7 @@ public enum Admission {
             guard let connection = shard.endClusterWait(ofConnection: index, wait: wait) else {
                 return
             }
-            connection.flags.insert(.hasWrite)
+            connection.didAwaitWrite()
             guard let refusal else { return }
             connection.refuseRequest(
                 .serviceUnavailable, ErrorText(refusal), toHead: isHead, on: &shard)

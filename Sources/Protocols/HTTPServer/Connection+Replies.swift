@@ -13,7 +13,7 @@ public import Wire
 extension Connection {
     /// Refuses a connection that is over its `ConnectionLimit`, and closes it.
     public func refuseOverConnectionLimit(_ format: ReplyFormat, on shard: inout Shard) {
-        flags.insert(.closeAfterReply)
+        closeAfterReply()
         replyUnavailable(format.union(.closes), Requests.noCapacityForConnection, on: &shard)
     }
 
@@ -50,7 +50,7 @@ extension Connection {
         _ format: ReplyFormat, _ reason: NotReadyReason, on shard: inout Shard
     ) {
         shard.drainParentSession(of: self)
-        flags.insert(.closeAfterReply)
+        closeAfterReply()
         replyUnavailable(format.union(.closes), ErrorText(reason.message), on: &shard)
     }
 
@@ -96,7 +96,7 @@ extension Connection {
         -> ByteWriter
     {
         let isFramed = !format.contains(.version10)
-        if !isFramed { flags.formUnion([.unframed, .closeAfterReply]) }
+        if !isFramed { beginUnframedReply() }
         var writer = unsafe beginReply(isFramed ? format : format.union(.closes), .ok, on: &shard)
         HTTPReplyHead.writeField("Content-Type", type, into: &writer)
         if isFramed { HTTPReplyHead.writeFramingField(.chunked, into: &writer) }
@@ -140,7 +140,7 @@ extension Connection {
         if entry.path != "-" { event.request = "\(entry.method) \(entry.path)" }
         shard.describePendingRefusal(as: event, on: self)
         if let arriving { shard[.http].arriving.remove(arriving, from: self).release(on: &shard) }
-        flags.insert(.closeAfterReply)
+        closeAfterReply()
         replyError(format, status, message: message, on: &shard)
     }
 

@@ -46,7 +46,7 @@ extension HTTPConversation {
         }
         guard connection.state == .open, unsafe !session.hasOutput else { return }
         if unsafe session.isOver || shard.acceptsNoMoreRequests && session.streamCount == 0 {
-            connection.flags.insert(.closeAfterReply)
+            connection.closeAfterReply()
         }
         shard.updateState(of: connection)
     }
@@ -108,8 +108,7 @@ enum HTTP2Connections {
         }
         unsafe shard.transport.attach(stream, to: connection)
         connection.session = .http
-        connection.flags.formUnion(
-            parent.flags.intersection([.needsTLS, .operations, .logsRefusals]))
+        connection.inheritSettings(from: parent)
         return connection
     }
 

@@ -35,7 +35,7 @@ public enum RateLimits {
         case .none: break
         case .length(let length) where length <= UInt64(raw.count - used): used += Int(length)
         case .length, .chunked:
-            connection.flags.insert(.closeAfterReply)
+            connection.closeAfterReply()
             used = raw.count
         }
         var format = Requests.replyFormat(connection, request, on: &shard)

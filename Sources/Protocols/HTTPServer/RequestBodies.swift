@@ -25,7 +25,7 @@ enum RequestBodies {
         // The client decides whether it still sends a refused body, so the node could not tell
         // that body from the next request. This reply is final and closes the connection.
         if request.expectsContinue, !acceptsBody {
-            connection.flags.insert(.closeAfterReply)
+            connection.closeAfterReply()
             return Requests.serveRequest(connection, request, on: &shard)
         }
         var tenant = Tenant.backend
@@ -68,13 +68,13 @@ enum RequestBodies {
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
     ) {
         let format = Requests.replyFormat(connection, request, on: &shard)
-        connection.flags.insert(.closeAfterReply)
+        connection.closeAfterReply()
         Requests.beginLogEntry(connection, request, on: &shard)
         Router.route(connection, request: request, format: format.union(.closes), on: &shard)
         shard.attachLoggedRequestToReply(on: connection)
         let upload = shard.producer(of: connection) as? any UploadReceiver
         if upload?.expectBody(keepingAlive: !format.contains(.closes)) == true {
-            connection.flags.remove(.closeAfterReply)
+            connection.keepOpenAfterReply()
         }
     }
 

@@ -133,7 +133,7 @@ public enum Requests {
             // While the node loads, it knows no rules and no revocations, and refuses other requests.
             // Browsers would not reconnect after a refusal, so a request for a stream waits.
             if shard.isLoading, !defersReplies, !shard.acceptsNoMoreRequests {
-                connection.flags.insert(.awaitsLoading)
+                connection.beginLoadingWait()
             }
             return true
         }
@@ -221,7 +221,7 @@ public enum Requests {
         }
         if !request.keepAlive || shard.acceptsNoMoreRequests || connection.flags.contains(.refused)
         {
-            connection.flags.insert(.closeAfterReply)
+            connection.closeAfterReply()
             format.insert(.closes)
         }
         return format

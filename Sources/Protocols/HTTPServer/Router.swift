@@ -145,7 +145,7 @@ enum Router {
     static func requireOperationsListener(of connection: Connection, under settings: ShardSettings)
         throws(RequestRefusal)
     {
-        guard settings.hasOperationsListener, !connection.flags.contains(.operations) else {
+        guard settings.hasOperationsListener, !connection.isOnOperationsListener else {
             return
         }
         throw RequestRefusal(

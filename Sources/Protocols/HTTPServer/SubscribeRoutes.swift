@@ -154,7 +154,7 @@ enum SubscribeRoutes {
         shard.describePendingRefusal(as: shard.streamActivityEvent(for: connection), on: connection)
         Streams.releaseStream(connection, on: &shard)
         if format.contains(.version10) {
-            connection.flags.insert(.closeAfterReply)
+            connection.closeAfterReply()
             format.insert(.closes)
         }
         if refusal.status == .serviceUnavailable {
@@ -171,7 +171,7 @@ extension Connection {
     /// With `goesAway` the reply ends there. Its status is still 200, so that browsers reconnect.
     func writeStreamHead(_ format: ReplyFormat, goesAway: Bool = false, on shard: inout Shard) {
         let isFramed = !format.contains(.version10)
-        if goesAway { flags.insert(.closeAfterReply) }
+        if goesAway { closeAfterReply() }
         var writer = unsafe beginReply(
             isFramed && !goesAway ? format : format.union(.closes), .ok, on: &shard)
         HTTPReplyHead.writeField("Content-Type", EventStream.contentType, into: &writer)

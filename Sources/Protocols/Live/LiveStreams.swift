@@ -188,8 +188,7 @@ enum LiveStreams: StreamServer {
             // The requests for streams have waited for this.
             for number in shard.transport.connectionNumbers {
                 let connection = shard.transport.connection(number)
-                guard connection.flags.contains(.awaitsLoading) else { continue }
-                connection.flags.remove(.awaitsLoading)
+                guard connection.endLoadingWait() else { continue }
                 if connection.state == .open { shard.makeRunnable(connection) }
             }
         case .rulesChanged(let generation):
@@ -252,8 +251,10 @@ enum LiveStreams: StreamServer {
 
     static func releaseSpareFrames(limit: Int, on shard: inout Shard) -> Bool {
         let frames = shard[.subscribers].output.frames
-        return unsafe frames.unsafeValue.freeUnusedFrames(
-            limit: limit, freed: &shard.transport.freedFrames)
+        var freed = 0
+        let hasMore = unsafe frames.unsafeValue.freeUnusedFrames(limit: limit, freed: &freed)
+        if freed > 0 { shard.transport.didFreeFrames() }
+        return hasMore
     }
 
     static func countLeakedResources(on shard: inout Shard) -> Leftovers {

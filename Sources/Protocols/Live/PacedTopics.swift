@@ -46,7 +46,7 @@ package struct TopicPacing {
     ) {
         guard let unpaid = unpaid.take() else { return }
         let connection = transport.connection(unpaid.connection)
-        guard connection.state == .open, connection.flags.contains(.paced),
+        guard connection.state == .open, connection.isPaced,
             let stream = connection.subscriber
         else { return }
         let output = streams[stream].output
@@ -57,7 +57,7 @@ package struct TopicPacing {
         let grantedBytes = transport.pacer.grantCredit(
             min(pendingBytes, left), to: connection.number)
         charge(wireBytes: Bandwidth.wireBytes(forPayload: grantedBytes))
-        if connection.flags.contains(.awaitsBandwidth) { transport.scheduleFlush(connection) }
+        if connection.awaitsBandwidth { transport.scheduleFlush(connection) }
         if grantedBytes == left, pendingBytes > grantedBytes {
             self.unpaid = (unpaid.connection, pendingBytes - grantedBytes)
         }

@@ -78,8 +78,7 @@ enum StreamSends {
                 connection.sendCount, of: stream, countingIn: &shard.metrics.counters)
             return true
         }
-        connection.flags.insert(.sendInFlight)
-        shard.chargeSessionAfterOutput(connection)
+        shard.didBeginSend(on: connection)
         shard.setDeadline(connection, .send, after: shard[.subscribers][stream].sendTimeoutMs)
         return false
     }
@@ -109,7 +108,7 @@ enum StreamSends {
         if shard[.subscribers][stream].hasEnded {
             Streams.releaseStream(connection, on: &shard)
             // A WebSocket ends with Close frames from both sides.
-            if case .http = connection.session { connection.flags.insert(.closeAfterReply) }
+            if case .http = connection.session { connection.closeAfterReply() }
             return shard.updateState(of: connection)
         }
         if shard[.subscribers][stream].catchUpCount > 0 || shard[.subscribers][stream].skipped > 0 {

@@ -129,7 +129,7 @@ import Wire
         shard[.redis].sessions[session].multi.fail()
         ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
         var skipper = RESPSkipper()
-        if unsafe skipper.skip(stored) != .needMore { connection.flags.insert(.closeAfterReply) }
+        if unsafe skipper.skip(stored) != .needMore { connection.closeAfterReply() }
         releaseMemory(in: shard.nodeState)
         let refused = ArrivingCommand(skipper: skipper)
         shard[.redis].sessions[session].beginArrival(of: refused)
@@ -148,7 +148,7 @@ import Wire
         case .needMore:
             shard.exemptFromTurnShare(
                 connection, bytes: bytes.count, missing: skipper?.missingBytes ?? 0)
-        case .malformed, nil: connection.flags.insert(.closeAfterReply)
+        case .malformed, nil: connection.closeAfterReply()
         case .end(let used):
             shard[.redis].sessions[session].endArrival()?.releaseMemory(in: shard.nodeState)
             Sessions.clearCommandDeadline(connection)

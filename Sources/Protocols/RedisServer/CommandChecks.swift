@@ -32,7 +32,7 @@ struct CommandChecks {
         }
         if let notReadyReason, Self.isRefused(metadata, because: notReadyReason) {
             redis.out.writeError("CLUSTERDOWN ", "\(notReadyReason.message)", tail: "")
-            if metadata.command.subscribes { connection.flags.insert(.closeAfterReply) }
+            if metadata.command.subscribes { connection.closeAfterReply() }
             return false
         }
         if isOutOfMemory, Self.needsMemory(metadata) {
@@ -234,11 +234,11 @@ struct CommandChecks {
     ) {
         if hasExpired {
             redis.out.writeError("NOAUTH the API key has expired")
-            connection.flags.insert(.closeAfterReply)
+            connection.closeAfterReply()
         } else if arguments[0].equalsOption("post") || arguments[0].equalsOption("host:") {
             // Browsers let a web page send a form to this port, with Redis commands in the body.
             // Close the connection before the body is parsed.
-            connection.flags.insert(.closeAfterReply)
+            connection.closeAfterReply()
         } else {
             redis.sessions[session].multi.fail()
             redis.out.writeUnknownCommandError(arguments)

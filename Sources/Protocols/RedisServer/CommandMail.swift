@@ -103,7 +103,7 @@ enum CommandMail {
         let ticket = reserveReplyTicket(for: connection, in: slot, pauses: blocks, on: &shard)
         if blocks {
             shard.mail.pending[connection.lastPending].waitsOn = UInt8(target + 1)
-            connection.flags.insert(.waiting)
+            connection.didBlock()
         }
         postCommand(metadata, arguments, context: context, to: target, ticket: ticket, on: &shard)
         return true

@@ -336,7 +336,7 @@ enum Dispatch {
                 return false
             }
             if mayWait, connection.flags.contains(.awaitsReply) {
-                connection.flags.insert(.waiting)
+                connection.didBlock()
             }
         }
         return true

@@ -25,7 +25,7 @@ enum SessionCommands {
             // notifications.
             shard[.redis].shared.register(client: shard[.redis].sessions[session].id, at: nil)
             shard[.redis].out.writeOK()
-            connection.flags.insert(.closeAfterReply)
+            connection.closeAfterReply()
         case .reset:
             Sessions.stopPushes(
                 to: connection, session, in: &shard.states[.redis], shard.storage.store)

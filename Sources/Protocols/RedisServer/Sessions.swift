@@ -112,7 +112,7 @@ enum Sessions {
             case .violation(let violation):
                 violation.write(into: &shard[.redis].out)
                 ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
-                connection.flags.insert(.closeAfterReply)
+                connection.closeAfterReply()
                 used = count
                 break working
             case .command(let size):
@@ -240,7 +240,7 @@ enum Sessions {
     /// Sends the error that was written last, and then closes the connection.
     static func closeAfterError(_ connection: Connection, on shard: inout Shard) {
         ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
-        connection.flags.insert(.closeAfterReply)
+        connection.closeAfterReply()
         flushReplies(connection, on: &shard)
     }
 

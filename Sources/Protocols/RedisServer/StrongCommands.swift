@@ -154,7 +154,7 @@ enum StrongCommands {
     {
         guard shard.hasPendingOrderedWrite(connection) else { return nil }
         if shard.pauseIfEarlierRepliesPending(connection) { return .waits }
-        connection.flags.remove(.hasOrderedWrite)
+        connection.didFinishOrderedWrites()
         return nil
     }
 
@@ -289,7 +289,7 @@ private struct StrongProposal {
         request.mayDeleteFirst =
             names.count { $0 == newLog } > 1 || queue.entries.first?.metadata.command == .restore
         let isStrong = shard.store.isStrong(context.table)
-        if !isStrong { connection.flags.insert(.hasOrderedWrite) }
+        if !isStrong { connection.didSubmitOrderedWrite() }
         let target = Slot.shard(ofGroup: Slot.group(of: slots.first ?? 0), shards: shard.shardCount)
         let tenant = shard.tenant(of: connection)
         // The client's earlier reads of an ordered table may still wait for their turn.

@@ -171,7 +171,7 @@ enum Blocking {
     static func unblockClient(_ connection: Connection, error: String?, on shard: inout Shard)
         -> Bool
     {
-        guard connection.flags.contains(.waiting), connection.lastPending != PendingReplies.none
+        guard connection.flags.contains(.blocked), connection.lastPending != PendingReplies.none
         else { return false }
         if let session = connection.resp,
             let forwarding = shard[.redis].sessions[session].proxy.forwarding,

@@ -56,7 +56,7 @@ struct Broadcast {
     private mutating func count(_ connection: Connection, hasPattern: Bool, on shard: inout Shard) {
         subscriberCount += 1
         let blocks =
-            connection.flags.contains(.paced) ? ShardSettings.streamBlocksMax : Self.laggingBlocks
+            connection.isPaced ? ShardSettings.streamBlocksMax : Self.laggingBlocks
         let isBehind =
             connection.blockCount >= blocks
             || shard.lastMessageBacklog(of: connection)?.count ?? 0 >= Self.laggingMessages

@@ -23,7 +23,7 @@ enum PubSub {
             return unsubscribe(session, metadata.command, arguments, in: &shard[.redis])
         }
         guard shard.admitSubscriber(connection, as: tenant) else {
-            connection.flags.insert(.closeAfterReply)
+            connection.closeAfterReply()
             return shard[.redis].out.writeError("ERR max number of clients reached")
         }
         let subscriber = Subscriptions.Client(

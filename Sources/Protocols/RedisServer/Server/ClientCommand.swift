@@ -165,7 +165,7 @@ extension ClientFilter {
                 if Blocking.unblockClient(connection, error: error, on: &shard) { killed += 1 }
             } else if shard[.redis].sessions[session].id == caller {
                 // The client still gets the reply before its connection closes.
-                connection.flags.insert(.closeAfterReply)
+                connection.closeAfterReply()
                 killed += 1
             } else {
                 shard.close(connection)

@@ -94,11 +94,7 @@ enum ConfigCommand {
             let connection = transport.connection(connectionNumber)
             // Another node logs for the clients whose requests it forwards here.
             guard transport.flow(of: connection) == nil else { continue }
-            if isOn {
-                connection.flags.insert(.logsRefusals)
-            } else {
-                connection.flags.remove(.logsRefusals)
-            }
+            connection.logRefusals(isOn)
             if let session = connection.resp {
                 sessions[session].mode.logRefusals(isOn)
             }

@@ -151,9 +151,9 @@ enum ProxiedSessions {
     static func dismissSessionForShutdown(_ connection: Connection, on shard: inout Shard) {
         guard !connection.flags.contains(.closeAfterReply) else { return }
         _ = Blocking.unblockClient(connection, error: Shard.notHereReply, on: &shard)
-        connection.flags.remove(.waiting)
+        connection.didUnblock()
         PubSub.push(to: connection, on: &shard) { out in out.writeRaw(ProxyControl.farewell) }
-        connection.flags.insert(.closeAfterReply)
+        connection.closeAfterReply()
     }
 
     // MARK: A new map

@@ -122,7 +122,7 @@ extension ForwardedCommands {
             let reply = ForwardedReply.reserve(
                 for: client, pauses: blocks, isNeeded: writes, on: &shard)
         else { return .handled }
-        if blocks { client.flags.insert(.waiting) }
+        if blocks { client.didBlock() }
         let request = ForwardedRequest(
             commands, group: group, writes: writes, blocks: blocks, isWatched: isWatched,
             streamRead: streamRead, held: held

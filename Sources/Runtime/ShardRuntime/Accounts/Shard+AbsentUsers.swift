@@ -22,7 +22,9 @@ extension Shard {
 
     /// The user counts as connected until the connection has another's request, or closes.
     package mutating func keepUser(_ user: RecordOwner, for connection: Connection) {
-        if user.isNamed { transport.charges[Int(connection.number)].requestUser = user.rawValue }
+        if user.isNamed {
+            transport.charges.didReceiveRequest(on: connection, fromUser: user.rawValue)
+        }
     }
 
     /// All shards choose the same moment, so that one round serves them all.
@@ -81,7 +83,7 @@ extension Shard {
             connection.subscriber.map { streamServer.summary(of: $0, in: states).credential },
         ]
         for case let credential? in credentials { store.owners.keep(credential.principal) }
-        let requestUser = transport.charges[Int(connection.number)].requestUser
+        let requestUser = transport.charges[connection].requestUser
         store.owners.keep(RecordOwner(rawValue: requestUser))
         let tenants = [
             tenant(of: connection), session?.tenants.subscriptions, session?.tenants.watchedKeys,

@@ -9,11 +9,10 @@ public enum Signup: Sendable { case open, local, closed }
 extension Shard {
     /// Asks the kernel once per connection and caches the result.
     package mutating func isFromSameOSUser(_ connection: Connection) -> Bool {
-        if connection.flags.isDisjoint(with: [.ownUser, .otherUser]) {
-            let isOwn = checkPeerIsSameOSUser(connection)
-            connection.flags.insert(isOwn ? .ownUser : .otherUser)
+        if connection.osUser == .unchecked {
+            connection.didCheckOSUser(isSame: checkPeerIsSameOSUser(connection))
         }
-        return connection.flags.contains(.ownUser)
+        return connection.osUser == .same
     }
 
     /// The streams of an HTTP/2 connection share its cached result.

@@ -7,12 +7,14 @@ extension Shard {
     public mutating func mustWaitForSignatureCheck(_ connection: Connection, ofToken token: RawSpan)
         -> Bool
     {
-        // More input has arrived, but the check is still in flight.
-        if connection.flags.contains(.awaitsSignature) { return true }
-        // The request has already waited for the worker. If the worker's result was lost, the shard
-        // checks the signature itself.
-        if connection.flags.contains(.signatureChecked) {
-            connection.flags.remove(.signatureChecked)
+        switch connection.signatureWait {
+        case .none: break
+        case .inFlight:
+            // More input has arrived meanwhile.
+            return true
+        case .checked:
+            // If the worker's result was lost, the shard checks the signature itself.
+            connection.didUseSignatureCheck()
             return false
         }
         guard !token.isEmpty, let checks = accounts.signatures else { return false }
@@ -20,7 +22,7 @@ extension Shard {
             let (keys, seen) = accounts.authenticator.keysForSignatureCheck(
                 token, nowS: turn.wallMs / 1000, owners: store.owners)
         else { return false }
-        connection.flags.insert(.awaitsSignature)
+        connection.didSubmitSignatureCheck()
         unsafe checks.unsafeValue.submit(token, by: keys, keysSeen: seen, for: connection.number)
         return true
     }
@@ -40,9 +42,8 @@ extension Shard {
 
     private mutating func resumeAfterSignatureCheck(connection number: UInt32, isChecked: Bool) {
         let connection = transport.connection(number)
-        guard connection.state == .open, connection.flags.contains(.awaitsSignature) else { return }
-        connection.flags.remove(.awaitsSignature)
-        if isChecked { connection.flags.insert(.signatureChecked) }
+        guard connection.state == .open, connection.signatureWait == .inFlight else { return }
+        connection.didAwaitSignatureCheck(isChecked: isChecked)
         makeRunnable(connection)
     }
 }

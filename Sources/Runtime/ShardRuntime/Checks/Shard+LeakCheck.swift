@@ -61,7 +61,7 @@ extension Shard {
         record("lock_waiters", transactions.locks.waitingNumbers.count)
         record("writers", transactions.activeWriters)
         record("long_writers", transactions.longWriters)
-        record("memory_waiters", transport.memoryQueue.waiters.count)
+        record("memory_waiters", transport.memoryQueue.count)
         record("scheduled_work", scheduling.scheduler.count)
         record("tickets", mail.pending.count)
         record("slot_reservations", replySlots.count - mail.pending.count)

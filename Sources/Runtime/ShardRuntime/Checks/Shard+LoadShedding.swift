@@ -48,12 +48,16 @@ extension Shard {
 
     /// A connection's memory is free only when the driver has closed it, and a turn completes only so
     /// many closes. Until then, work that waits for its turn must not take more memory.
-    var awaitsShedMemory: Bool { transport.closingCount > Self.usualClosingMax && isSheddingLoad }
+    var awaitsShedMemory: Bool {
+        transport.counts.closingSockets > Self.usualClosingMax && isSheddingLoad
+    }
 
     var isMemoryNearlyGone: Bool { nodeState.checks.isNearlyGone.load(ordering: .relaxed) }
 
     /// Memory is nearly gone, and closing sessions can still bring some back.
-    var awaitsSessionMemory: Bool { isMemoryNearlyGone && !transport.claims.hasNoSessionToClose }
+    var awaitsSessionMemory: Bool {
+        isMemoryNearlyGone && !transport.sessionEviction.hasNothingToClose
+    }
 
     /// Whether the next step of a busy turn must wait until sessions have given memory back. One
     /// turn can serve a request of each client, and so take more than the whole reserve.
@@ -160,7 +164,7 @@ extension Shard {
 
     private mutating func chargedBytes(of connection: Connection) -> Int {
         guard transport.hasSocket(connection) else { return ConnectionLimit.streamBytes }
-        return transport.charges[Int(connection.number)].socketAndSessionBytes
+        return transport.charges[connection].socketAndSessionBytes
     }
 
     /// Whose load a connection is; nil: that of a backend, an operator or a proxy. Behind a proxy or
@@ -172,7 +176,7 @@ extension Shard {
         let tenant = tenant(of: connection)
         let isProxied = isFromTrustedProxy(connection)
         let fd = transport.fd(of: connection)
-        if tenant == .backend || connection.flags.contains(.operations) { return nil }
+        if tenant == .backend || connection.isOnOperationsListener { return nil }
         if fd < 0 || tenant.isAddress && !isProxied { return tenant }
         let peer = known[fd] ?? .address(PeerAddress.read(ofSocket: fd).network)
         known[fd] = peer

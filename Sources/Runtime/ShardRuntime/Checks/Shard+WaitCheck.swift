@@ -78,7 +78,7 @@ extension Shard {
         guard let connection = connection(ofTicket: mail.pending.ticket(at: index)) else {
             return .unknown
         }
-        let isBlocked = connection.flags.contains(.waiting) && mail.pending[index].pausesConnection
+        let isBlocked = connection.flags.contains(.blocked) && mail.pending[index].pausesConnection
         // Another node sends no more replies while the client does not read the earlier ones.
         let isClientSlow = connection.firstBlock != ConnectionSlot.noBlock
         if isBlocked || isClientSlow { return nil }
@@ -98,7 +98,7 @@ extension Shard {
             ("cluster_messages", peers.inbox.count),
             ("parked_keys", peers.parked.keyCount),
             ("locks", transactions.locks.waitingNumbers.count),
-            ("memory", transport.memoryQueue.waiters.count),
+            ("memory", transport.memoryQueue.count),
             ("syncs", metrics.counters.pendingSync == 0 ? 0 : 1),
         ].filter { $0.1 > 0 }.map { "\($0.0):\($0.1)" }
         let kind = mail.pending[index].wait.kind

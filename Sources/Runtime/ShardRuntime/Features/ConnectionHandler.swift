@@ -96,7 +96,7 @@ extension Shard {
         connection.session = .handler(
             handlers.insertAssumingCapacity(HandlerSlot(handler: handler)))
         // `Connection: close` applied only to HTTP.
-        connection.flags.remove(.closeAfterReply)
+        connection.keepOpenAfterReply()
         updateSpareSlotBytes()
     }
 

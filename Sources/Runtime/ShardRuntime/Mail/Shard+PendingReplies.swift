@@ -72,7 +72,7 @@ extension Shard {
     mutating func pauseRequests(of connection: Connection, until ticket: UInt64) {
         guard let index = mail.pending.index(ofTicket: ticket) else { return }
         mail.pending[index].pausesConnection = true
-        connection.flags.insert(.awaitsReply)
+        connection.beginReplyWait()
     }
 
     /// Pauses the connection for a request that must follow the earlier ones. False: they have run.
@@ -94,7 +94,7 @@ extension Shard {
     package mutating func resumeRequests(pausedBy ticket: UInt64) {
         guard let index = mail.pending.index(ofTicket: ticket) else { return }
         mail.pending[index].pausesConnection = false
-        connection(ofTicket: ticket)?.flags.subtract([.awaitsReply, .waiting])
+        connection(ofTicket: ticket)?.endReplyWait()
     }
 
     /// The connection that a pending reply is for, if it still exists.
@@ -158,10 +158,10 @@ extension Shard {
 
         let format = entry.value.format
         removeFirstReplySlot(connection, at: index)
-        connection.flags.remove(.defersReplies)
+        connection.stopDeferringReplies()
         render(&self, connection, format)
         if connection.firstPending != PendingReplies.none {
-            connection.flags.insert(.defersReplies)
+            connection.deferReplies()
             sendReadyReplies(connection)
         }
         // Serve the input that has arrived meanwhile, but not at once: the caller may be in the
@@ -210,7 +210,7 @@ extension Shard {
             guard entry.value.isReady else { return clearFirstReplySlot(connection, at: index) }
             removeFirstReplySlot(connection, at: index)
         }
-        connection.flags.remove(.defersReplies)
+        connection.stopDeferringReplies()
     }
 
     /// Whether ready replies may move to the connection's output. If the client reads slowly, they
@@ -233,7 +233,7 @@ extension Shard {
                 }
                 return
             }
-            connection.flags.remove(.defersReplies)
+            connection.stopDeferringReplies()
             if !sendDeferredReply(connection, at: index) { close(connection) }
             if isReady {
                 removeFirstReplySlot(connection, at: index)
@@ -241,7 +241,7 @@ extension Shard {
                 clearFirstReplySlot(connection, at: index)
             }
             if connection.firstPending != PendingReplies.none {
-                connection.flags.insert(.defersReplies)
+                connection.deferReplies()
             }
         }
     }
@@ -336,7 +336,7 @@ extension Shard {
                 mail.pending.releaseSlot(at: index)
             } else {
                 entry.value.connection = ConnectionSlot.noBlock
-                if connection.flags.contains(.waiting) {
+                if connection.flags.contains(.blocked) {
                     commandServer?.cancelBlockedCommand(of: connection, at: index, on: &self)
                 }
             }
@@ -346,7 +346,7 @@ extension Shard {
         connection.lastPending = PendingReplies.none
         connection.pendingCount = 0
         connection.deferredBytes = 0
-        connection.flags.remove(.defersReplies)
+        connection.stopDeferringReplies()
     }
 
     @inline(never)
@@ -371,7 +371,7 @@ extension Shard {
         entry.value.format = format
         entry.value.isReady = false
         entry.value.isRemote = true
-        connection.flags.insert(.defersReplies)
+        connection.deferReplies()
         return index
     }
 
@@ -408,7 +408,7 @@ extension Shard {
         }
         connection.lastPending = index
         connection.pendingCount &+= 1
-        connection.flags.insert(.defersReplies)
+        connection.deferReplies()
         return index
     }
 

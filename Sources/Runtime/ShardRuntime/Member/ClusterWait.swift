@@ -13,7 +13,7 @@ package enum ClusterWait: Equatable {
 extension Shard {
     /// Parses none of the connection's input until `endClusterWait`.
     package mutating func pauseForCluster(_ connection: Connection, until wait: ClusterWait) {
-        connection.flags.insert(.awaitsCluster)
+        connection.beginClusterWait()
         peers.waits[connection.number] = wait
     }
 
@@ -26,7 +26,7 @@ extension Shard {
         guard peers.waits[number] == wait else { return nil }
         peers.waits[number] = nil
         let connection = transport.connection(number)
-        guard connection.flags.remove(.awaitsCluster) != nil, connection.state == .open else {
+        guard connection.endClusterWait(), connection.state == .open else {
             return nil
         }
         makeRunnable(connection)

@@ -42,7 +42,7 @@ extension Shard {
 
     /// Whether one of the connection's earlier requests may be an ordered write that is under way.
     package func hasPendingOrderedWrite(_ connection: Connection) -> Bool {
-        if connection.pendingCount == 0 { connection.flags.remove(.hasOrderedWrite) }
+        if connection.pendingCount == 0 { connection.didFinishOrderedWrites() }
         return connection.flags.contains(.hasOrderedWrite)
     }
 
@@ -61,7 +61,7 @@ extension Shard {
     @inline(never)
     mutating func proposeWork(_ work: TableWork, from connection: Connection, ticket: UInt64) {
         if unsafe isOrderedWrite(work) {
-            connection.flags.insert(.hasOrderedWrite)
+            connection.didSubmitOrderedWrite()
         } else if let index = mail.pending.index(ofTicket: ticket),
             case .connection = mail.pending.recipient(at: index)
         {

@@ -58,7 +58,7 @@ extension Shard {
         metrics.timedRequests = all
         metrics.counters.turnNs &+= ns
         metrics.counters.serviceNs &+= ns &* requests
-        metrics.counters.connectionsOpen = UInt64(truncatingIfNeeded: transport.openCount)
+        metrics.counters.connectionsOpen = UInt64(truncatingIfNeeded: transport.counts.openSockets)
         metrics.counters.blocksInUse = UInt64(truncatingIfNeeded: transport.pool.used)
         metrics.counters.oldestLock = oldestLock
         publishCounters()

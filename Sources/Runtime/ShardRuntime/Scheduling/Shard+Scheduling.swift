@@ -202,8 +202,7 @@ extension Shard {
     package mutating func postponeConnection(
         _ connection: Connection, as kind: Scheduler.Kind, for tenant: Tenant? = nil
     ) {
-        guard !connection.flags.contains(.runnable) else { return }
-        connection.flags.formUnion([.runnable, .scheduled])
+        guard connection.enterScheduler() else { return }
         let ticket = scheduling.connections.ticket(for: connection.number)
         scheduleWork(.connection(ticket), as: kind, for: tenant ?? self.tenant(of: connection))
     }
@@ -211,7 +210,7 @@ extension Shard {
     /// A connection has closed while it was waiting.
     @inline(never)
     mutating func unscheduleConnection(_ connection: Connection) {
-        connection.flags.subtract([.runnable, .scheduled])
+        connection.leaveScheduler()
         scheduling.cancel(connection: connection.number)
     }
 
@@ -249,10 +248,8 @@ extension Shard {
     /// Serves the connections that can go on without new input.
     mutating func resumeRunnableConnections() {
         var turns = transport.runnable.count
-        while turns > 0, let index = transport.runnable.popFirst() {
+        while turns > 0, let connection = transport.runnable.popFirst() {
             turns -= 1
-            let connection = transport.connection(index)
-            connection.flags.remove(.runnable)
             guard connection.state == .open else { continue }
             if turn.isBusy, connection.isGreedy {
                 postponeConnection(connection, as: .bulk)
@@ -284,7 +281,7 @@ extension Shard {
         case .connection(let ticket):
             guard scheduling.connections.isValid(ticket) else { return }
             let connection = transport.connection(ticket.number)
-            connection.flags.subtract([.runnable, .scheduled])
+            connection.leaveScheduler()
             if connection.state == .open { resumeConnection(connection) }
         case .mail(let message):
             for shard in scheduling.mail.remove(message) {
@@ -300,7 +297,7 @@ extension Shard {
 
     @inline(__always)
     private mutating func resumeConnection(_ connection: Connection) {
-        if connection.flags.contains(.holdsHandshake) { return resumeHandshake(connection) }
+        if connection.holdsHandshake { return resumeHandshake(connection) }
         turn.shareStartNs = Clock.monotonicNs()
         if case .events(let stream) = connection.stream { streamServer.resume(stream, on: &self) }
         if isNextSendBulkOutput(of: connection) {

@@ -6,20 +6,15 @@ import Synchronization
 
 /// A shard accepts connections until the node drains.
 extension Shard {
-    /// Connections that a drain visits in one turn. Each goodbye holds memory until it is sent.
-    private static let drainedPerTurnMax = 1024
-
     mutating func startAccepting(_ fd: Int32, listener: UInt32) {
-        transport.listenerFDs[Int(listener)] = fd
+        transport.listeners.add(fd, as: listener)
         transport.driver.startAccepting(listener: listener, fd: fd)
     }
 
     /// Ends the pause after the kernel had no descriptors or memory left.
     mutating func resumeAccepting() {
-        transport.acceptRetryMs = nil
-        for listener in 0..<Transport.listenersMax where transport.isAccepting {
-            let fd = transport.listenerFDs[listener]
-            if fd >= 0 { transport.driver.startAccepting(listener: UInt32(listener), fd: fd) }
+        for listener in transport.listeners.resume() {
+            transport.driver.startAccepting(listener: listener.number, fd: listener.fd)
         }
     }
 
@@ -33,11 +28,11 @@ extension Shard {
             awaitFirstRequestsBeforeDrain()
             return false
         case .draining:
-            if !transport.isDraining {
+            if !transport.drain.hasBegun {
                 guard streamServer.hasReceivedFinalEvents(on: &self) else { return false }
                 beginDraining()
             }
-            if !transport.undrained.isEmpty { drainConnections() }
+            if transport.drain.hasUnvisitedConnections { drainConnections() }
             // Another shard may still assign a connection to this one, and its clients may need
             // keys of this one. So all shards end together, when none accepts connections and none
             // has any.
@@ -50,37 +45,31 @@ extension Shard {
 
     /// Stops accepting connections, and ends those on which nothing is in progress.
     private mutating func beginDraining() {
-        transport.isDraining = true
+        transport.drain.begin(visiting: transport.connectionNumbers)
         announceShutdownToPeers()
         flushUsageAtShutdown()
         requestShutdownSnapshot()
         stopAccepting()
-        transport.undrained = transport.connectionNumbers
     }
 
     mutating func stopAccepting() {
-        guard transport.isAccepting else { return }
-        transport.isAccepting = false
-        if transport.acceptRetryMs != nil {
-            // Accepting is paused, so the driver has nothing to stop and would not report an end.
-            transport.acceptRetryMs = nil
-            for listener in 0..<Transport.listenersMax { closeListener(UInt32(listener)) }
-        } else {
-            for listener in 0..<Transport.listenersMax where transport.listenerFDs[listener] >= 0 {
-                transport.driver.stopAccepting(listener: UInt32(listener))
-            }
+        switch transport.listeners.stop() {
+        case .nothing: break
+        case .cancel(let listeners):
+            for listener in listeners { transport.driver.stopAccepting(listener: listener.number) }
+        case .close(let listeners):
+            for listener in listeners { closeListener(listener.number) }
         }
     }
 
     private mutating func drainConnections() {
-        for number in transport.undrained.prefix(Self.drainedPerTurnMax) {
-            transport.undrained.removeFirst()
+        for number in transport.drain.takeNextConnections() {
             let connection = transport.connection(number)
             if connection.state == .open { drainSession(connection) }
         }
-        if !transport.undrained.isEmpty { nodeState.wakers[shardIndex].wake() }
+        if transport.drain.hasUnvisitedConnections { nodeState.wakers[shardIndex].wake() }
     }
 
     /// Whether the shard drains: it finishes what is in progress, and begins nothing.
-    public var acceptsNoMoreRequests: Bool { transport.isDraining }
+    public var acceptsNoMoreRequests: Bool { transport.drain.hasBegun }
 }

@@ -6,7 +6,6 @@ import Storage
 extension Shard {
     /// An idle shard pauses for this long before it goes on with postponed work.
     private static let postponedMs: UInt64 = 1
-    private static let releaseAfterMs: UInt64 = 1000
     /// Buffers and blocks released to the kernel in one turn: a system call and a few pages each.
     private static let releasedPerTurnMax = 64
 
@@ -52,9 +51,9 @@ extension Shard {
         if !replyMemory.texts.isEmpty, turn.nowMs >= replyMemory.texts.dueMs {
             replyMemory.texts.dropUnused(nowMs: turn.nowMs)
         }
-        guard let due = transport.releaseDueMs else {
+        guard let due = transport.memoryRelease.dueMs else {
             if hasSpareFrames || hasReleasableMemory {
-                transport.releaseDueMs = turn.nowMs + Self.releaseAfterMs
+                transport.memoryRelease.didFindUnusedMemory(atMs: turn.nowMs)
             }
             return
         }
@@ -64,15 +63,10 @@ extension Shard {
         let framesLeft = streamServer.releaseSpareFrames(
             limit: Self.releasedPerTurnMax * 4, on: &self)
         if buffersLeft || blocksLeft || framesLeft {
-            transport.releaseDueMs = turn.nowMs + 1
-            return
+            return transport.memoryRelease.continueSoon(afterMs: turn.nowMs)
         }
-        // The next turn may be far away, so the next check is scheduled now.
         let hasMore = hasReleasableMemory || streamServer.hasSpareMemory(in: states)
-        transport.releaseDueMs = hasMore ? turn.nowMs + Self.releaseAfterMs : nil
-        guard transport.freedFrames > 0 else { return }
-        transport.freedFrames = 0
-        Memory.trimHeap()
+        if transport.memoryRelease.finish(atMs: turn.nowMs, hasMore: hasMore) { Memory.trimHeap() }
     }
 
     private var hasReleasableMemory: Bool {

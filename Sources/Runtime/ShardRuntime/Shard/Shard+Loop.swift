@@ -51,7 +51,7 @@ extension Shard {
         beginTurnChecks()
         applyNewGuards()
         if turn.wallMs / 1000 != turn.dateSecond { beginSecond(turn.wallMs / 1000) }
-        if let retryMs = transport.acceptRetryMs, retryMs <= turn.nowMs { resumeAccepting() }
+        if transport.listeners.isRetryDue(atMs: turn.nowMs) { resumeAccepting() }
         relieveFullPools()
         if store.keyspace.nextTaskMs <= turn.wallMs { runDueKeyspaceTasks() }
     }
@@ -80,7 +80,7 @@ extension Shard {
         if mail.waits.hasRetries { queueDueRetries() }
         runPostponedWorkIfAny()
         if mail.waits.dueMs <= turn.nowMs { runTimers() }
-        if !transport.memoryQueue.waiters.isEmpty { resumeMemoryWaiters() }
+        if !transport.memoryQueue.isEmpty { resumeMemoryWaiters() }
         commandServer?.continueCommands(on: &self)
     }
 
@@ -211,7 +211,7 @@ extension Shard {
             handleSocketEnd(transport.connection(completion.index), result: completion.result)
         case .closed: releaseClosedConnection(transport.connection(completion.index))
         case .woken:
-            if !transport.restart.held.isEmpty { resumeHeldSockets() }
+            if !transport.heldSockets.isEmpty { resumeHeldSockets() }
             sendReadyLoginReplies()
             receiveDatabaseResults()
             store.collectDiskJobs()

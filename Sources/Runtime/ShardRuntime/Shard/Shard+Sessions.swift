@@ -84,9 +84,9 @@ extension Shard {
             return beginTLS(connection, bytes)
         }
         if connection.layer == nil, transport.certificates?.isRequired == true {
-            connection.flags.insert(.needsTLS)
+            connection.markLackingTLS()
         }
-        let speaksRESP = connection.flags.contains(.respListener)
+        let speaksRESP = connection.listener == .resp
         let text = speaksRESP ? .inlineRESP : DetectedProtocol(bytes, transport.commandNames)
         switch text {
         case .undecided: return 0
@@ -123,9 +123,8 @@ extension Shard {
 
     /// The driver or TLS receives no more from a socket.
     mutating func handleSocketEnd(_ connection: Connection, result: Int32) {
-        if result == 0, connection.state == .open, connection.flags.contains(.holdsHandshake) {
-            connection.flags.insert(.holdsEnd)
-            return
+        if result == 0, connection.state == .open, connection.holdsHandshake {
+            return connection.holdEndBehindHandshake()
         }
         if handler(of: connection)?.inputDidEnd(of: connection, result: result, on: &self) == true {
             return

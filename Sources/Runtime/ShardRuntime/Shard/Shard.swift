@@ -124,7 +124,8 @@ public import Wire
             capacities: start.settings.capacities,
             certificates: start.certificates, nowMs: turn.nowMs)
         if let bandwidth = start.state.value.bandwidth {
-            transport.pacer = Pacer(bandwidth, shardCount: start.state.value.shardCount)
+            transport.limitBandwidth(
+                with: Pacer(bandwidth, shardCount: start.state.value.shardCount))
         }
         let mail = try Mail.make(start)
         let keyspace: Keyspace

@@ -69,11 +69,7 @@ extension Shard {
         guard range.start == range.end,
             transport.longLinks[transport.longLinkID(link)].coded != nil
         else { return false }
-        if transport.compressionTurn != turn.number {
-            transport.compressionTurn = turn.number
-            transport.compressedBytes = 0
-        }
-        return transport.compressedBytes >= ShardSettings.compressedBytesPerTurn
+        return transport.compressionBudget.isSpent(inTurn: turn.number)
     }
 
     /// Adds a text and the long values in it as a compressed body, or as the next part of one.

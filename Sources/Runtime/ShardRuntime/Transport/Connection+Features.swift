@@ -24,25 +24,8 @@ extension Connection {
         return stream
     }
 
-    /// Whether the listener of `--operations` has accepted it.
-    public var isOnOperationsListener: Bool { flags.contains(.operations) }
-
     /// Whether its requests are recorded, so that their refusals can be logged.
     public var logsRefusals: Bool { flags.contains(.logsRefusals) }
-
-    /// While this is set, the input waits and the connection stays open.
-    public var isInputHeld: Bool {
-        get { flags.contains(.inputHeld) }
-        nonmutating set {
-            if newValue { flags.insert(.inputHeld) } else { flags.remove(.inputHeld) }
-        }
-    }
-
-    /// Serves no more input, and closes the connection once its output has left.
-    public func closeAfterReply() { flags.insert(.closeAfterReply) }
-
-    /// Records that the client has closed its sending direction.
-    public func markPeerEnded() { flags.insert(.peerEnded) }
 
     /// Subtracts `count` requests from the connection's share of this turn.
     public func chargeTurnShare(requests count: Int32) { turnRequests &-= count }

@@ -51,17 +51,10 @@ public struct Connection: BitwiseCopyable {
     var isGreedy: Bool { @inline(__always) get { slot.value.isGreedy } }
 
     /// A send waits for the client, or for the link.
-    package var isSending: Bool { !flags.isDisjoint(with: [.sendInFlight, .awaitsBandwidth]) }
-
-    /// Resets the slot for a new connection with these flags.
-    func reset(flags: ConnectionSlot.Flags) {
-        slot.value = ConnectionSlot()
-        self.flags = flags
-    }
+    package var isSending: Bool { flags.contains(.sendInFlight) || awaitsBandwidth }
 
     @inlinable package var state: ConnectionSlot.State {
         @inline(__always) get { slot.value.state }
-        @inline(__always) nonmutating set { slot.value.state = newValue }
     }
     /// No input is served while it is `streaming`.
     @inlinable public var phase: ConnectionSlot.Phase {
@@ -80,10 +73,6 @@ public struct Connection: BitwiseCopyable {
     var layer: LayerID? {
         @inline(__always) get { slot.value.layer }
         @inline(__always) nonmutating set { slot.value.layer = newValue }
-    }
-    @inlinable package var flags: ConnectionSlot.Flags {
-        @inline(__always) get { slot.value.flags }
-        @inline(__always) nonmutating set { slot.value.flags = newValue }
     }
     @inlinable package var deadlineMs: UInt64 {
         @inline(__always) get { slot.value.deadlineMs }

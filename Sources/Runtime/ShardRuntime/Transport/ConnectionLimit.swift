@@ -104,9 +104,7 @@ package struct ConnectionLimit {
 
     mutating func transfer(_ amount: Int, of charge: ConnectionCharge, to tenant: Tenant) {
         release(amount, of: charge)
-        var moved = charge
-        moved.tenant = tenant
-        adjust(moved, by: amount)
+        adjust(charge.moved(to: tenant), by: amount)
     }
 
     /// Counts more or less for a connection, even above the capacity.
@@ -114,45 +112,5 @@ package struct ConnectionLimit {
         guard amount > 0 else { return release(-amount, of: charge) }
         all.forceAcquire(amount, for: charge.tenant)
         if charge.isSubscriber { subscribers.forceAcquire(amount, for: charge.tenant) }
-    }
-}
-
-/// Who pays for a connection, and for what.
-struct ConnectionCharge {
-    /// The peer's address, until the client has identified itself.
-    var tenant = Tenant.backend
-    /// See `IPAddress.network`. Asking the kernel again would take a system call.
-    var peerNetwork: UInt64 = 0
-    /// The memory of its TLS and HTTP/2 sessions.
-    var sessionBytes: Int32 = 0
-    /// The number of the user whose request may still be waiting. A connection can carry the
-    /// requests of many users, and keep its tenant.
-    var requestUser: UInt32 = 0
-    /// The input that the kernel held at the last check.
-    var unreadBytes: Int32 = 0
-    /// False: it was refused, or its charges were released.
-    var isCounted = false
-    var isSubscriber = false
-    /// The peer is a trusted proxy, so each request names its own client.
-    var isProxied = false
-    var isReceiveBufferLimited = false
-
-    /// A session is charged this much more than it holds. So a usual request or event leaves the
-    /// charge alone, and takes no lock. After a longer one, the charge falls back to where it was.
-    private static let headroomBytes = 1024
-
-    /// What a socket holds of the pool `sessions`.
-    var socketAndSessionBytes: Int {
-        ConnectionLimit.socketBytes + Int(sessionBytes) + Int(unreadBytes)
-    }
-
-    /// The client has not signed in, and is no proxy whose next request may be a user's.
-    var isAnonymous: Bool { tenant.isAddress && !isProxied }
-
-    /// How `sessionBytes` must change if the sessions hold so much.
-    func growth(toCover heldBytes: Int) -> Int {
-        let spareBytes = Int(sessionBytes) - heldBytes
-        return (0...Self.headroomBytes * 5 / 4).contains(spareBytes)
-            ? 0 : Self.headroomBytes - spareBytes
     }
 }

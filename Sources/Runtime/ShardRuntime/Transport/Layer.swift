@@ -1,7 +1,6 @@
-package import HTTP2
-import Machine
+import HTTP2
 import Safety
-public import TLS
+import TLS
 
 /// The layer between a connection and its socket: a TLS session, an HTTP/2 stream or a flow.
 ///
@@ -11,253 +10,124 @@ struct Layer {
     enum Kind {
         case secure(TLSSession)
         /// One stream of the HTTP/2 connection on another connection. All streams of a shard share one
-        /// layer, and `Transport.streams` tells them apart.
+        /// layer, and `Layers` tells them apart.
         case stream
         /// The client is connected to another node.
         case proxiedSession(Flow)
     }
 
     let kind: Kind
-
-    // For TLS only. Not every send on the socket comes from the connection: the handshake sends too.
-
-    /// A send of encrypted bytes is in flight.
-    var isSending = false
-    /// `coversSend`: the encrypted bytes in flight complete the connection's own send. `sendWaits`:
-    /// the next encrypted bytes will complete it.
-    var coversSend = false
-    var sendWaits = false
-    /// The sending direction is shut down once all output is sent.
-    var finishes = false
-    /// The connection closes when everything has been sent.
-    var closes = false
+    /// For TLS only.
+    var sends = EncryptedSends()
 
     init(_ kind: Kind) { self.kind = kind }
 }
 
 typealias LayerID = SlotID<Layer>
 
-/// The driver's operations, for connections with or without a layer.
-extension Transport {
-    /// Sends bytes, which must stay valid until the send completes. True: it completed at once.
+/// The sends of encrypted bytes on one socket, and what must wait for their end.
+///
+/// Not every send comes from the connection, because the handshake sends too. So this type tracks which
+/// of them completes the connection's own send.
+struct EncryptedSends {
+    private(set) var isInFlight = false
+    /// The bytes in flight complete the connection's own send.
+    private var coversOwnSend = false
+    /// The next bytes will complete it.
+    private var ownSendWaits = false
+    private var shutsDown = false
+    private var closes = false
+
+    /// The connection has asked to close, and everything is sent.
+    var isCloseDue: Bool { closes && !isInFlight }
+
+    /// The connection's own bytes were encrypted, and leave with the next send.
+    mutating func didEncryptOwnSend() { ownSendWaits = true }
+
+    /// The driver has taken all encrypted bytes. True: this completed the connection's own send.
+    mutating func didStart(isComplete: Bool) -> Bool {
+        invariant(!isInFlight, "two sends of encrypted bytes are in flight")
+        let hasOwnSend = exchange(&ownSendWaits, with: false)
+        if isComplete { return hasOwnSend }
+        isInFlight = true
+        coversOwnSend = hasOwnSend
+        return false
+    }
+
+    /// The send in flight has ended. True: this completed the connection's own send.
+    mutating func didComplete() -> Bool {
+        isInFlight = false
+        return exchange(&coversOwnSend, with: false)
+    }
+
+    mutating func shutDownWhenSent() { shutsDown = true }
+
+    /// True: the caller must shut down the socket's sending direction now.
+    mutating func takeDueShutdown() -> Bool {
+        guard shutsDown, !isInFlight else { return false }
+        shutsDown = false
+        return true
+    }
+
+    mutating func closeWhenSent() {
+        invariant(isInFlight, "a connection waits for a send that will never complete")
+        closes = true
+    }
+}
+
+/// The layers of a shard's connections.
+///
+/// It is safe because only code marked `unsafe` can add an HTTP/2 stream or let its session free
+/// one. That code must then end the stream's connection at once, which removes it from `streams`.
+@safe struct Layers: ~Copyable {
+    private var layers: Slab<Layer>
+    /// The layer that all HTTP/2 streams share.
+    private let streamLayer: LayerID
+    /// The HTTP/2 stream of each connection that has `streamLayer`.
+    private var streams: [HTTP2Stream?] = unsafe []
+
+    init(connectionsMax: Int) {
+        var layers = Slab<Layer>(countMax: connectionsMax + 1)
+        streamLayer = layers.insertAssumingCapacity(Layer(.stream))
+        self.layers = layers
+    }
+
+    subscript(id: LayerID) -> Layer {
+        @inline(__always) _read { yield layers[id] }
+        @inline(__always) _modify { yield &layers[id] }
+    }
+
     @inline(__always)
-    package mutating func sendBytes(
-        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int
-    )
-        -> Bool
-    {
-        guard let layer = connection.layer else {
-            return unsafe driver.send(connection.number, bytes, count: count)
-        }
-        return unsafe sendBytes(connection, bytes, count: count, through: layer)
+    func isStream(_ connection: Connection) -> Bool { connection.layer == streamLayer }
+
+    /// The HTTP/2 stream of a connection; nil for other connections.
+    @inline(__always)
+    func stream(of connection: Connection) -> HTTP2Stream? {
+        guard isStream(connection) else { return nil }
+        return unsafe streams[Int(connection.number)]
     }
 
-    @inline(never)
-    private mutating func sendBytes(
-        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, through layer: LayerID
-    ) -> Bool {
-        switch layers[layer].kind {
-        case .secure(let session):
-            // A failed TLS session accepts no bytes, and its connection is about to close.
-            guard unsafe session.encrypt(UnsafeRawBufferPointer(start: bytes, count: count)) else {
-                return true
-            }
-            layers[layer].sendWaits = true
-            return flushEncrypted(connection, layer: layer)
-        case .stream:
-            let stream = unsafe streams[Int(connection.number)]!
-            unsafe stream.send(bytes, count: count)
-            unsafe scheduleFrameFlush(of: stream.parentConnection)
-            return false
-        case .proxiedSession(let flow):
-            flow.enqueue(
-                message: unsafe Array(UnsafeBufferPointer(start: bytes, count: count)), tag: 0)
-            scheduleFrameFlush(of: connection.number)
-            return flow.hasCapacity
-        }
-    }
-
-    /// Ends the sending direction, after everything that was sent.
-    mutating func shutDownSending(_ connection: Connection) {
-        guard let layer = connection.layer else { return driver.finishSending(connection.number) }
-        switch layers[layer].kind {
-        case .secure(let session):
-            // TLS `close_notify` must be sent before the socket's sending direction is shut down.
-            session.queueCloseNotify()
-            layers[layer].finishes = true
-            _ = flushEncrypted(connection, layer: layer)
-        case .stream:
-            let stream = unsafe streams[Int(connection.number)]!
-            unsafe stream.finishSending()
-            unsafe scheduleFrameFlush(of: stream.parentConnection)
-        case .proxiedSession: scheduleFrameFlush(of: connection.number)
-        }
-    }
-
-    mutating func pauseReceiving(_ connection: Connection) {
-        if let stream = unsafe stream(of: connection) {
-            return unsafe stream.pauseReceiving()
-        }
-        if let flow = flow(of: connection) { return flow.isPaused = true }
-        driver.pauseReceiving(connection.number)
-    }
-
-    /// Begins to read from a connection, or resumes that.
-    public mutating func startReceiving(_ connection: Connection) {
-        if let stream = unsafe stream(of: connection) {
-            unsafe stream.resumeReceiving()
-            return unsafe scheduleFrameFlush(of: stream.parentConnection)
-        }
-        if let flow = flow(of: connection) {
-            flow.isPaused = false
-            return scheduleFrameFlush(of: connection.number)
-        }
-        driver.startReceiving(connection.number)
-    }
-
-    /// For the connection of a listening socket; see `Driver.watchForPendingClient`.
-    public func watchForIncomingClient(_ connection: Connection) {
-        driver.watchForPendingClient(connection.number)
-    }
-
-    mutating func close(_ connection: Connection) {
-        if let stream = unsafe stream(of: connection) {
-            unsafe stream.close()
-            return unsafe scheduleFrameFlush(of: stream.parentConnection)
-        }
-        if flow(of: connection) != nil { return scheduleFrameFlush(of: connection.number) }
-        driver.close(connection.number)
-    }
-
-    mutating func addLayer(_ kind: Layer.Kind, to connection: Connection) {
+    /// Adds TLS or a flow.
+    mutating func add(_ kind: Layer.Kind, to connection: Connection) {
         guard let layer = layers.insert(Layer(kind)) else {
             invariantBroken("more layers than connections")
         }
         connection.layer = layer
     }
 
-    /// Frees the layer of a closed connection.
-    mutating func dropLayer(_ connection: Connection) {
-        guard let layer = connection.layer else { return }
-        connection.layer = nil
-        if layer == streamLayer { return unsafe streams[Int(connection.number)] = nil }
-        layers.remove(layer)
-    }
-
-    /// The socket of a connection, for asking the kernel about addresses and buffers. For an HTTP/2
-    /// stream this is its parent connection's socket, and for a proxied session -1.
-    public func fd(of connection: Connection) -> Int32 {
-        if let stream = unsafe stream(of: connection) {
-            return unsafe driver.fd(of: stream.parentConnection)
-        }
-        return flow(of: connection) == nil ? driver.fd(of: connection.number) : -1
-    }
-
-    /// Whether a connection has a socket to itself.
-    package func hasSocket(_ connection: Connection) -> Bool {
-        guard let layer = connection.layer else { return true }
-        if case .secure = layers[layer].kind { return true }
-        return false
-    }
-
-    /// The flow of a proxied session; nil for other connections.
-    @inline(__always)
-    package func flow(of connection: Connection) -> Flow? {
-        guard let layer = connection.layer, case .proxiedSession(let flow) = layers[layer].kind
-        else { return nil }
-        return flow
-    }
-
-    // MARK: TLS
-
-    /// Whether the node has a certificate.
-    public var hasTLS: Bool { certificates != nil }
-    /// Whether the node runs with `--tls-only`.
-    public var requiresTLS: Bool { certificates?.isRequired == true }
-
-    /// Sends the buffered encrypted bytes, unless a send is in flight. True: this completed the
-    /// connection's own send.
-    mutating func flushEncrypted(_ connection: Connection, layer: LayerID) -> Bool {
-        guard case .secure(let session) = layers[layer].kind else { return false }
-        var isSent = false
-        while !layers[layer].isSending, let bytes = unsafe session.takeOutput() {
-            let isLast = layers[layer].sendWaits
-            layers[layer].sendWaits = false
-            let start = unsafe bytes.baseAddress.unsafelyUnwrapped.assumingMemoryBound(
-                to: UInt8.self)
-            if connection.flags.contains(.paced) { pacer.countSend(bytes.count) }
-            if unsafe driver.send(connection.number, start, count: bytes.count) {
-                session.didSendOutput()
-                if isLast { isSent = true }
-            } else {
-                layers[layer].isSending = true
-                layers[layer].coversSend = isLast
-            }
-        }
-        if layers[layer].finishes, !layers[layer].isSending {
-            layers[layer].finishes = false
-            driver.finishSending(connection.number)
-        }
-        return isSent
-    }
-
-    /// Called when the driver has sent encrypted bytes. True: this completed the connection's own send.
-    mutating func didSendEncrypted(_ connection: Connection, layer: LayerID) -> Bool {
-        guard case .secure(let session) = layers[layer].kind else { return false }
-        session.didSendOutput()
-        layers[layer].isSending = false
-        let isSent = layers[layer].coversSend
-        layers[layer].coversSend = false
-        return flushEncrypted(connection, layer: layer) || isSent
-    }
-
-    // MARK: HTTP/2
-
-    package mutating func attach(_ stream: HTTP2Stream, to connection: Connection) {
+    mutating func attach(_ stream: HTTP2Stream, to connection: Connection) {
+        invariant(connection.layer == nil, "an HTTP/2 stream gets a connection that has a layer")
         while unsafe streams.count <= connection.number { unsafe streams.append(nil) }
         unsafe streams[Int(connection.number)] = unsafe stream
         connection.layer = streamLayer
         unsafe stream.connection = connection.number
     }
 
-    /// The HTTP/2 stream of a connection; nil for other connections.
-    @inline(__always)
-    func stream(of connection: Connection) -> HTTP2Stream? {
-        guard connection.layer == streamLayer else { return nil }
-        return unsafe streams[Int(connection.number)]
-    }
-
-    /// Whether more output for a connection would join a send: it is an HTTP/2 stream, or has other
-    /// output in this turn.
-    package func sharesSend(_ number: UInt32) -> Bool {
-        guard Int(number) < slotCount else { return false }
-        let connection = connection(number)
-        return unsafe connection.flags.contains(.dirty) || stream(of: connection) != nil
-    }
-
-    /// The HTTP/2 connection that carries a connection; nil if the connection is no stream.
-    package func parentConnection(of connection: Connection) -> Connection? {
-        unsafe stream(of: connection).map { unsafe self.connection($0.parentConnection) }
-    }
-
-    /// Queues an HTTP/2 connection that has frames to send or stream events, or a proxied session.
-    /// It is handled before the turn ends.
-    package mutating func scheduleFrameFlush(of parentConnection: UInt32) {
-        let connection = connection(parentConnection)
-        guard !connection.flags.contains(.awaitsFrames) else { return }
-        connection.flags.insert(.awaitsFrames)
-        awaitingFrames.append(parentConnection)
-    }
-
-    /// The state of the connection's own TLS session; nil if it has none.
-    public func tlsPhase(of connection: Connection) -> TLSSession.Phase? {
-        guard let layer = connection.layer, case .secure(let session) = layers[layer].kind
-        else { return nil }
-        return session.phase
-    }
-
-    /// Whether the connection's bytes travel in TLS.
-    public func isSecure(_ connection: Connection) -> Bool {
-        (parentConnection(of: connection) ?? connection).layer != nil
+    /// Frees the layer of a closed connection.
+    mutating func remove(from connection: Connection) {
+        guard let layer = connection.layer else { return }
+        connection.layer = nil
+        if layer == streamLayer { return unsafe streams[Int(connection.number)] = nil }
+        layers.remove(layer)
     }
 }

@@ -1,5 +1,5 @@
 /// The node's own listening sockets, in the order of `Listeners.fds`. Those of features follow.
-package enum ListenerKind: UInt32 {
+@usableFromInline package enum ListenerKind: UInt32 {
     case main, resp, operations
 
     static let firstOfFeatures = 3

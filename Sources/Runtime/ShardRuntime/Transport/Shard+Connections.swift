@@ -34,11 +34,8 @@ extension Shard {
             Glibc.close(fd)
             return
         }
-        if listener == ListenerKind.resp.rawValue {
-            connection.flags.insert(.respListener)
-        }
-        if listener == ListenerKind.operations.rawValue { connection.flags.insert(.operations) }
-        if logsRefusals { connection.flags.insert(.logsRefusals) }
+        connection.didAccept(on: ListenerKind(rawValue: listener) ?? .main)
+        connection.logRefusals(logsRefusals)
         transport.driver.adoptSocket(connection.number, fd: fd)
         transport.driver.startReceiving(connection.number)
         guard listener >= ListenerKind.firstOfFeatures else { return }
@@ -64,9 +61,11 @@ extension Shard {
 
     /// Whether only this machine can reach the listener that accepted the connection.
     package mutating func hasLoopbackListener(_ connection: Connection) -> Bool {
-        if connection.flags.contains(.respListener) { return settings.respListenerIsLoopback }
-        if connection.flags.contains(.operations) { return settings.operationsListenerIsLoopback }
-        return settings.listenerIsLoopback
+        switch connection.listener {
+        case .main: settings.listenerIsLoopback
+        case .resp: settings.respListenerIsLoopback
+        case .operations: settings.operationsListenerIsLoopback
+        }
     }
 
     /// A slot for a new connection on the socket `fd`, or nil. An HTTP/2 stream has a
@@ -85,21 +84,19 @@ extension Shard {
         // would keep everybody out, even once there is capacity.
         let hasSocket = parentConnection == nil && fd >= 0
         let isOver = !chargeConnection(connection, on: fd, parentConnection: parentConnection)
-        if isOver, transport.refusedCount >= settings.refusalsMax {
+        if isOver, transport.counts.refused >= settings.refusalsMax {
             transport.releaseSlot(connection)
             return rejectConnection()
         }
-        if hasSocket { transport.openCount += 1 }
-        // The slot may still be in a queue from its previous connection, so those flags are kept.
-        let listed = connection.flags.intersection([.runnable, .dirty, .corked, .awaitsFrames])
-        connection.reset(flags: fd < 0 ? listed : listed.union(.needsTenant))
-        connection.state = .open
+        if hasSocket { transport.counts.didOpenSocket() }
+        connection.open()
+        if fd >= 0 { connection.expectTenant() }
         if transport.isPaced, fd >= 0 { beginPacing(connection, socket: hasSocket ? fd : nil) }
         connection.deadlineMs = turn.nowMs + settings.idleTimeoutMs
         if isOver {
-            transport.refusedCount += 1
+            transport.counts.didRefuse()
             metrics.counters.connectionsRefused &+= 1
-            connection.flags.insert(.refused)
+            connection.markOverLimit()
             connection.deadlineMs = turn.nowMs + ShardSettings.refusedMs
         } else if hasSocket {
             metrics.counters.connectionsAccepted &+= 1
@@ -116,21 +113,18 @@ extension Shard {
     }
 
     mutating func handleAcceptStopped(listener: UInt32, result: Int32) {
-        if !transport.isAccepting || result == -ECANCELED { return closeListener(listener) }
+        if transport.listeners.isStopped || result == -ECANCELED { return closeListener(listener) }
         log.warn(
             "accept paused", ("error", SystemError.message(for: -result)),
             ("hint", "the node retries; if it is out of files, raise LimitNOFILE or ulimit -n"))
-        transport.acceptRetryMs = turn.nowMs + Self.acceptRetryAfterMs
+        transport.listeners.pause(untilMs: turn.nowMs + Self.acceptRetryAfterMs)
     }
 
     /// This refuses all clients in the kernel's queue, unless systemd has a copy of the listener.
     mutating func closeListener(_ listener: UInt32) {
-        guard transport.listenerFDs[Int(listener)] >= 0 else { return }
-        Glibc.close(transport.listenerFDs[Int(listener)])
-        transport.listenerFDs[Int(listener)] = -1
-        for other in 0..<Transport.listenersMax where transport.listenerFDs[other] >= 0 {
-            return
-        }
+        guard let fd = transport.listeners.remove(listener) else { return }
+        Glibc.close(fd)
+        guard transport.listeners.isEmpty else { return }
         // The other shards may end now, because nobody gives them a socket any more.
         nodeState.isAccepting.store(false, ordering: .sequentiallyConsistent)
         nodeState.wakeAllShards()
@@ -145,7 +139,7 @@ extension Shard {
         if connection.isEventStream { return streamServer.updateState(of: connection, on: &self) }
         let flags = connection.flags
         // A client that is blocked in a command such as BLPOP must not take an element after its end.
-        let isBlocked = flags.contains(.waiting)
+        let isBlocked = flags.contains(.blocked)
         if isBlocked, acceptsNoMoreRequests || flags.contains(.peerEnded) {
             return close(connection)
         }
@@ -170,8 +164,7 @@ extension Shard {
         if unread
             >= (isBlocked ? ShardSettings.blockedInputBytesMax : ShardSettings.inputPauseBytes)
         {
-            if !flags.contains(.receivePaused) {
-                connection.flags.insert(.receivePaused)
+            if connection.beginReceivePause() {
                 transport.pauseReceiving(connection)
                 watchUnreadInput(of: connection)
             }
@@ -200,7 +193,7 @@ extension Shard {
 
     /// Reads on, if too much unread input has paused that.
     package mutating func resumeReceiving(_ connection: Connection) {
-        guard connection.flags.remove(.receivePaused) != nil else { return }
+        guard connection.endReceivePause() else { return }
         if !connection.flags.contains(.peerEnded) { transport.startReceiving(connection) }
     }
 
@@ -268,7 +261,7 @@ extension Shard {
             // The awaited reply has just arrived, so the client has had no chance to read it.
             setDeadline(connection, .send, after: ShardSettings.sendStallMs)
         case .send
-        where connection.flags.intersection([.paced, .sendInFlight]) == .paced
+        where connection.isPaced && !connection.flags.contains(.sendInFlight)
             && hasUnsentEvents(connection):
             // The events wait for the link, and not for the client.
             setDeadline(connection, .send, after: ShardSettings.sendStallMs)
@@ -302,7 +295,7 @@ extension Shard {
         case .open: break
         }
         guard result == 0 else { return close(connection) }
-        connection.flags.insert(.peerEnded)
+        connection.markPeerEnded()
         updateState(of: connection)
     }
 
@@ -313,15 +306,12 @@ extension Shard {
     ) {
         if connection.flags.contains(.peerEnded) { return close(connection) }
         releaseInput(connection)
-        connection.state = .lingering
+        connection.beginLingering()
         connection.turnBytes = 0
         transport.shutDownSending(connection)
-        if connection.flags.contains(.receivePaused) {
-            connection.flags.remove(.receivePaused)
-            transport.startReceiving(connection)
-        }
+        if connection.endReceivePause() { transport.startReceiving(connection) }
         let isHurried =
-            acceptsNoMoreRequests && transport.charges[Int(connection.number)].isSubscriber
+            acceptsNoMoreRequests && transport.charges[connection].isSubscriber
         setDeadline(connection, .linger, after: isHurried ? ShardSettings.hurriedLingerMs : waitMs)
     }
 
@@ -341,11 +331,9 @@ extension Shard {
         if transport.hasSocket(connection) {
             KernelBuffers.setStallTimeout(
                 of: transport.fd(of: connection), toMs: ShardSettings.sendStallMs)
-            transport.closingCount += 1
+            transport.counts.willCloseSocket()
         }
-        connection.state = .closing
-        // The connection's remaining input is not served.
-        connection.flags.insert(.closeAfterReply)
+        connection.beginClosing()
         transport.timers.cancel(connection.number)
         transport.close(connection)
     }
@@ -359,25 +347,24 @@ extension Shard {
         endPacing(connection)
         abandonPendingReplies(of: connection)
         streamServer.didClose(connection, on: &self)
-        if connection.flags.contains(.scheduled) { unscheduleConnection(connection) }
+        if connection.resumption == .scheduled { unscheduleConnection(connection) }
         closeSession(connection)
         if connection.flags.contains(.refused) {
-            transport.refusedCount -= 1
-        } else if transport.charges[Int(connection.number)].isCounted {
+            transport.counts.didCloseRefused()
+        } else if transport.charges[connection].isCounted {
             releaseConnectionCharge(connection)
-        } else if transport.charges[Int(connection.number)].sessionBytes > 0 {
+        } else if transport.charges[connection].sessionBytes > 0 {
             // An eviction has released its charge, but its memory is free only now.
-            transport.claims.hasClosedSessions = true
+            transport.sessionEviction.didFreeSession()
         }
         if transport.hasSocket(connection) {
-            transport.openCount -= 1
-            transport.closingCount -= 1
+            transport.counts.didCloseSocket()
             transport.unreadInput.forget(connection.number)
-            let charge = transport.charges[Int(connection.number)]
+            let charge = transport.charges[connection]
             metrics.counters.sessionBytes &-= UInt64(charge.sessionBytes)
         }
-        transport.dropLayer(connection)
-        connection.state = .free
+        transport.layers.remove(from: connection)
+        connection.didClose()
         transport.releaseSlot(connection)
         decrementConnectionCount()
     }

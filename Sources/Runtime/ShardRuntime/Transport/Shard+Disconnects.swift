@@ -9,27 +9,6 @@ import Safety
 import Storage
 import Synchronization
 
-/// What a shard knows of the claims on full pools.
-struct PoolClaims {
-    /// `PoolCounters.allClaims`, and each pool's own count, when the shard last checked.
-    var seenInAll: UInt64 = 0
-    var seen: [PoolName: UInt64] = [:]
-    /// A scan visits every connection, so the next one waits until this time.
-    var nextMs: UInt64 = 0
-    /// What client memory still charges to users and addresses for this shard's buffers.
-    var countedBytes = 0
-    var isRecountDue = false
-    /// Sessions were evicted, and the next check returns their memory to the kernel.
-    var hasClosedSessions = false
-    /// Memory is nearly gone, and the last check found nothing to close. So waiting would not help.
-    var hasNoSessionToClose = false
-    /// The earliest time for another check of the sessions, which may scan every connection.
-    var nextSessionCheckMs: UInt64 = 0
-    var nextSessionWarningMs: UInt64 = 0
-
-    var arePending: Bool { PoolCounters.allClaims != seenInAll }
-}
-
 /// When a pool is full, its largest holder loses connections.
 extension Shard {
     /// A shard spends at most this fraction of its time on claims.
@@ -41,21 +20,21 @@ extension Shard {
 
     @inline(never)
     mutating func evictForPoolClaims() {
-        guard turn.nowMs >= transport.claims.nextMs else { return }
+        guard turn.nowMs >= transport.claims.nextCheckMs else { return }
         let startNs = Clock.threadCPUTimeNs()
         let claims = PoolCounters.allClaims
-        transport.claims.seenInAll = claims
+        transport.claims.beginCheck(ofAllClaims: claims)
         // The largest holder's connections may be on shards that sleep.
         if nodeState.announcedClaims.max(claims, ordering: .relaxed).oldValue < claims {
             nodeState.wakeAllShards()
         }
         for name in PoolName.allCases {
-            let count = name.counters.claims
-            if transport.claims.seen.updateValue(count, forKey: name) ?? 0 < count {
+            if transport.claims.takeNewClaims(on: name, count: name.counters.claims) {
                 evictLargestHolder(in: name)
             }
         }
-        transport.claims.nextMs = turn.nowMs + 1 + Self.cooldownMs(afterScanSince: startNs)
+        transport.claims.endCheck(
+            atMs: turn.nowMs, pausingMs: 1 + Self.cooldownMs(afterScanSince: startNs))
     }
 
     /// How long to wait after a scan of all connections, which began at this processor time.
@@ -128,7 +107,7 @@ extension Shard {
         _ excess: Pool.Excess?, in name: PoolName, ofSubscribers: Bool, isAlone: Bool = false
     ) {
         disconnectExcess(excess, in: name, isAlone: isAlone) { shard, connection in
-            let charge = shard.transport.charges[Int(connection.number)]
+            let charge = shard.transport.charges[connection]
             guard charge.isCounted, charge.isSubscriber || !ofSubscribers else { return 0 }
             guard shard.transport.hasSocket(connection) != (name == .http2Streams) else { return 0 }
             return name == .sessions ? charge.socketAndSessionBytes : 1
@@ -181,7 +160,7 @@ extension Shard {
         let wanted = Double(excess.amount) * (isAlone ? 1 : Double(total) / Double(excess.held))
         // The heaviest go first, and among equals those that are not subscribers.
         let ranked = connections.map {
-            ($0, transport.charges[Int($0.connection.number)].isSubscriber ? 0 : 1)
+            ($0, transport.charges[$0.connection].isSubscriber ? 0 : 1)
         }
         .sorted { ($0.0.weight, $0.1) > ($1.0.weight, $1.1) }
         for ((connection, weight), _) in ranked.prefix(Self.closedAtOnceMax)
@@ -236,17 +215,17 @@ extension Shard {
     /// are closed. They can grow by a megabyte in a millisecond, so this runs as often as the gauge.
     mutating func closeSessionsOverLimit() {
         let missingBytes = nodeState.checks.shedding.withLock { $0.missingBytes }
-        transport.claims.hasNoSessionToClose =
-            missingBytes > 0 && isMemoryNearlyGone && !awaitsShedMemory
-        guard isSheddingLoad || turn.nowMs >= transport.claims.nextSessionCheckMs else { return }
+        let needsMemory = missingBytes > 0 && isMemoryNearlyGone && !awaitsShedMemory
+        let isDue = transport.sessionEviction.beginCheck(
+            atMs: turn.nowMs, needsMemory: needsMemory, isSheddingLoad: isSheddingLoad)
+        guard isDue else { return }
         let startNs = Clock.threadCPUTimeNs()
         defer {
-            transport.claims.nextSessionCheckMs =
-                turn.nowMs + Self.cooldownMs(afterScanSince: startNs)
+            transport.sessionEviction.endCheck(
+                atMs: turn.nowMs, pausingMs: Self.cooldownMs(afterScanSince: startNs))
         }
-        if transport.claims.hasClosedSessions { Memory.trimHeap() }
-        transport.claims.hasClosedSessions = false
-        guard transport.openCount > 0 else { return }
+        if transport.sessionEviction.takeFreedSessions() { Memory.trimHeap() }
+        guard transport.counts.openSockets > 0 else { return }
         let limit = withConnectionLimit(.sessions) {
             $0.overdraftWithHash > 0 || missingBytes > 0 ? $0 : nil
         }
@@ -271,7 +250,7 @@ extension Shard {
         for number in stalled + numbers {
             guard wanted > 0, closed < Self.closedAtOnceMax else { break }
             let connection = transport.connection(number)
-            guard connection.state == .open, case let charge = transport.charges[Int(number)],
+            guard connection.state == .open, case let charge = transport.charges[connection],
                 charge.isCounted, transport.hasSocket(connection),
                 charge.tenant == largest ?? charge.tenant,
                 charge.tenant != .backend || !sparesBackends
@@ -279,10 +258,9 @@ extension Shard {
             disconnect(connection, in: .sessions, isUnfair: largest == nil)
             wanted -= charge.socketAndSessionBytes
             closed += 1
-            transport.claims.hasNoSessionToClose = false
+            transport.sessionEviction.didEvictSession()
         }
-        guard closed > 0, turn.nowMs >= transport.claims.nextSessionWarningMs else { return }
-        transport.claims.nextSessionWarningMs = turn.nowMs + 1000
+        guard closed > 0, transport.sessionEviction.takeDueWarning(atMs: turn.nowMs) else { return }
         log.warn(
             "subscribers closed", ("count", closed),
             ("hint", "the data needs its memory: lower --max-memory, or add memory"))
@@ -305,17 +283,13 @@ extension Shard {
         let ofConnections = count.bytesByConnection(frameBytes: streamServer.frameBytes(in: states))
         var ofTenants: [Tenant: Int] = [:]
         for (number, bytes) in ofConnections {
-            ofTenants[transport.charges[Int(number)].tenant, default: 0] += bytes
+            ofTenants[tenant(of: transport.connection(number)), default: 0] += bytes
         }
         clientMemory.reportBufferUsage(ofTenants, ofShard: shardIndex)
         ofTenants[.backend] = nil
-        let before = Swift.exchange(
-            &transport.claims.countedBytes, with: ofTenants.values.reduce(0, +))
-        // Once nothing changes, the shard may sleep.
-        if before != transport.claims.countedBytes, !transport.claims.isRecountDue {
-            transport.claims.isRecountDue = true
+        if transport.bufferCharges.didCount(bytes: ofTenants.values.reduce(0, +)) {
             after(ms: MemoryCheck.periodMs) { shard in
-                shard.transport.claims.isRecountDue = false
+                shard.transport.bufferCharges.recountIsDue()
                 shard.refreshBufferCharges()
             }
         }
@@ -324,9 +298,9 @@ extension Shard {
 
     /// Nobody may lose for buffers that are long gone.
     mutating func refreshBufferCharges() {
-        guard transport.claims.countedBytes > 0, !transport.claims.isRecountDue else { return }
+        guard transport.bufferCharges.mayBeStale else { return }
         if clientMemory.hasCapacity(for: clientMemory.bytesMax / 2) {
-            transport.claims.countedBytes = 0
+            transport.bufferCharges.didDropCharges()
             clientMemory.reportBufferUsage([:], ofShard: shardIndex)
         } else {
             chargeBuffersToTenants()
@@ -385,7 +359,7 @@ extension Shard {
                 in: .pendingReplies, used: mail.pending.count,
                 of: replySlots.limit(for: .clusterRequest)
             ) {
-                $0.isOutputBackedUp($1) || $1.flags.contains(.waiting) ? Int($1.pendingCount) : 0
+                $0.isOutputBackedUp($1) || $1.flags.contains(.blocked) ? Int($1.pendingCount) : 0
             }
         }
     }

@@ -69,7 +69,7 @@ extension Shard {
     @inline(__always)
     private mutating func hasOnlyOutputPending(_ connection: Connection) -> Bool {
         guard connection.firstBlock != ConnectionSlot.noBlock,
-            connection.flags.isDisjoint(with: [.receivePaused, .waiting])
+            connection.flags.isDisjoint(with: [.receivePaused, .blocked])
         else { return false }
         if case .none = connection.stream { return connection.isRequestReply }
         return false
@@ -125,9 +125,7 @@ extension Shard {
     /// Lets the connection go on later: with its input, and with a response that is being produced.
     @inline(never)
     public mutating func makeRunnable(_ connection: Connection) {
-        guard !connection.flags.contains(.runnable) else { return }
-        connection.flags.insert(.runnable)
-        transport.runnable.append(connection.number)
+        transport.runnable.append(connection)
     }
 
     /// Adds bytes to the connection's unread input. The driver stops reading from a peer at
@@ -186,11 +184,7 @@ extension Shard {
 
     /// A block of the pool for bytes that have arrived; nil: input has used up its part of the pool.
     package mutating func acquireInputBlock() -> UInt32? {
-        guard transport.inputBlocks < transport.pool.capacity / ShardSettings.inputShare,
-            let block = transport.pool.allocate(mayUseReserve: false)
-        else { return nil }
-        transport.inputBlocks += 1
-        return block
+        transport.acquireInputBlock()
     }
 
     package func baseAddress(ofInputBlock block: UInt32) -> UnsafeMutablePointer<UInt8> {
@@ -198,8 +192,7 @@ extension Shard {
     }
 
     package mutating func releaseInputBlock(_ block: UInt32) {
-        transport.pool.release(block)
-        transport.inputBlocks -= 1
+        transport.releaseInputBlock(block)
     }
 
     mutating func releaseInput(_ connection: Connection) {

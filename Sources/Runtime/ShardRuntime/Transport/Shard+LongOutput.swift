@@ -204,7 +204,7 @@ extension Shard {
         }
         if let elements = long.elements { return elements.renderNextChunk(from: long.bytes) }
         guard let coded = long.coded else { invariantBroken("a long part has nothing to send") }
-        transport.compressedBytes += PieceCompressor.pieceBytesMax
+        transport.compressionBudget.didCompress(bytes: PieceCompressor.pieceBytesMax)
         return coded.compressNextChunk(from: long.bytes, by: &transport.compressor)
     }
 

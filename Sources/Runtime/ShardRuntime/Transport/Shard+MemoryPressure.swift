@@ -25,21 +25,6 @@ extension Shard {
         HeldBytes(countedIn: clientMemory, for: Tenant(caller))
     }
 
-    /// A message about a key of this shard that can't be answered yet.
-    package struct MemoryWaiter {
-        package let message: OwnedMessage
-        package let from: Int
-        package let tenant: Tenant
-        package let sinceMs: UInt64
-
-        /// The hash of the key, if the message is a write.
-        var writtenKey: UInt64? {
-            guard message.view.kind == .work else { return nil }
-            let head = message.view.head(as: Message.Work.self)
-            return head.work == .get ? nil : head.hash
-        }
-    }
-
     /// Keeps a message until there is memory for its reply.
     package mutating func queueUntilMemoryIsFree(
         _ message: MessageView, from shard: Int, for tenant: Tenant
@@ -48,107 +33,59 @@ extension Shard {
             return streamServer.delayPublish(message, from: shard, on: &self)
         }
         let copy = OwnedMessage(copying: message)
-        if transport.memoryQueue.waiters.isEmpty { replyMemory.scheduleRetry() }
-        transport.memoryQueue.waiters.append(
-            MemoryWaiter(
-                message: copy, from: shard, tenant: tenant,
-                sinceMs: transport.memoryQueue.resumedSinceMs ?? turn.nowMs))
-        if let key = transport.memoryQueue.waiters.last?.writtenKey {
-            transport.memoryQueue.waitingWrites.insert(key)
-        }
+        if transport.memoryQueue.isEmpty { replyMemory.scheduleRetry() }
+        transport.memoryQueue.append(copy, from: shard, for: tenant, atMs: turn.nowMs)
     }
 
     package func hasWaitingWrite(keyHash hash: UInt64) -> Bool {
-        transport.memoryQueue.waitingWrites.contains(hash)
+        transport.memoryQueue.hasWrite(toKey: hash)
     }
 
     /// Whether new work must queue behind a write of its key, so that a pipeline keeps its order.
     @inline(__always)
     mutating func followsWaitingWrite(_ work: TableWork) -> Bool {
-        !transport.memoryQueue.waitingWrites.isEmpty && transport.memoryQueue.resumedSinceMs == nil
-            && !work.isDraft && transport.memoryQueue.waitingWrites.contains(work.hash)
+        transport.memoryQueue.mayHoldUpNewWork && !work.isDraft
+            && transport.memoryQueue.hasWrite(toKey: work.hash)
     }
 
     /// Drops the waiting requests of a subscription that has ended, before they are tried again.
     package mutating func cancelMemoryWaits(of subscription: SubscriptionID, from shard: Int) {
-        guard !transport.memoryQueue.waiters.isEmpty else { return }
-        transport.memoryQueue.ended[.init(shard: shard, number: subscription)] =
-            transport.memoryQueue.waiters.count
+        transport.memoryQueue.subscriptionDidEnd(subscription, on: shard)
     }
 
-    private mutating func dropCancelledMemoryWaiters() {
-        let ended = transport.memoryQueue.ended
-        let waiters = transport.memoryQueue.waiters
-        guard !ended.isEmpty else { return }
-        transport.memoryQueue.ended = [:]
-        transport.memoryQueue.waiters = waiters.enumerated().compactMap { index, waiter in
-            guard waiter.message.view.kind == .subscriptionRequest,
-                case let number = streamServer.subscription(of: waiter.message.view),
-                index < ended[.init(shard: waiter.from, number: number)] ?? 0
-            else { return waiter }
-            return nil
-        }
-    }
-
-    /// Tries each tenant's waiting messages again, in order, until one finds no memory. Tenants
-    /// take turns: those that were served move behind the others.
+    /// Tries each tenant's waiting messages again, in order, until one finds no memory.
     mutating func resumeMemoryWaiters() {
         // The first waiting request may generate long text even if this turn's budget is used up,
         // unless it has only just arrived. Otherwise a pipeline would get two budgets in one turn.
-        let hasWaited = transport.memoryQueue.waiters.first?.sinceMs != turn.nowMs
+        let hasWaited = transport.memoryQueue.firstSinceMs != turn.nowMs
         guard replyMemory.beginRetry(renewsBudget: hasWaited) else { return }
-        dropCancelledMemoryWaiters()
-        refuseTimedOutMemoryWaiters()
-        let waiters = transport.memoryQueue.waiters
-        transport.memoryQueue.waiters = []
+        let server: any StreamServer.Type = streamServer
+        transport.memoryQueue.dropEndedSubscriptions { server.subscription(of: $0) }
+        for waiter in transport.memoryQueue.takeTimedOut(atMs: turn.nowMs) {
+            unsafe refuseWork(waiter.message.view, from: waiter.from)
+        }
         var served = Set<Tenant>()
         var stopped = Set<Tenant>()
         var isTurnUsed = false
-        for waiter in waiters {
+        for waiter in transport.memoryQueue.beginRound() {
             guard !isTurnUsed, !stopped.contains(waiter.tenant), mayRunStep(for: waiter.tenant)
             else {
                 stopped.insert(waiter.tenant)
-                transport.memoryQueue.waiters.append(waiter)
+                transport.memoryQueue.skip(waiter)
                 continue
             }
-            let before = transport.memoryQueue.waiters.count
-            transport.memoryQueue.resumedSinceMs = waiter.sinceMs
+            transport.memoryQueue.beginRetry(of: waiter)
             beginTimedStep()
             handleMessage(waiter.message.view, from: waiter.from)
             endTimedStep(of: waiter.tenant)
-            transport.memoryQueue.resumedSinceMs = nil
-            if transport.memoryQueue.waiters.count == before {
+            if transport.memoryQueue.endRetry() {
                 served.insert(waiter.tenant)
             } else {
                 stopped.insert(waiter.tenant)
                 isTurnUsed = replyMemory.isRenderBudgetSpent()
             }
         }
-        if !served.isEmpty, transport.memoryQueue.ended.isEmpty {
-            let left = transport.memoryQueue.waiters
-            transport.memoryQueue.waiters =
-                left.filter { !served.contains($0.tenant) }
-                + left.filter { served.contains($0.tenant) }
-        }
-        if !transport.memoryQueue.waitingWrites.isEmpty {
-            transport.memoryQueue.waitingWrites = Set(
-                transport.memoryQueue.waiters.compactMap(\.writtenKey))
-        }
-    }
-
-    /// Refuses the requests that have waited for too long, wherever they are in the queue: a stream in
-    /// front of them may wait without a limit.
-    private mutating func refuseTimedOutMemoryWaiters() {
-        let now = turn.nowMs
-        func isLate(_ waiter: MemoryWaiter) -> Bool {
-            now >= waiter.sinceMs + ShardSettings.memoryWaitMs && waiter.message.view.kind == .work
-        }
-        let late = transport.memoryQueue.waiters.filter(isLate)
-        guard !late.isEmpty else { return }
-        transport.memoryQueue.waiters.removeAll(where: isLate)
-        for waiter in late {
-            unsafe refuseWork(waiter.message.view, from: waiter.from)
-        }
+        transport.memoryQueue.endRound(served: served)
     }
 
     /// Whether received bytes may be kept.
@@ -185,11 +122,11 @@ extension Shard {
     /// Closes a connection that is stuck with a long reply, so that others can be answered: at most one
     /// every few milliseconds. It is that of the tenant with the most such connections.
     mutating func closeMostStalledConnection() {
-        guard turn.nowMs >= transport.stalledCheckMs else { return }
+        guard transport.stalledScanPause.isOver(atMs: turn.nowMs) else { return }
         let startNs = Clock.threadCPUTimeNs()
         defer {
             let pauseMs = max(Self.exhaustedRetryMs, Self.cooldownMs(afterScanSince: startNs))
-            transport.stalledCheckMs = turn.nowMs + pauseMs
+            transport.stalledScanPause.begin(atMs: turn.nowMs, lastingMs: pauseMs)
         }
         let wantsMemory = replyMemory.hasMemoryPressure
         if wantsMemory { chargeBuffersToTenants() }
@@ -203,7 +140,7 @@ extension Shard {
             let connection = transport.connection(number)
             // A connection that has accepted no bytes for a second is stuck; others are merely slow.
             guard connection.state == .open, isOutputBackedUp(connection, forMs: 1_000),
-                !connection.flags.contains(.awaitsBandwidth),
+                !connection.awaitsBandwidth,
                 wantsBlocks ? connection.blockCount > 0 : hasLongOutput(connection)
             else { continue }
             stuck[tenant(of: connection), default: []].append(connection)
@@ -256,14 +193,14 @@ extension Shard {
     var transportDueMs: UInt64? {
         mutating get {
             var due = min(
-                min(transport.timers.nextDeadlineMs ?? .max, transport.corkDueMs ?? .max),
-                min(transport.acceptRetryMs ?? .max, transport.releaseDueMs ?? .max))
+                min(transport.timers.nextDeadlineMs ?? .max, transport.corked.dueMs ?? .max),
+                min(transport.listeners.retryMs ?? .max, transport.memoryRelease.dueMs ?? .max))
             if transport.runnable.count > 0, transport.pool.isExhausted {
                 due = min(due, turn.nowMs + Self.exhaustedRetryMs)
             }
-            if !transport.memoryQueue.waiters.isEmpty { due = min(due, replyMemory.retryMs) }
-            if replyMemory.hasMemoryPressure { due = min(due, transport.stalledCheckMs) }
-            if transport.claims.arePending { due = min(due, transport.claims.nextMs) }
+            if !transport.memoryQueue.isEmpty { due = min(due, replyMemory.retryMs) }
+            if replyMemory.hasMemoryPressure { due = min(due, transport.stalledScanPause.endMs) }
+            if transport.claims.arePending { due = min(due, transport.claims.nextCheckMs) }
             if !replyMemory.texts.isEmpty { due = min(due, replyMemory.texts.dueMs) }
             if transport.isPaced { due = min(due, nextPacedSendDueMs()) }
             return due == .max ? nil : due

@@ -203,13 +203,11 @@ extension Shard {
         let isDue = uncorkIfDue()
         // Output that is produced during this flush waits for the next one.
         var turns = transport.dirty.count
-        while turns > 0, let index = transport.dirty.popFirst() {
+        while turns > 0, let connection = transport.dirty.popFirst() {
             turns -= 1
             store.startNextSyncIfNeeded()
-            let connection = transport.connection(index)
-            connection.flags.remove(.dirty)
             if !isDue, shouldCork(connection) {
-                cork(connection)
+                transport.corked.append(connection, atMs: turn.nowMs)
             } else {
                 flushOutput(connection)
             }
@@ -219,10 +217,8 @@ extension Shard {
     /// Sends this turn's frames. Runs after the connections of the streams were flushed.
     mutating func flushPendingFrames() {
         var turns = transport.awaitingFrames.count
-        while turns > 0, let number = transport.awaitingFrames.popFirst() {
+        while turns > 0, let connection = transport.awaitingFrames.popFirst() {
             turns -= 1
-            let connection = transport.connection(number)
-            connection.flags.remove(.awaitsFrames)
             if let flow = transport.flow(of: connection) {
                 flushProxiedSession(connection, flow: flow)
                 continue
@@ -283,7 +279,7 @@ extension Shard {
     package mutating func addToNextSend(_ bytes: RawSpan, of connection: Connection) -> Bool {
         let block = connection.firstBlock
         return block == connection.lastBlock && Int(block) < transport.pool.capacity
-            && !connection.flags.contains(.paced) && copyToLastBlock(connection, bytes)
+            && !connection.isPaced && copyToLastBlock(connection, bytes)
     }
 
     /// Sends the first block. True: the send completed at once. False: it is in flight, or waits
@@ -307,15 +303,21 @@ extension Shard {
         if isSent {
             releaseSentOutput(connection)
         } else {
-            connection.flags.insert(.sendInFlight)
+            didBeginSend(on: connection)
             setDeadline(connection, .send, after: ShardSettings.sendStallMs)
-            chargeSessionAfterOutput(connection)
         }
         return isSent
     }
 
+    /// Call when `Transport.sendBytes` has not completed at once. `didSend` will follow.
+    @inline(__always)
+    package mutating func didBeginSend(on connection: Connection) {
+        connection.didBeginSend()
+        chargeSessionAfterOutput(connection)
+    }
+
     package mutating func didSend(on connection: Connection, result: Int32) {
-        connection.flags.remove(.sendInFlight)
+        connection.didCompleteSend()
         guard connection.state == .open else { return }
         if result < 0 { return close(connection) }
         if case .events(let number) = connection.stream {
@@ -400,20 +402,10 @@ extension Shard {
         return link.end &- link.start <= ShardSettings.corkedBytesMax
     }
 
-    private mutating func cork(_ connection: Connection) {
-        guard !connection.flags.contains(.corked) else { return }
-        connection.flags.insert(.corked)
-        transport.corked.append(connection.number)
-        if transport.corkDueMs == nil { transport.corkDueMs = turn.nowMs + ShardSettings.corkedMs }
-    }
-
     /// Whether the waiting time is over. If so, all waiting replies are marked to be sent.
     private mutating func uncorkIfDue() -> Bool {
-        guard let due = transport.corkDueMs, turn.nowMs >= due else { return false }
-        transport.corkDueMs = nil
-        while let index = transport.corked.popFirst() {
-            let connection = transport.connection(index)
-            connection.flags.remove(.corked)
+        guard transport.corked.isDue(atMs: turn.nowMs) else { return false }
+        while let connection = transport.corked.popFirst() {
             if connection.state == .open, connection.firstBlock != ConnectionSlot.noBlock {
                 scheduleFlush(connection)
             }

@@ -10,7 +10,7 @@ extension Shard {
     /// For a new connection of a client of this node.
     @inline(never)
     mutating func beginPacing(_ connection: Connection, socket fd: Int32?) {
-        connection.flags.insert(.paced)
+        connection.beginPacing()
         transport.pacer.resetAccount(of: connection.number)
         if let fd { KernelBuffers.limitUnsentBytes(of: fd, to: Self.unsentBytesMax) }
     }
@@ -18,11 +18,11 @@ extension Shard {
     /// For a connection that has closed, or whose peer has turned out to be another node.
     @inline(never)
     public mutating func endPacing(_ connection: Connection) {
-        guard connection.flags.contains(.paced) else { return }
-        if connection.state == .open, connection.flags.contains(.awaitsBandwidth) {
+        guard connection.isPaced else { return }
+        if connection.state == .open, connection.awaitsBandwidth {
             scheduleFlush(connection)
         }
-        connection.flags.subtract([.paced, .awaitsBandwidth])
+        connection.endPacing()
         transport.pacer.resetAccount(of: connection.number)
     }
 
@@ -31,7 +31,7 @@ extension Shard {
     @inline(__always)
     package mutating func admitSend(_ connection: Connection, count: UInt32) -> Bool {
         connection.sendCount = count
-        return !connection.flags.contains(.paced) || admitPacedSend(connection)
+        return !connection.isPaced || admitPacedSend(connection)
     }
 
     @inline(never)
@@ -41,12 +41,12 @@ extension Shard {
             requested: Int(connection.sendCount), of: connection.number,
             for: tenant(of: connection), atNs: turn.startNs)
         guard let count else {
-            if connection.flags.insert(.awaitsBandwidth).inserted {
+            if connection.beginBandwidthWait() {
                 setDeadline(connection, .send, after: ShardSettings.sendStallMs)
             }
             return false
         }
-        connection.flags.remove(.awaitsBandwidth)
+        connection.endBandwidthWait()
         connection.sendCount = UInt32(count)
         if let parentConnection = transport.parentConnection(of: connection) {
             // The stream has waited, so its frames need not hold up those of other streams.

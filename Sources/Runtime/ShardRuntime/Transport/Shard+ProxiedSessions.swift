@@ -10,12 +10,12 @@ extension Shard {
         guard !acceptsNoMoreRequests else { return nil }
         nodeState.shardConnections[shardIndex].add(1, ordering: .relaxed)
         guard let connection = admitConnection(fd: -1) else { return nil }
-        transport.addLayer(.proxiedSession(flow), to: connection)
+        transport.layers.add(.proxiedSession(flow), to: connection)
         guard !connection.flags.contains(.refused) else {
             close(connection)
             return nil
         }
-        connection.flags.insert(.otherUser)
+        connection.didCheckOSUser(isSame: false)
         flow.handler = { shard, _, event in
             shard.handleProxiedSessionEvent(connection, event: event)
         }

@@ -27,7 +27,7 @@ extension Shard {
         guard let context = transport.certificates?.context,
             let session = TLSSession(context, for: purpose)
         else { return false }
-        transport.addLayer(.secure(session), to: connection)
+        transport.layers.add(.secure(session), to: connection)
         metrics.counters.tlsConnections &+= 1
         // A connection without room must not cost a signature.
         chargeSessionAfterInput(connection)
@@ -44,7 +44,7 @@ extension Shard {
         guard session.phase == .handshake else {
             return decryptInput(connection, layer: layer, session: session, bytes: bytes)
         }
-        guard turn.isBusy || connection.flags.contains(.holdsHandshake) else {
+        guard turn.isBusy || connection.holdsHandshake else {
             return continueHandshake(connection, with: bytes)
         }
         postponeHandshake(connection, as: .startedHandshake)
@@ -55,7 +55,7 @@ extension Shard {
     private mutating func postponeHandshake(
         _ connection: Connection, as kind: Scheduler.Kind
     ) {
-        connection.flags.insert(.holdsHandshake)
+        connection.holdHandshake()
         postponeConnection(connection, as: kind, for: handshakeTenant(of: connection))
     }
 
@@ -68,8 +68,7 @@ extension Shard {
     /// Goes on with the handshake bytes that have waited.
     @inline(never)
     mutating func resumeHandshake(_ connection: Connection) {
-        connection.flags.remove(.holdsHandshake)
-        let hasEnded = connection.flags.remove(.holdsEnd) != nil
+        let hasEnded = connection.takeHeldHandshake() == .bytesAndEnd
         if connection.layer == nil, hasEnded || acceptsNoMoreRequests { return close(connection) }
         let held = connection.input.copyUnread()
         releaseInput(connection)
@@ -114,8 +113,8 @@ extension Shard {
             metrics.counters.tlsFailures &+= 1
             if let abuse = session.abuse { recordClose(of: connection, because: abuse.rawValue) }
             // Let the TLS alert reach the client before closing: it explains the error.
-            if transport.layers[layer].isSending, session.abuse != .tooMuchMemory {
-                transport.layers[layer].closes = true
+            if transport.layers[layer].sends.isInFlight, session.abuse != .tooMuchMemory {
+                transport.layers[layer].sends.closeWhenSent()
             } else {
                 close(connection)
             }
@@ -129,9 +128,7 @@ extension Shard {
         guard connection.state != .closing else { return }
         if result < 0 { return close(connection) }
         let isSent = transport.didSendEncrypted(connection, layer: layer)
-        if transport.layers[layer].closes, !transport.layers[layer].isSending {
-            return close(connection)
-        }
+        if transport.layers[layer].sends.isCloseDue { return close(connection) }
         chargeSessionAfterOutput(connection)
         if isSent { didSend(on: connection, result: result) }
     }

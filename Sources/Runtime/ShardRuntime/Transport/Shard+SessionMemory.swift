@@ -14,7 +14,7 @@ extension Shard {
     /// A subscriber or a backend stays, because it has its place already. If the pool overflows with
     /// such growth, its largest holder loses.
     package mutating func chargeSessionAfterInput(_ connection: Connection) {
-        let charge = transport.charges[Int(connection.number)]
+        let charge = transport.charges[connection]
         let mayRefuse = !charge.isSubscriber && charge.tenant != .backend
         guard !updateSessionCharge(of: connection, mayRefuse: mayRefuse) else { return }
         metrics.counters.connectionsRefused &+= 1
@@ -32,7 +32,7 @@ extension Shard {
     /// False: the pool has refused the growth.
     @inline(never)
     private mutating func updateSessionCharge(of connection: Connection, mayRefuse: Bool) -> Bool {
-        let charge = transport.charges[Int(connection.number)]
+        let charge = transport.charges[connection]
         let growth = charge.growth(toCover: transport.sessionBytes(of: connection))
         guard growth != 0, connection.state == .open else { return true }
         if charge.isCounted, growth > 0, mayRefuse {
@@ -40,7 +40,7 @@ extension Shard {
         } else if charge.isCounted {
             withConnectionLimit(.sessions) { $0.adjust(charge, by: growth) }
         }
-        transport.charges[Int(connection.number)].sessionBytes += Int32(growth)
+        transport.charges.sessionsDidGrow(of: connection, by: growth)
         metrics.counters.sessionBytes &+= UInt64(truncatingIfNeeded: growth)
         return true
     }

@@ -13,12 +13,12 @@ extension Shard {
     }
 
     package mutating func isFromTrustedProxy(_ connection: Connection) -> Bool {
-        transport.charges[Int(connection.number)].isProxied
+        transport.charges[connection].isProxied
     }
 
     /// The `IPAddress.network` of the peer, which may be a proxy.
     package mutating func peerNetwork(of connection: Connection) -> UInt64 {
-        transport.charges[Int(connection.number)].peerNetwork
+        transport.charges[connection].peerNetwork
     }
 
     /// Counts a new connection: a socket, a stream of a `parentConnection`, or a proxied session,
@@ -30,20 +30,12 @@ extension Shard {
     {
         var charge = ConnectionCharge()
         if let parentConnection {
-            charge = ConnectionCharge(
-                tenant: tenant(of: parentConnection),
-                peerNetwork: transport.charges[Int(parentConnection.number)].peerNetwork,
-                isProxied: isFromTrustedProxy(parentConnection))
+            charge = ConnectionCharge(streamOf: transport.charges[parentConnection])
         } else if fd >= 0 {
             let peer = PeerAddress.read(ofSocket: fd)
-            charge.isProxied = isTrustedProxy(peer)
-            charge.peerNetwork = peer.network
-            charge.tenant = .address(peer.network)
+            charge = ConnectionCharge(peerNetwork: peer.network, isProxied: isTrustedProxy(peer))
         }
-        while transport.charges.count <= connection.number {
-            transport.charges.append(ConnectionCharge())
-        }
-        transport.charges[Int(connection.number)] = charge
+        transport.charges.begin(charge, for: connection)
         if parentConnection?.flags.contains(.refused) == true { return false }
         let isStream = parentConnection != nil || fd < 0
         if isStream, !hasMemoryForInput(ConnectionLimit.streamBytes, for: charge.tenant) {
@@ -59,17 +51,17 @@ extension Shard {
             withConnectionLimit(.connections) { $0.release(1, of: charge) }
             return false
         }
-        transport.charges[Int(connection.number)].isCounted = true
+        transport.charges.didCount(connection)
         if isStream { clientMemory.holdBuffer(ConnectionLimit.streamBytes) }
         return true
     }
 
     /// Undoes all that was counted for a connection. It must still have its layer.
     mutating func releaseConnectionCharge(_ connection: Connection) {
-        let charge = transport.charges[Int(connection.number)]
+        let charge = transport.charges[connection]
         guard charge.isCounted else { return }
         chargeUnreadInput(0, to: connection)
-        transport.charges[Int(connection.number)].isCounted = false
+        transport.charges.didRelease(connection)
         forEachConnectionLimit(of: connection) { limit, amount in limit.release(amount, of: charge)
         }
         if !transport.hasSocket(connection) {
@@ -79,7 +71,7 @@ extension Shard {
 
     /// The client of a connection has identified itself.
     public mutating func setTenant(_ tenant: Tenant, of connection: Connection) {
-        let charge = transport.charges[Int(connection.number)]
+        let charge = transport.charges[connection]
         guard tenant != charge.tenant, charge.isCounted else { return }
         // A proxy's connection changes its tenant with each request, so it counts only for its handshakes.
         if tenant == .backend, transport.hasSocket(connection),
@@ -93,7 +85,7 @@ extension Shard {
         forEachConnectionLimit(of: connection) { limit, amount in
             limit.transfer(amount, of: charge, to: tenant)
         }
-        transport.charges[Int(connection.number)].tenant = tenant
+        transport.charges.didTransfer(connection, to: tenant)
         // A browser's socket is its user's, so that users behind one address don't share.
         if let parentConnection = transport.parentConnection(of: connection),
             self.tenant(of: parentConnection).isAddress
@@ -104,8 +96,8 @@ extension Shard {
 
     /// Whether a connection may stay open as a subscriber. If not, the caller refuses and ends it.
     public mutating func admitSubscriber(_ connection: Connection, as tenant: Tenant) -> Bool {
-        if transport.charges[Int(connection.number)].isSubscriber { return true }
-        guard transport.charges[Int(connection.number)].isCounted else { return false }
+        if transport.charges[connection].isSubscriber { return true }
+        guard transport.charges[connection].isCounted else { return false }
         setTenant(tenant, of: connection)
         if let parentConnection = transport.parentConnection(of: connection),
             !admitSubscriber(parentConnection, as: self.tenant(of: parentConnection))
@@ -115,7 +107,7 @@ extension Shard {
             return false
         }
         let pool: PoolName = transport.hasSocket(connection) ? .connections : .http2Streams
-        let bytes = transport.charges[Int(connection.number)].socketAndSessionBytes
+        let bytes = transport.charges[connection].socketAndSessionBytes
         var isAdmitted = acquireFromPool(1, of: pool, for: tenant, asSubscriber: true)
         if isAdmitted, pool == .connections,
             !acquireFromPool(bytes, of: .sessions, for: tenant, asSubscriber: true)
@@ -123,8 +115,11 @@ extension Shard {
             withConnectionLimit(pool) { $0.releaseSubscriber(1, for: tenant) }
             isAdmitted = false
         }
-        if !isAdmitted { metrics.counters.connectionsRefused &+= 1 }
-        transport.charges[Int(connection.number)].isSubscriber = isAdmitted
+        if isAdmitted {
+            transport.charges.didAdmitSubscriber(connection)
+        } else {
+            metrics.counters.connectionsRefused &+= 1
+        }
         return isAdmitted
     }
 
@@ -150,7 +145,7 @@ extension Shard {
         guard transport.hasSocket(connection) else {
             return withConnectionLimit(.http2Streams) { body(&$0, 1) }
         }
-        let bytes = transport.charges[Int(connection.number)].socketAndSessionBytes
+        let bytes = transport.charges[connection].socketAndSessionBytes
         withConnectionLimit(.connections) { body(&$0, 1) }
         withConnectionLimit(.sessions) { body(&$0, bytes) }
     }

@@ -12,14 +12,14 @@ extension Shard {
     /// Call when a receive has filled its buffer, and its requests have had a chance to sign in.
     @inline(never)
     mutating func limitInputIfAnonymous(_ connection: Connection) {
-        guard transport.charges[Int(connection.number)].isAnonymous else { return }
+        guard transport.charges[connection].isAnonymous else { return }
         watchUnreadInput(of: connection)
     }
 
     /// Call when reading has paused.
     @inline(never)
     mutating func watchUnreadInput(of connection: Connection) {
-        let charge = transport.charges[Int(connection.number)]
+        let charge = transport.charges[connection]
         guard charge.tenant != .backend, charge.isCounted, connection.state == .open,
             transport.hasSocket(connection)
         else { return }
@@ -29,10 +29,7 @@ extension Shard {
     }
 
     mutating func setReceiveBuffer(of connection: Connection, isLimited: Bool) {
-        guard transport.charges[Int(connection.number)].isReceiveBufferLimited != isLimited else {
-            return
-        }
-        transport.charges[Int(connection.number)].isReceiveBufferLimited = isLimited
+        guard transport.charges.limitReceiveBuffer(of: connection, isLimited) else { return }
         if isLimited {
             KernelBuffers.limitReceiveBuffer(of: transport.fd(of: connection))
         } else {
@@ -42,10 +39,10 @@ extension Shard {
 
     /// Replaces a socket's charge. The kernel has the bytes already, so no pool can refuse them.
     mutating func chargeUnreadInput(_ bytes: Int, to connection: Connection) {
-        let charge = transport.charges[Int(connection.number)]
+        let charge = transport.charges[connection]
         let growth = bytes - Int(charge.unreadBytes)
         guard growth != 0 else { return }
-        transport.charges[Int(connection.number)].unreadBytes = Int32(bytes)
+        transport.charges.didMeasureUnreadInput(of: connection, bytes: bytes)
         withConnectionLimit(.sessions) { $0.adjust(charge, by: growth) }
         nodeState.unreadInput.withLock { pool in
             pool.release(Int(charge.unreadBytes), from: charge.tenant)
@@ -80,7 +77,7 @@ extension Shard {
 
     /// Charges a socket for what it holds now. nil: it needs no more watching.
     private mutating func measureUnreadInput(of connection: Connection) -> Int? {
-        let charge = transport.charges[Int(connection.number)]
+        let charge = transport.charges[connection]
         guard charge.isCounted else { return nil }
         guard connection.state == .open, charge.tenant != .backend else {
             chargeUnreadInput(0, to: connection)

@@ -145,7 +145,7 @@ extension Shard {
     ) -> Submitted {
         if let connection, work.kind != .get { keepUser(work.caller.principal, for: connection) }
         if store.isInCluster, mayForward, unsafe mustForward(work) {
-            if unsafe isOrderedWrite(work) { connection?.flags.insert(.hasOrderedWrite) }
+            if unsafe isOrderedWrite(work) { connection?.didSubmitOrderedWrite() }
             return unsafe forwardWork(work, from: connection, ticket: ticket)
         }
         // Once the work has run, it is too late to refuse it.
