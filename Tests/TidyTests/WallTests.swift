@@ -47,6 +47,21 @@ import Testing
         }
     }
 
+    /// Other modules inline some of them, so these fields can't be private.
+    @Test(arguments: [
+        ("queueMarks.", "OutputQueues"), ("state = .", "ConnectionFlags ConnectionStates"),
+        ("pacing", "ConnectionStates"), ("listener", "ConnectionStates"),
+        ("heldHandshake", "ConnectionStates"), ("signatureWait", "ConnectionStates"),
+        ("osUser", "ConnectionStates"),
+    ])
+    func `only its owner changes a state of a connection`(_ field: String, _ owners: String) {
+        let paths = Tree.files(below: "Sources/Runtime", endingIn: [".swift"]).filter {
+            Tree.has(Tree.text($0), "slot.value.\(field)")
+        }
+        let found = paths.compactMap { $0.split(separator: "/").last?.dropLast(".swift".count) }
+        #expect(found.sorted() == owners.split(separator: " "))
+    }
+
     /// Two keys with one slot would read each other's state as their own type.
     @Test func `each slot for a module's state has one key`() {
         let lines = Tree.files(below: "Sources", endingIn: [".swift"]).flatMap { Tree.lines($0) }
