@@ -21,7 +21,7 @@ import Testing
     {
         var order = DraftOrder()
         order.recordDraft(filledBy: filler)
-        return order.reordered(queue)
+        return order.reordered(queue) { $0 }
     }
 
     private func isSame(_ one: [StrongRequest], _ other: [StrongRequest]) -> Bool {

@@ -90,6 +90,17 @@ import Testing
         #expect((1...10).contains(open.count), "\(open)")
     }
 
+    @Test func `each variable of Peers is an owner with a file of its own`() {
+        let folder = "Sources/Runtime/ShardRuntime/Member"
+        let files = Tree.files(below: folder)
+        let variables = Tree.lines("\(folder)/Peers.swift").filter { Tree.has($0, " var ") }
+        #expect(!variables.isEmpty)
+        for line in variables {
+            let type = Self.identifier(line.split(separator: " ").last ?? "")
+            #expect(files.contains("\(folder)/\(type).swift"), "\(line)")
+        }
+    }
+
     @Test func `planted properties are found`() {
         let planted = """
             public struct Bag: ~Copyable {

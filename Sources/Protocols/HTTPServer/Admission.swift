@@ -179,9 +179,8 @@ public enum Admission {
     ) -> (
         inout Shard, StaticString?
     ) -> Void {
-        shard.peers.leaseWaiters.lastWait += 1
         let index = connection.number
-        let wait = ClusterWait.write(wait: shard.peers.leaseWaiters.lastWait)
+        let wait = shard.makeWriteWait()
         shard.pauseForCluster(connection, until: wait)
         return { shard, refusal in
             guard let connection = shard.endClusterWait(ofConnection: index, wait: wait) else {

@@ -99,7 +99,7 @@ enum ClusterCommands {
                 && shard[.redis].sessions[session].multi.queue?.writes == true
             : Self.isReadModifyWrite(metadata, arguments)
         let writes = isReadModifyWrite || (!isQueued && metadata.flags.contains(.write))
-        if writes, let block = shard.peers.leaseWaiters.block, block.refusesAll {
+        if writes, let block = shard.writeBlock {
             return refuseWrite(session, block, in: &shard[.redis])
         }
         if let verdict = StrongCommands.admitCommand(

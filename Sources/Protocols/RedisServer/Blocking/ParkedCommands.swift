@@ -103,7 +103,8 @@ struct ParkedCommand {
                     let command = shard[.redis].parked[ticket]
                     command?.retry(on: &shard)
                 }
-            case (.refused, _): return shard.peers.leaseWaiters.woken.append(ticket)
+            case (.refused, _):
+                return shard.peers.leaseWaiters.didRefuseBlockedClient(ticket: ticket)
             }
         }
         guard let reservedBytes = queue.writes ? shard.store.reserveEndRecord() : 0 else {

@@ -72,7 +72,7 @@ struct StrongScripts {
     private func failDraft(_ failure: StrongRequest.Failure, on shard: inout Shard)
         -> [UInt8]
     {
-        shard.currentDraft?.failure = failure
+        shard.currentDraft?.failRunningRequest(failure)
         return RESPText.error("ERR the request has failed")
     }
 
@@ -113,7 +113,7 @@ struct StrongScripts {
                 / Int(ScriptLimits.sliceNs / 1000)
         }
         if metadata.flags.contains(.write) { run.recordWrite() }
-        if metadata.flags.contains(.denyoom) { shard.currentDraft?.hasScriptAdded = true }
+        if metadata.flags.contains(.denyoom) { shard.currentDraft?.scriptDidAdd() }
         var out = RESPWriter(capacity: 256, countedIn: shard.clientMemory)
         out.version = context.version
         StrongCommands.executeInDraft(metadata, arguments, context: context, into: &out, on: &shard)

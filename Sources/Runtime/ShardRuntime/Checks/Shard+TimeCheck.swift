@@ -26,7 +26,7 @@ extension Shard {
         if turn.nowMs >= metrics.checks.dueMs { runPeriodicChecks() }
         turn.mayRefuseRequests =
             turn.nowMs < nodeState.checks.restrictedUntilMs.load(ordering: .relaxed)
-            || peers.isNotReady
+            || peers.status.isNotReady
     }
 
     @inline(never)

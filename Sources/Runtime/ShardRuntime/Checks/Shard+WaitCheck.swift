@@ -32,8 +32,7 @@ extension Shard {
     }
 
     private var waitsForPeers: Bool {
-        peers.leaseWaiters.querySteps.count + peers.leaseWaiters.receiptSteps.count > 0
-            || peers.flows.open.values.contains { $0.replyTimeoutS != nil }
+        !peers.questions.isEmpty || peers.flows.open.values.contains { $0.replyTimeoutS != nil }
     }
 
     private mutating func endOverdueWaitsForPeers() {
@@ -91,12 +90,12 @@ extension Shard {
         let waits = [
             ("forwarded_keys", peers.forwarding.keys.count),
             ("gathers", mail.gatherCount),
-            ("queries", peers.leaseWaiters.querySteps.count),
-            ("receipts", peers.leaseWaiters.receiptSteps.count),
-            ("leases", peers.leaseWaiters.steps.count + peers.groupWaiters.stepCount),
-            ("strong_requests", peers.requests.count + peers.heldRequests.count),
-            ("cluster_messages", peers.inbox.count),
-            ("parked_keys", peers.parked.keyCount),
+            ("queries", peers.questions.queryCount),
+            ("receipts", peers.questions.receiptWaitCount),
+            ("leases", peers.leaseWaiters.stepCount + peers.groupWaiters.stepCount),
+            ("strong_requests", peers.drafts.count),
+            ("cluster_messages", peers.merging.messageCount),
+            ("parked_keys", peers.merging.parked.keyCount),
             ("locks", transactions.locks.waitingNumbers.count),
             ("memory", transport.memoryQueue.count),
             ("syncs", metrics.counters.pendingSync == 0 ? 0 : 1),

@@ -2,6 +2,7 @@ import Cluster
 public import HTTPAPI
 public import Keyspace
 import Pools
+import Safety
 public import Storage
 import Wire
 
@@ -188,6 +189,7 @@ extension Shard {
         if let refusal = guardRefusal { return then(&self, .failure(refusal)) }
         var decision = Result<(update: GuardUpdate, value: Value), GuardFailure>.failure(.busy)
         let request = StrongRequest([name], writes: true) { shard in
+            invariant(shard.store.isDrafting, "a guard is written before the cluster has agreed")
             shard.store.beginWrites(by: author ?? .admin)
             let result = decision.flatMap { update, value -> Result<Value, GuardFailure> in
                 let failure = shard.write(update, to: name, usesReserve: usesReserve)
@@ -226,7 +228,7 @@ extension Shard {
     ) {
         guard store.isInCluster, guardRefusal == nil else { return then(&self, false) }
         let request = StrongRequest { shard in
-            shard.currentDraft?.add(written)
+            shard.currentDraft?.add([written])
             return { then(&$0, true) }
         } fail: { shard, _ in
             then(&shard, false)

@@ -16,7 +16,7 @@ extension Shard {
             hooksCutoffMs: nodeState.hooks.snapshotCutoffMs(at: turn.wallMs))
         if let startNs { countSnapshotSlice(since: startNs) }
         if shardIndex == 0 { advanceBackupCut() }
-        if !peers.heldPartDeletions.isEmpty { releasePartDeletionsIfBackupHasEnded() }
+        if peers.backupEnd.holdsDeletions { releasePartDeletionsIfBackupHasEnded() }
         let blocks = store.snapshotBlocks
         if blocks.longWriters {
             (transactions.blocksLongWriters, transactions.blocksAllWriters) = blocks

@@ -248,7 +248,7 @@ extension Shard {
         // A write to a strong table has the stamp of the member that has drafted it, and that
         // member's later plain writes may arrive first.
         guard store.isInCluster, store.catalog.hasStrongTables else { return watermark }
-        return min(watermark, peers.logStamp)
+        return min(watermark, peers.merging.logStamp)
     }
 
     /// True: more attempts may be due.

@@ -1,3 +1,5 @@
+import Safety
+
 /// The steps that wait for an answer of the cluster thread, by the numbers of their questions.
 ///
 /// The thread has a timeout for each question. But its answer queues behind the other nodes' records,
@@ -16,6 +18,7 @@ struct AwaitedAnswers<Step> {
 
     /// `dueMs` is the end of the thread's timeout.
     mutating func add(_ step: Step, number: UInt64, dueMs: UInt64) {
+        invariant(waiting[number] == nil, "two questions to the cluster thread have one number")
         waiting[number] = (step, dueMs + Self.graceMs)
     }
 

@@ -11,10 +11,13 @@ package enum ClusterWait: Equatable {
 }
 
 extension Shard {
+    /// A new wait for the write that a request's token names.
+    package mutating func makeWriteWait() -> ClusterWait { peers.connectionWaits.makeWriteWait() }
+
     /// Parses none of the connection's input until `endClusterWait`.
     package mutating func pauseForCluster(_ connection: Connection, until wait: ClusterWait) {
         connection.beginClusterWait()
-        peers.waits[connection.number] = wait
+        peers.connectionWaits.begin(wait, ofConnection: connection.number)
     }
 
     /// Lets a connection go on, and returns it. nil: it has closed, and another connection may have
@@ -23,8 +26,7 @@ extension Shard {
     package mutating func endClusterWait(ofConnection number: UInt32, wait: ClusterWait)
         -> Connection?
     {
-        guard peers.waits[number] == wait else { return nil }
-        peers.waits[number] = nil
+        guard peers.connectionWaits.end(wait, ofConnection: number) else { return nil }
         let connection = transport.connection(number)
         guard connection.endClusterWait(), connection.state == .open else {
             return nil

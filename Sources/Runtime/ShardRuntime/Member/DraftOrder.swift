@@ -33,14 +33,15 @@ struct DraftOrder {
 
     /// A short request may fill a whole draft, if it rewrites an inbox. So the tenant who has filled
     /// the last one has had its turn, or others would wait a round for each of its first requests.
-    func reordered(_ requests: [StrongRequest]) -> [StrongRequest] {
-        guard let filler else { return requests }
+    func reordered<Item>(_ items: [Item], by requestOf: (Item) -> StrongRequest) -> [Item] {
+        guard let filler else { return items }
         var bytes = [filler: Self.turnBytes]
-        var turns = [[StrongRequest]](repeating: [], count: Self.turnsMax)
-        for request in requests {
+        var turns = [[Item]](repeating: [], count: Self.turnsMax)
+        for item in items {
+            let request = requestOf(item)
             let share = Share(of: request)
             let before = bytes[share] ?? 0
-            turns[min(before / Self.turnBytes, Self.turnsMax - 1)].append(request)
+            turns[min(before / Self.turnBytes, Self.turnsMax - 1)].append(item)
             bytes[share] = before + max(Key.bytesMax, request.held?.count ?? 0)
         }
         return Array(turns.joined())

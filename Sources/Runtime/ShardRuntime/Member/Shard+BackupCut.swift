@@ -11,28 +11,28 @@ import Synchronization
 /// before the agreed head that has freed the page. So the shards first hold such deletions back, and
 /// a read barrier then brings the heads of those that are merged already.
 extension Shard {
-    /// Asks for the cut once the walks are done. The deadline is kept here, because the cluster
-    /// thread's messages wait on a full disk, and the snapshot must end even then.
+    /// Asks for the cut once the walks are done, and gives it up if it does not come in time.
     mutating func advanceBackupCut() {
         guard let snapshotter = store.durability.snapshotter,
             let (snapshot, groups) = snapshotter.endingBackup
         else { return }
         guard store.isInCluster else { return snapshotter.endCutting() }
-        guard let cut = peers.cut, cut.snapshot == snapshot else {
-            peers.cut = (snapshot, .max)
+        switch peers.backupEnd.advance(snapshot: snapshot, atMs: turn.nowMs) {
+        case .wait: break
+        case .awaitReadBarrier:
             // A backup is most wanted when the strong log is broken, so it goes on without the
             // barrier. The restore names any log that is not whole.
             let requestCut = { (shard: inout Shard, _: Bool) in
-                guard shard.peers.cut?.snapshot == snapshot else { return }
-                shard.peers.cut = (snapshot, shard.turn.nowMs + UInt64(BackupCut.timeoutMs))
+                let nowMs = shard.turn.nowMs
+                guard shard.peers.backupEnd.didPassReadBarrier(snapshot: snapshot, atMs: nowMs)
+                else { return }
                 shard.peers.exchange.sendToThread(.wantCut(snapshot: snapshot, groups))
             }
             if !afterReadBarrier(requestCut) { requestCut(&self, false) }
-            return
+        case .abandonCut:
+            snapshotter.abandonCut(
+                because: "a transaction has not ended, or a majority has not answered: try again")
         }
-        guard turn.nowMs >= cut.endMs else { return }
-        snapshotter.abandonCut(
-            because: "a transaction has not ended, or a majority has not answered: try again")
     }
 
     /// Whether another node's deletion is that of a page or an anchor, and a backup is about to end.
@@ -47,10 +47,10 @@ extension Shard {
 
     mutating func releasePartDeletionsIfBackupHasEnded() {
         guard store.durability.snapshotter?.endingBackup == nil else { return }
-        let entries = exchange(&peers.heldPartDeletions, with: [])
+        let entries = peers.backupEnd.takeHeldDeletions()
         let bytes = entries.reduce(0) { $0 + $1.value.count }
         peers.exchange.backlog.mergingBytes.add(bytes, ordering: .relaxed)
-        peers.inbox.append(.merge(entries))
+        peers.merging.receive(.merge(entries))
     }
 
     /// False: later messages must wait, because the backup's snapshot has not ended.

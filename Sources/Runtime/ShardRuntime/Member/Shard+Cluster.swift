@@ -20,17 +20,15 @@ extension Shard {
     /// When the shard next has cluster work to do; nil: it has none.
     var clusterDueMs: UInt64? {
         mutating get {
-            if hasUnblockedChanges { return max(peers.parkedRetryMs, turn.nowMs) }
-            if !peers.inbox.isEmpty, peers.retryMs != .max {
-                return max(peers.retryMs, turn.nowMs)
-            }
-            if peers.isSendingWhole {
+            if hasUnblockedChanges { return max(peers.merging.parkedDueMs, turn.nowMs) }
+            if let dueMs = peers.merging.inboxDueMs { return max(dueMs, turn.nowMs) }
+            if peers.transfers.isSendingWhole {
                 guard store.pendingChanges.isBacklogged else { return turn.nowMs }
                 requestRetryTurn()
             }
-            if !peers.leaseWaiters.barriers.isEmpty { requestRetryTurn() }
+            if !peers.barriers.isEmpty { requestRetryTurn() }
             if !store.pendingChanges.deferred.isEmpty { return store.pendingChanges.deferredDueMs }
-            return peers.requests.isEmpty ? nil : peers.requests[0].deadlineMs
+            return peers.drafts.dueMs
         }
     }
 
@@ -43,10 +41,8 @@ extension Shard {
 
     @inline(__always)
     mutating func pollCluster() {
-        if !peers.requests.isEmpty { expireStrongRequests() }
-        if peers.exchange.hasMessages(for: shardIndex) || !peers.inbox.isEmpty
-            || !peers.parked.isEmpty
-        {
+        if !peers.drafts.queued.isEmpty { expireStrongRequests() }
+        if peers.exchange.hasMessages(for: shardIndex) || !peers.merging.isIdle {
             receiveClusterMessages()
         }
     }
@@ -63,12 +59,13 @@ extension Shard {
                 } else if case .noMajority = clusterMessage {
                     failAllStrongRequests()
                 } else if case .readinessChanged = clusterMessage {
-                    peers.isNotReady = notReadyReason != nil
-                    if peers.isNotReady { streamServer.handle(.notReady, on: &self) }
+                    let isReady = notReadyReason == nil
+                    peers.status.readinessDidChange(isReady: isReady)
+                    if !isReady { streamServer.handle(.notReady, on: &self) }
                 } else if case .missed(let counts) = clusterMessage {
                     streamServer.handle(.remoteMessagesLost(counts), on: &self)
                 } else if case .guardsApplied = clusterMessage {
-                    peers.retryMs = 0
+                    peers.merging.resume()
                 } else if case .hooks = clusterMessage {
                     runHookService()
                 } else if case .flows(let news) = clusterMessage {
@@ -77,7 +74,7 @@ extension Shard {
                     // The first request after loading must find the map.
                     applyClusterMap(mapView)
                 } else {
-                    peers.inbox.append(clusterMessage)
+                    peers.merging.receive(clusterMessage)
                 }
             }
             if !peers.flows.incoming.isEmpty { receiveFlowPackets() }
@@ -85,8 +82,8 @@ extension Shard {
         // Messages from the cluster thread wait until the shard has loaded its own files.
         guard store.hasJournal else { return }
         defer { reportLockStall() }
-        let mergesParked = hasUnblockedChanges && turn.nowMs >= peers.parkedRetryMs
-        let readsInbox = !peers.inbox.isEmpty && turn.nowMs >= peers.retryMs
+        let mergesParked = hasUnblockedChanges && turn.nowMs >= peers.merging.parkedDueMs
+        let readsInbox = turn.nowMs >= peers.merging.inboxDueMs ?? .max
         guard mergesParked || readsInbox else { return }
         let endNs = Clock.monotonicNs() + Peers.mergeNsMax
         if mergesParked { mergeUnblockedChanges(until: endNs) }
@@ -98,12 +95,11 @@ extension Shard {
     }
 
     private mutating func readInbox(until endNs: UInt64) {
-        var done = 0
-        while done < peers.inbox.count, handleOrPostpone(peers.inbox[done], until: endNs) {
-            done += 1
+        while let message = peers.merging.nextMessage, handleOrPostpone(message, until: endNs) {
+            peers.merging.didHandleMessage()
             if Clock.monotonicNs() > endNs { break }
         }
-        peers.inbox.removeFirst(done)
+        peers.merging.endReading()
     }
 
     /// False: the message stays first in the inbox.
@@ -111,11 +107,13 @@ extension Shard {
         _ clusterMessage: ClusterExchange.ForShard, until endNs: UInt64
     ) -> Bool {
         // Guards are never parked, so this part of the message does not wait.
-        if case .logProgress(let stamp, _) = clusterMessage { peers.guardStamp = stamp }
-        switch peers.parked.isEmpty ? .free : order(of: clusterMessage) {
+        if case .logProgress(let stamp, _) = clusterMessage {
+            peers.guards.didReceiveLog(upTo: stamp)
+        }
+        switch peers.merging.parked.isEmpty ? .free : order(of: clusterMessage) {
         case .free: return handleClusterMessage(clusterMessage, until: endNs)
         case .afterParked:
-            peers.parked.postpone(.message(clusterMessage))
+            peers.merging.postpone(.message(clusterMessage))
             return true
         case .strict:
             retryClusterMessagesLater()
@@ -125,9 +123,9 @@ extension Shard {
 
     /// Sends the accounts that have arrived to the account service.
     mutating func sendArrivedAccountsToService() {
-        guard !peers.accounts.isEmpty else { return }
-        runLater(onShard: 0) { [arrived = peers.accounts] in $0.applyRemoteAccounts(arrived) }
-        peers.accounts = []
+        let arrived = peers.merging.takeArrivedAccounts()
+        guard !arrived.isEmpty else { return }
+        runLater(onShard: 0) { $0.applyRemoteAccounts(arrived) }
     }
 
     /// Handles one message from the cluster thread. False: it is not finished yet.
@@ -142,7 +140,7 @@ extension Shard {
         case .guards(let entries, let stamp): return mergeGuards(entries, at: stamp, until: endNs)
         case .fence(let number, let stamp): return passFence(number, at: stamp)
         case .logProgress(let stamp, let timeMs):
-            peers.logStamp = stamp
+            peers.merging.didMergeLog(upTo: stamp)
             store.setAgreedTime(ms: timeMs)
         case .awaitFile(let number): return pollClusterFileIsWritten(number: number)
         case .cut(let snapshot): return mayMergePastBackupCut(ofSnapshot: snapshot)
@@ -156,14 +154,14 @@ extension Shard {
         case .dropGuards(let copy, let stamp):
             return dropGuards(missingFrom: copy, at: stamp, until: endNs)
         case .dropRecords(let copy): return dropRecords(missingFrom: copy, until: endNs)
-        case .copyEnded: peers.copyComparison = nil
+        case .copyEnded: peers.walks.copyDidEnd()
         case .drop(let groups, let request):
             // The regrouping waits for a sync, and these would wait for the regrouping.
-            peers.missingHeads = MissingHeads()
+            peers.missingHeads.cancelAll()
             return continueMovedGroupCleanup(request, of: groups, upTo: Stamp(rawValue: .max))
-                && peers.walks[request.number] == nil
+                && !peers.walks.isUnderWay(request.number)
         case .checkEmpty(let table): reportIfTableIsEmpty(table)
-        case .endWalk(let number): peers.walks[number] = nil
+        case .endWalk(let number): peers.walks.cancel(number)
         case .dropTombstones(let stamp, let agreed):
             let cutoffMs = hooks.tombstoneCutoffMs(at: turn.wallMs)
             return !store.dropTombstones(upTo: stamp, agreedUpTo: agreed, madeByMs: cutoffMs)
@@ -184,24 +182,24 @@ extension Shard {
             .guardsApplied:
             break
         case .overtaken(let groups):
-            peers.overtakenCount += 1
+            peers.status.didGetOvertaken()
             commandServer?.handle(.leasesOvertaken(groups), on: &self)
-        case .silent(let origin, let sinceMs): peers.absences[origin] = sinceMs ... .max
-        case .returned(let origin, let atMs):
-            guard let sinceMs = peers.absences[origin]?.lowerBound else { break }
-            peers.absences[origin] = sinceMs...max(sinceMs, atMs)
+        case .silent(let origin, let sinceMs):
+            peers.merging.memberDidFallSilent(origin, atMs: sinceMs)
+        case .returned(let origin, let atMs): peers.merging.memberDidReturn(origin, atMs: atMs)
         case .receipts(let number, let receipts):
-            let step = peers.leaseWaiters.receiptSteps.take(number)
+            let step = peers.questions.endReceiptWait(number)
             step?.invoke(&self, receipts)
         case .queryEnded(let number, let result):
-            let step = peers.leaseWaiters.querySteps.take(number)
-            step?.invoke(&self, result)
-        case .connectionsListed(let number, let rows): endQuery(number, with: rows)
+            let step = peers.questions.endQuery(number)
+            step?.invoke(&self, result, [:])
+        case .connectionsListed(let number, let rows):
+            let step = peers.questions.endQuery(number)
+            step?.invoke(&self, rows.count, rows)
         case .adminQuery(let question, let id, let caller):
             answerAdminQuery(question, id: id, of: caller)
         case .draft(let round, let stamp, let timeMs, let replicas):
-            peers.replicas = replicas
-            draftStrongRequests(round: round, after: stamp, atMs: timeMs)
+            draftStrongRequests(round: round, after: stamp, atMs: timeMs, replicas: replicas)
         case .verdict(let isCommitted): completeDraftedRequests(isCommitted: isCommitted)
         case .repair(let entry, let seen, let drops):
             repairRecordUnlessCommitted(entry, seen: seen, drops: drops)
@@ -226,12 +224,6 @@ extension Shard {
         return true
     }
 
-    private mutating func endQuery(_ number: UInt64, with rows: [Origin: ConnectionRows]) {
-        guard let step = peers.leaseWaiters.querySteps.take(number) else { return }
-        peers.leaseWaiters.connectionRows[number] = rows
-        step.invoke(&self, rows.count)
-    }
-
     private mutating func answerAdminQuery(_ question: AdminQuestion, id: UInt64, of caller: Origin)
     {
         handleAdminQuery(question) { shard, rows in
@@ -243,7 +235,7 @@ extension Shard {
         store.beginReplicating(as: origin, after: stamp)
         updateTableConsistency()
         commandServer?.handle(.membershipChanged, on: &self)
-        peers.isNew = isNew
+        peers.status.didJoin(awaitsFirstCopy: isNew)
         // Markers from the time as a single node name no member, so the others would end the
         // presences.
         streamServer.handle(.joinedCluster, on: &self)
@@ -252,7 +244,7 @@ extension Shard {
     /// The first full copy has arrived.
     private mutating func finishInitialSync(after stamp: Stamp) {
         store.advanceClock(to: stamp)
-        peers.isNew = false
+        peers.status.didReceiveFirstCopy()
         store.catalog.refresh()
         updateTableConsistency()
         updateKeyspaceMetrics()
@@ -261,14 +253,14 @@ extension Shard {
 
     private mutating func pollClusterFileIsWritten(number: UInt64) -> Bool {
         if peers.exchange.fileWriter.hasFinishedWriting(version: number) { return true }
-        peers.retryMs = turn.nowMs + 5
+        peers.merging.pause(untilMs: turn.nowMs + 5)
         return false
     }
 
     /// Suspends the messages from the cluster thread until the first one may be able to continue.
     mutating func retryClusterMessagesLater() {
-        peers.retryMs = .max
-        scheduleRetry { $0.peers.retryMs = 0 }
+        peers.merging.pauseUntilResumed()
+        scheduleRetry { $0.peers.merging.resume() }
     }
 
     // MARK: Merging
@@ -276,11 +268,10 @@ extension Shard {
     mutating func mergeRemoteEntries(_ entries: [Entry], until endNs: UInt64) -> Bool {
         var bytes = 0
         defer { peers.exchange.backlog.mergingBytes.subtract(bytes, ordering: .relaxed) }
-        while peers.mergedCount < entries.count {
-            let entry = entries[peers.mergedCount]
+        while let entry = peers.merging.nextRecord(of: entries) {
             let value = entry.value
             guard store.hasJournalCapacity(changes: 2, valueBytes: value.count) else {
-                peers.retryMs = turn.nowMs + 100
+                peers.merging.pauseForJournalSpace(atMs: turn.nowMs)
                 return false
             }
             if hasLocks, let name = store.recordName(of: entry), let key = blockingKey(of: name) {
@@ -289,18 +280,18 @@ extension Shard {
                 mergeRemoteEntry(entry)
             }
             bytes += value.count
-            peers.mergedCount += 1
+            let count = peers.merging.didTakeRecord()
             // A few long records take as long as thousands of short ones.
             if bytes >= Peers.sliceBytes { break }
-            if peers.mergedCount % 16 == 0, Clock.monotonicNs() > endNs { break }
+            if count % 16 == 0, Clock.monotonicNs() > endNs { break }
         }
-        guard peers.mergedCount == entries.count else { return false }
-        peers.mergedCount = 0
+        guard peers.merging.finishRecords(of: entries) else { return false }
         if store.mapView != nil { checkMemoryForIncomingGroups() }
         return true
     }
 
     mutating func mergeRemoteEntry(_ entry: Entry) {
+        invariant(!store.isDrafting, "the change of another node is merged into a draft")
         unsafe entry.value.withUnsafeBytes { bytes in
             // Skip an unknown record. A member with a newer release may send one.
             guard let record = unsafe JournalRecord(encoded: bytes) else { return }
@@ -312,7 +303,7 @@ extension Shard {
         _ record: borrowing JournalRecord, of entry: Entry
     ) {
         if entry.isTombstone, unsafe holdsUntilBackupEnds(record) {
-            return peers.heldPartDeletions.append(entry)
+            return peers.backupEnd.hold(entry)
         }
         let position = store.keyspace.position
         unsafe mergeRemoteRecord(record)
@@ -328,7 +319,7 @@ extension Shard {
     ) {
         guard let table = unsafe store.findOrAddTable(in: record.space, named: record.table.bytes)
         else { return }
-        let absence = peers.absences[record.stamp.origin]
+        let absence = peers.merging.absence(of: record.stamp.origin)
         guard
             let merged = unsafe store.merge(
                 record, into: table, absence: absence, replacing: replaced)
@@ -357,7 +348,7 @@ extension Shard {
         case (ReservedTable.hooks, _): didReceiveHookRecord(key: key)
         case (ReservedTable.apiKeys, _):
             if let id = Identifier(key.bytes) { applyAPIKey(id, encoded: value) }
-        case (ReservedTable.accounts, let value?): peers.accounts.append(value)
+        case (ReservedTable.accounts, let value?): peers.merging.didMergeAccount(value)
         case (ReservedTable.owners, let value?):
             store.limits.quota?.markBackend(fromRecordKey: key.bytes, owners: store.owners)
             guard let id = Identifier(key.bytes) else { return }
@@ -419,13 +410,13 @@ extension Shard {
 
     /// Sends the next slice of a scan. True: the slice has been sent.
     private mutating func sendNextScanSlice(_ request: ClusterWalk) -> Bool {
-        var walk = peers.walks[request.number] ?? Peers.Walk(request: request)
+        var walk = peers.walks.position(of: request.number)
         let startNs = Clock.monotonicNs()
         var entries: [Entry] = []
         var bytes = 0
         let listsOlderKeys = if case .copy = request.scope { true } else { false }
         while bytes < Peers.sliceBytes, Clock.monotonicNs() - startNs < Peers.sliceNsMax {
-            if let long = walk.long.popLast() {
+            if let long = walk.leftOver.popLast() {
                 let isNew = store.stamp(of: long).map { $0 > request.after } == true
                 guard let entry = store.replicationEntry(of: long, withValue: isNew),
                     request.scope.includes(entry)
@@ -465,7 +456,7 @@ extension Shard {
                 }
             }
             walk.cursor = cursor
-            walk.long += long
+            walk.leftOver += long
             walk.isAtEnd = !isMore
             bytes += found.reduce(0) { $0 + $1.value.count }
             entries += found
@@ -474,8 +465,7 @@ extension Shard {
         where request.marksAgreedRecords && entries[index].stamp > request.after {
             store.markIfAgreed(&entries[index])
         }
-        let isEnd = walk.isAtEnd && walk.long.isEmpty
-        peers.walks[request.number] = isEnd ? nil : walk
+        let isEnd = peers.walks.didFinishSlice(of: request.number, at: walk)
         peers.exchange.sendToThread(
             .walked(number: request.number, entries, isEnd: isEnd))
         return true

@@ -14,25 +14,20 @@ import Wire
 /// journal sees a write before the cluster has committed it. The committed records are then merged
 /// like those of another node.
 extension Shard {
-    /// The size and the processor time after which a draft accepts no more requests. A round costs
+    /// The processor time after which a draft accepts no more requests. A round costs
     /// the cluster about the same whatever its size. If the time of day counted, a node that is short
     /// of processor time would make smaller drafts, need more rounds, and fall further behind.
-    private static var draftBytesMax: Int { 768 << 10 }
     private static var draftNsMax: UInt64 { 3_000_000 }
     /// Strong requests outlive disconnected clients, so the connection limit does not bound them.
     private static var strongRequestsMax: Int { 65_536 }
-    /// Within `busyMs` of a strong write, a patient request waits up to `patienceMs` for a round.
-    private static var busyMs: UInt64 { 1000 }
-    private static var patienceMs: UInt64 { 100 }
 
     var mayProposeMore: Bool {
         mutating get {
-            let count = peers.requests.count + peers.heldRequests.count + peers.mergeWaitCount
-            return count < Self.strongRequestsMax
+            peers.drafts.count + peers.merging.readBarrierCount < Self.strongRequestsMax
         }
     }
 
-    package var currentDraft: Draft? { mutating get { peers.draft } }
+    package var currentDraft: Draft? { mutating get { peers.drafts.draft } }
 
     // MARK: Waiting
 
@@ -79,101 +74,69 @@ extension Shard {
     mutating func enqueueStrongRequest(_ request: StrongRequest) {
         // The node has become a single one while the request was on its way to this shard.
         guard store.isInCluster || !request.writes else { return request.fail(&self, .noMajority) }
-        guard !peers.heldRequests.holdIfTableWaits(request) else { return }
-        request.deadlineMs = turn.nowMs + StrongRequest.timeoutMs
-        request.mergeDeadlineMs = request.deadlineMs
-        request.awaitsMerge = false
-        peers.requests.append(request)
         let lastWriteMs = peers.exchange.lastStrongWriteMs.load(ordering: .relaxed)
-        guard request.isPatient, turn.nowMs < lastWriteMs + Self.busyMs else {
-            return requestConsensusRound()
-        }
-        guard !peers.hasRoundTimer else { return }
-        peers.hasRoundTimer = true
-        // The timers of all shards end together, and so share a round.
-        after(ms: Self.patienceMs - turn.nowMs % Self.patienceMs) { shard in
-            shard.peers.hasRoundTimer = false
-            shard.requestConsensusRound()
+        switch peers.drafts.enqueue(request, atMs: turn.nowMs, lastWriteMs: lastWriteMs) {
+        case .notYet: break
+        case .now: requestConsensusRound()
+        case .after(let ms):
+            after(ms: ms) { shard in
+                shard.peers.drafts.roundTimerDidEnd()
+                shard.requestConsensusRound()
+            }
         }
     }
 
     private mutating func requestConsensusRound() {
-        guard !peers.wantsRound, let last = peers.requests.last(where: { !$0.awaitsMerge }),
-            last.reply == nil
-        else { return }
-        peers.wantsRound = true
+        guard peers.drafts.requestRoundIfNeeded() else { return }
         peers.exchange.sendToThread(.wantRound(shard: shardIndex))
     }
 
-    private mutating func takeStrongRequests(while holds: (StrongRequest) -> Bool)
-        -> [StrongRequest]
-    {
-        let taken = Array(peers.requests.prefix(while: holds))
-        peers.requests.removeFirst(taken.count)
-        return taken
-    }
-
-    private mutating func failStrongRequest(_ request: StrongRequest) {
-        if request.writes { Self.reportWriteRefusal(.noMajority) }
-        request.fail(&self, request.writes && request.reply != nil ? .unconfirmed : .noMajority)
+    private mutating func failStrongRequest(_ queued: QueuedRequest) {
+        if queued.request.writes { Self.reportWriteRefusal(.noMajority) }
+        queued.request.fail(&self, queued.mayTakeEffect ? .unconfirmed : .noMajority)
     }
 
     @inline(never)
     mutating func expireStrongRequests() {
-        let nowMs = turn.nowMs
-        for request in takeStrongRequests(while: { $0.deadlineMs <= nowMs }) {
-            failOverdueRequest(request)
-        }
+        for queued in peers.drafts.takeExpired(atMs: turn.nowMs) { failOverdueRequest(queued) }
     }
 
     /// The majority is blamed only if this node knows of no cause of its own.
-    private mutating func failOverdueRequest(_ request: StrongRequest) {
-        if request.awaitsMerge {
+    private mutating func failOverdueRequest(_ queued: QueuedRequest) {
+        if queued.awaitsMerge {
             let message: ErrorText = "The key is locked, so nothing was changed: try again"
             let refusal = RequestRefusal(status: .serviceUnavailable, message: message)
-            return request.fail(&self, .refused(refusal))
+            return queued.request.fail(&self, .refused(refusal))
         }
         guard
             peers.exchange.backlog.lockStallSinceMs != nil || peers.leaseWaiters.block == .diskFull
         else {
-            return failStrongRequest(request)
+            return failStrongRequest(queued)
         }
-        request.fail(&self, .stalled(mayTakeEffect: request.writes && request.reply != nil))
+        queued.request.fail(&self, .stalled(mayTakeEffect: queued.mayTakeEffect))
     }
 
     mutating func failAllStrongRequests() {
-        peers.wantsRound = false
-        for request in takeStrongRequests(while: { _ in true }) { failStrongRequest(request) }
+        for queued in peers.drafts.takeAll() { failStrongRequest(queued) }
     }
 
     /// Answers the requests of the last draft. If it was committed, its records are merged by now,
     /// or parked.
     mutating func completeDraftedRequests(isCommitted: Bool) {
         store.dropTrimmedPages()
-        for request in takeStrongRequests(while: { $0.reply != nil }) {
-            if isCommitted, let reply = request.reply {
-                afterMerging(request.names[...], reply)
+        for queued in peers.drafts.takeDrafted() {
+            if isCommitted, let reply = queued.reply {
+                afterMerging(queued.request.names[...], reply)
             } else {
-                failStrongRequest(request)
+                failStrongRequest(queued)
             }
         }
     }
 
-    /// Call when the last parked change of a key is merged. The next draft finds out which requests
-    /// still have to wait.
+    /// Call when the last parked change of a key is merged.
     mutating func resumeRequestsAwaitingMerges() {
-        guard exchange(&peers.hasRequestsAwaitingMerges, with: false) else { return }
-        // The key may be locked again, and get another change, before each draft.
-        let isOverdue = { [nowMs = turn.nowMs] (request: StrongRequest) in
-            request.awaitsMerge && request.mergeDeadlineMs <= nowMs
-        }
-        let overdue = peers.requests.filter(isOverdue)
-        peers.requests.removeAll(where: isOverdue)
-        for request in peers.requests where request.awaitsMerge {
-            request.awaitsMerge = false
-            request.deadlineMs = turn.nowMs + StrongRequest.timeoutMs
-        }
-        for request in overdue { failOverdueRequest(request) }
+        guard let overdue = peers.drafts.resumeAfterMerge(atMs: turn.nowMs) else { return }
+        for queued in overdue { failOverdueRequest(queued) }
         requestConsensusRound()
     }
 
@@ -181,80 +144,58 @@ extension Shard {
 
     /// Runs the oldest requests and sends their records to the cluster thread. This replaces the
     /// previous draft.
-    mutating func draftStrongRequests(round: UInt64, after stamp: Stamp, atMs timeMs: Int64) {
+    mutating func draftStrongRequests(
+        round: UInt64, after stamp: Stamp, atMs timeMs: Int64, replicas: Int
+    ) {
         applyNewGuards()
-        peers.guardStamp = stamp
-        discardDraftedReplies()
+        peers.guards.didReceiveLog(upTo: stamp)
+        peers.drafts.beginRound(replicas: replicas)
         holdRequestsOfWaitingTables()
         var entries: [Entry] = []
-        if !peers.requests.isEmpty {
+        if !peers.drafts.queued.isEmpty {
             // Expiry and retention go by the round's time, which a majority has confirmed.
             let ownTimeMs = turn.wallMs
             turn.wallMs = timeMs
             store.setWallClock(ms: timeMs)
-            let count = runStrongRequestsInDraft(after: stamp)
+            runStrongRequestsInDraft(after: stamp)
             turn.wallMs = ownTimeMs
             store.setWallClock(ms: ownTimeMs)
-            entries = takeDraftEntries()
-            let isTooLarge = StrongLog.bytes(of: entries) > StrongLog.proposalBytesMax
-            if let failure = peers.draft?.failure.take() ?? (isTooLarge ? .tooLarge : nil) {
-                // The last request is at fault. Those before it run again in the next round.
-                entries = []
-                discardDraftedReplies()
-                peers.requests.remove(at: count - 1).fail(&self, failure)
+            switch takeProposal() {
+            case .records(let written): entries = written
+            case .failed(let failure):
+                let request = peers.drafts.takeRequestThatFailedDraft()
+                request.fail(&self, failure)
             }
         }
         peers.exchange.sendToThread(.drafted(number: round, shard: shardIndex, entries))
-        peers.wantsRound = false
+        peers.drafts.didSendDraft()
         requestConsensusRound()
     }
 
-    private mutating func discardDraftedReplies() {
-        for request in peers.requests.prefix(while: { $0.reply != nil }) {
-            request.reply = nil
+    private mutating func runStrongRequestsInDraft(after stamp: Stamp) {
+        let parkedNames = queuedNamesWithParkedChanges()
+        peers.drafts.beginDraft(parkedNames: parkedNames)
+        if currentDraft == nil, let draft = try? Draft(DraftRecords(store.keyspace.makeDraft())) {
+            peers.drafts.adopt(draft)
         }
-    }
-
-    /// Returns how many requests the draft covers.
-    private mutating func runStrongRequestsInDraft(after stamp: Stamp) -> Int {
-        peers.requests = peers.draftOrder.reordered(peers.requests)
-        let readyCount = setAsideRequestsWithParkedChanges()
-        if peers.draft == nil { peers.draft = try? Draft(DraftRecords(store.keyspace.makeDraft())) }
-        let draft = peers.draft
+        let draft = currentDraft
         draft?.records.advanceClock(to: max(stamp, store.keyspace.clock.last))
         let endNs = Clock.monotonicNs() + Self.draftNsMax
         let processorEndNs = Clock.threadCPUTimeNs() + Self.draftNsMax
-        var count = 0
-        for request in peers.requests.prefix(readyCount) {
-            request.reply = runStrongRequest(request, in: draft)
-            count += 1
-            if let draft, max(draft.bytes, draft.records.keyspace.liveBytes) > Self.draftBytesMax {
-                break
-            }
-            if draft?.failure != nil { break }
+        while let request = peers.drafts.nextToDraft {
+            let reply = runStrongRequest(request, in: draft)
+            peers.drafts.didDraft(request, reply: reply)
+            if let draft, !draft.acceptsMoreRequests { break }
             // The second clock takes a system call.
             if Clock.monotonicNs() > endNs, Clock.threadCPUTimeNs() > processorEndNs { break }
         }
-        peers.draftOrder.recordDraft(filledBy: count < readyCount ? peers.requests[count - 1] : nil)
-        return count
+        peers.drafts.endDraft()
     }
 
-    /// A draft on a record that lacks a committed change would undo that change on all nodes. So such
-    /// requests move to the end, with the later ones that share a key. Returns how many others there
-    /// are.
-    private mutating func setAsideRequestsWithParkedChanges() -> Int {
-        guard !peers.parked.isEmpty else { return peers.requests.count }
-        var waitingNames: Set<RecordName> = []
-        for request in peers.requests {
-            request.awaitsMerge = request.names.contains {
-                waitingNames.contains($0) || hasParkedChanges($0)
-            }
-            if request.awaitsMerge { waitingNames.formUnion(request.names) }
-        }
-        let ready = peers.requests.filter { !$0.awaitsMerge }
-        peers.hasRequestsAwaitingMerges = ready.count < peers.requests.count
-        peers.requests = ready + peers.requests.filter(\.awaitsMerge)
-        return ready.count
+    private mutating func queuedNamesWithParkedChanges() -> Set<RecordName> {
+        guard !peers.merging.parked.isEmpty else { return [] }
+        let names = peers.drafts.queued.flatMap(\.request.names)
+        return Set(names.filter { hasParkedChanges($0) })
     }
 
     private mutating func runStrongRequest(_ request: StrongRequest, in draft: Draft?)
@@ -287,26 +228,24 @@ extension Shard {
         let stamp = draft.records.keyspace.clock.last
         let isOrdered = request.names.contains { store.isOrdered($0.table) }
         draft.records.setOrigin(isOrdered ? Stamp.agreedOrigin : store.pendingChanges.origin)
-        draft.hasScriptAdded = false
+        draft.willRunRequest()
         store.enter(draft.records)
         let reply = request.run(&self)
         store.leave(draft.records)
         let parts = store.takeDraftedParts()
         draft.records.names.formUnion(parts)
         collectWrittenRecords(request.names + parts, after: stamp, in: draft)
-        if draft.hasScriptAdded, !store.mayGrow(by: draft.bytes) { draft.failure = .outOfMemory }
+        if draft.hasScriptAdded, !store.mayGrow(by: draft.bytes) {
+            draft.failRunningRequest(.outOfMemory)
+        }
         return reply
     }
 
     /// Empties the draft, and returns the records that were written in it.
-    private mutating func takeDraftEntries() -> [Entry] {
-        guard let draft = peers.draft else { return [] }
+    private mutating func takeProposal() -> Draft.Proposal {
+        guard let draft = currentDraft else { return .records([]) }
         store.empty(draft.records)
-        defer {
-            draft.entries = []
-            draft.bytes = 0
-        }
-        return draft.entries
+        return draft.takeProposal()
     }
 
     /// Adds the records that a request has written, so subscribers get an event for each request.
@@ -315,7 +254,8 @@ extension Shard {
     ) {
         let edits = store.takeDraftedEdits()
         var entries: [Entry] = []
-        for name in Set(names) where draft.bytes <= StrongLog.proposalBytesMax {
+        var bytes = draft.bytes
+        for name in Set(names) where bytes <= StrongLog.proposalBytesMax {
             let record = unsafe name.key.withUnsafeBytes {
                 unsafe draft.records.keyspace.recordOrTombstone(
                     for: Key(name.table, $0, hasher: store.keyspace.hasher))
@@ -334,10 +274,10 @@ extension Shard {
                     contentTypes: store.contentTypes)
                 if !entry.isGuard { entry.key = logHeadTableName(of: name, writtenWith: names[0]) }
             }
-            draft.bytes += StrongLog.bytes(of: [entry])
+            bytes += StrongLog.bytes(of: [entry])
             entries.append(entry)
         }
-        draft.entries += entries.sorted { $0.stamp < $1.stamp }
+        draft.add(entries.sorted { $0.stamp < $1.stamp })
     }
 
     /// A member that gains the group may get an edit before the copy brings its head.

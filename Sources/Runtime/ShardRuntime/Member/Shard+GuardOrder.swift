@@ -14,7 +14,7 @@ extension Shard {
     /// False: not all of them are merged yet.
     mutating func mergeGuards(_ entries: [Entry], at stamp: Stamp, until endNs: UInt64) -> Bool {
         // The merge forgets whose a deleted API key was.
-        if peers.mergedCount == 0 {
+        if !peers.merging.hasBegunRecords {
             for entry in entries where entry.isTombstone {
                 if let name = store.recordName(of: entry) {
                     recordRevocation(ifAPIKey: name, at: stamp)
@@ -47,13 +47,11 @@ extension Shard {
 
     /// False: later messages must wait, because a guard is not in effect yet.
     mutating func passFence(_ number: UInt64, at stamp: Stamp) -> Bool {
-        guard peers.exchange.appliedGuardBatches.load(ordering: .acquiring) >= number else {
-            // The message `guardsApplied` ends this pause.
-            peers.retryMs = .max
-            return false
-        }
-        peers.guardStamp = max(peers.guardStamp, stamp)
-        return true
+        let applied = peers.exchange.appliedGuardBatches.load(ordering: .acquiring)
+        if peers.guards.passFence(number, at: stamp, appliedBatches: applied) { return true }
+        // The message `guardsApplied` ends this pause.
+        peers.merging.pauseUntilResumed()
+        return false
     }
 
     /// Call before the record is deleted.

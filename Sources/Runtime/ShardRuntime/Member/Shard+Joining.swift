@@ -50,26 +50,22 @@ extension Shard {
     mutating func stopReplicating() {
         store.stopReplicating()
         commandServer?.handle(.membershipChanged, on: &self)
-        peers.transfers = []
-        peers.syncs = []
-        peers.walks = [:]
-        peers.copyComparison = nil
+        peers.transfers.didLeaveCluster()
+        peers.walks.didLeaveCluster()
         updateTableConsistency()
         failAllStrongRequests()
         abortFlows(with: nil)
-        peers.leaseWaiters.barriers = []
-        let receiptSteps = peers.leaseWaiters.receiptSteps.takeAll()
-        let querySteps = peers.leaseWaiters.querySteps.takeAll()
+        peers.barriers.didLeaveCluster()
+        let (receiptSteps, querySteps) = peers.questions.takeAll()
         for step in receiptSteps { step.invoke(&self, Receipts(count: 0, others: 0)) }
-        for step in querySteps { step.invoke(&self, nil) }
-        peers.isDiskFull = false
-        peers.absences = [:]
+        for step in querySteps { step.invoke(&self, nil, [:]) }
+        peers.merging.didLeaveCluster()
         setWriteBlock(nil)
         didBecomeWriteLeader(hasMajority: true)
-        peers.leaseWaiters.isOpen = false
+        peers.leaseWaiters.close()
         setGroupWriteBlocks(slow: [], refused: [])
         didAcquireLeases(of: .all)
-        peers.groupWaiters.open = []
+        peers.groupWaiters.close(.all)
     }
 }
 

@@ -11,7 +11,7 @@ extension Shard {
     }
 
     /// Cheaper than `notReadyReason`, and up to a turn late.
-    public var seemsNotReady: Bool { peers.isNotReady }
+    public var seemsNotReady: Bool { peers.status.isNotReady }
 
     /// The node is draining or not ready, so it sends new streams elsewhere.
     public var refusesNewStreams: Bool {

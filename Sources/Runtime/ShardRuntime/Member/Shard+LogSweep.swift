@@ -7,24 +7,11 @@ import Replication
 import Safety
 import Storage
 
-/// The cleanup tasks that a shard has begun.
-struct LogCleanupTasks {
-    var remaining: [LogCleanupTask] = []
-    /// When `remaining` was found, on the monotonic clock.
-    var foundMs: UInt64 = 0
-    var isWaiting = false
-    /// Replicas are asked once for all of `remaining`.
-    var hasAskedReplicas = false
-}
-
 /// Trims logs by their retention, and deletes the parts of logs that have ended. Both are decided
 /// from what the head says, so in a cluster they run like any write that reads first.
 extension Shard {
     private static var droppedPerTurnMax: Int { 256 }
     private static var sweepNsMax: UInt64 { 250_000 }
-    /// A DEL across shards still holds its lock when the sweep comes, so a task waits for a lock.
-    /// After this time it gives way to the other logs, and the next round finds it again.
-    private static var lockTimeoutMs: UInt64 { 250 }
 
     @inline(never)
     mutating func sweepLogs() {
@@ -32,10 +19,8 @@ extension Shard {
         guard !peers.logCleanup.isWaiting, !acceptsNoMoreRequests else { return }
         let nodes = clusterNodes
         if peers.logCleanup.remaining.isEmpty {
-            peers.logCleanup.remaining = store.findLogCleanupTasks(
-                living: nodes.filter(\.isAlive).map(\.origin))
-            peers.logCleanup.foundMs = turn.nowMs
-            peers.logCleanup.hasAskedReplicas = false
+            let tasks = store.findLogCleanupTasks(living: nodes.filter(\.isAlive).map(\.origin))
+            peers.logCleanup.didFind(tasks, atMs: turn.nowMs)
         }
         guard !peers.logCleanup.remaining.isEmpty else { return }
         guard store.isInCluster else { return runLogCleanupTasks { _ in true } }
@@ -43,32 +28,24 @@ extension Shard {
         // must keep the pages of an expired log, which the other may have renewed.
         let confirmsDeletions = nodes.count > 2 && !nodeState.options.current.minorityWrites
         if 2 * nodes.count(where: \.isAlive) <= nodes.count {
-            peers.logCleanup.remaining.removeAll {
-                $0.needsMajority || (confirmsDeletions && $0.mayReturn)
+            dropCleanupTasks { _, task in
+                task.needsMajority || (confirmsDeletions && task.mayReturn)
             }
         }
-        if let mapView = store.mapView {
-            let left = peers.logCleanup.remaining
-            peers.logCleanup.remaining = left.filter {
-                leaseGroup(of: $0.head).map(mapView.served.has) ?? true
+        if let served = store.mapView?.served {
+            dropCleanupTasks { shard, task in
+                shard.leaseGroup(of: task.head).map(served.has) == false
             }
         }
         guard let first = peers.logCleanup.remaining.first else { return }
-        if confirmsDeletions, !peers.logCleanup.hasAskedReplicas,
-            peers.logCleanup.remaining.contains(where: \.mayReturn)
-        {
-            return confirmDeletions()
-        }
+        if confirmsDeletions, peers.logCleanup.hasUnconfirmedDeletions { return confirmDeletions() }
         let authority = sweepAuthority(for: first)
         let step = { (shard: inout Shard, mayRun: Bool) in
-            shard.peers.logCleanup.isWaiting = false
+            shard.peers.logCleanup.approvalDidEnd()
             if mayRun { return shard.runLogCleanupTasks { $0 == authority } }
-            let left = shard.peers.logCleanup.remaining
-            shard.peers.logCleanup.remaining = left.filter {
-                shard.sweepAuthority(for: $0) != authority
-            }
+            shard.dropCleanupTasks { shard, task in shard.sweepAuthority(for: task) == authority }
         }
-        peers.logCleanup.isWaiting = true
+        peers.logCleanup.awaitApproval()
         if authority.usesStrongLog {
             if !afterReadBarrier(awaitsLockedKeys: false, step) { step(&self, false) }
             return
@@ -89,24 +66,25 @@ extension Shard {
         let tasks = peers.logCleanup.remaining.filter(\.mayReturn)
         let groups = Set(tasks.map { leaseGroup(of: $0.head) })
         let formerOvertakenCount = overtakenCount
-        var openCount = groups.count
-        peers.logCleanup.hasAskedReplicas = true
-        peers.logCleanup.isWaiting = true
+        peers.logCleanup.awaitReplicas(ofGroupCount: groups.count)
         for group in groups {
             afterMajorityAcks(of: group) { shard, isMajority in
                 if !isMajority || shard.overtakenCount != formerOvertakenCount {
-                    let left = shard.peers.logCleanup.remaining
-                    shard.peers.logCleanup.remaining = left.filter {
-                        !$0.mayReturn || shard.leaseGroup(of: $0.head) != group
+                    shard.dropCleanupTasks { shard, task in
+                        task.mayReturn && shard.leaseGroup(of: task.head) == group
                     }
                 }
-                openCount -= 1
-                guard openCount == 0 else { return }
-                shard.peers.logCleanup.isWaiting = false
-                shard.peers.logCleanup.foundMs = shard.turn.nowMs
+                let nowMs = shard.turn.nowMs
+                guard shard.peers.logCleanup.replicasDidAnswer(atMs: nowMs) else { return }
                 shard.store.rescheduleLogSweep(atMs: shard.turn.wallMs)
             }
         }
+    }
+
+    private mutating func dropCleanupTasks(where isDropped: (inout Shard, LogCleanupTask) -> Bool) {
+        let tasks = peers.logCleanup.remaining
+        let kept = tasks.filter { !isDropped(&self, $0) }
+        peers.logCleanup.keepOnly(kept)
     }
 
     /// Who must approve a cleanup task: the strong log, or the leader of a group, or the common
@@ -126,9 +104,9 @@ extension Shard {
         let step = makeStepBudget(ns: Self.sweepNsMax)
         var budget = Self.droppedPerTurnMax
         let tasks = peers.logCleanup.remaining
-        let waitsForLocks = turn.nowMs < peers.logCleanup.foundMs + Self.lockTimeoutMs
+        let waitsForLocks = peers.logCleanup.mayWaitForLocks(atMs: turn.nowMs)
         var lockedCount = 0
-        peers.logCleanup.remaining = tasks.filter { task in
+        let unfinished = tasks.filter { task in
             let authority = sweepAuthority(for: task)
             guard mayRun(authority), budget > 0, !hasUsedUp(step) else { return true }
             // The strong records of a group that has moved away are out of date.
@@ -155,11 +133,12 @@ extension Shard {
             }
             return !(store.dropLogParts(for: task, budget: &budget) && isDone)
         }
+        peers.logCleanup.keepOnly(unfinished)
         if hasUsedUpBytes(of: step) {
             pauseSweepAfterRewrite()
-        } else if lockedCount > 0, lockedCount == peers.logCleanup.remaining.count {
+        } else if lockedCount > 0, lockedCount == unfinished.count {
             store.rescheduleLogSweep(atMs: turn.wallMs + 1)
-        } else if !peers.logCleanup.remaining.isEmpty || store.keyspace.hasEndedLogs {
+        } else if !unfinished.isEmpty || store.keyspace.hasEndedLogs {
             store.rescheduleLogSweep(atMs: turn.wallMs)
         } else if store.isSweeping {
             store.rescheduleLogSweep(atMs: turn.wallMs + LogSweep.workingPauseMs)

@@ -6,30 +6,6 @@ import Pools
 import Replication
 import Storage
 
-/// The logs whose head on this shard did not match a committed edit.
-struct MissingHeads {
-    final class MissingHead {
-        /// The last edit that did not match.
-        var edit: Entry
-        var requestsLeft = MissingHeads.requestsMax
-
-        init(_ edit: Entry) { self.edit = edit }
-    }
-
-    /// The `key` of an edit in the strong log, and of one that a member repeats to ask for the head.
-    static let editMark = Array("edit".utf8)
-    static let requestMark = Array("lacks".utf8)
-    static let replyTimeoutMs: UInt64 = 2000
-    /// If every member has read so many requests, none has the head any more.
-    static let requestsMax = 15
-
-    var byName: [RecordName: MissingHead] = [:]
-
-    var isEmpty: Bool { byName.isEmpty }
-
-    func contains(_ name: RecordName) -> Bool { byName[name] != nil }
-}
-
 /// The strong log carries the edits of a log's head. After damage, a member's record may not be the
 /// one that an edit was made on. It then asks through the strong log, and the other members propose
 /// the whole head. Until it arrives, the member drafts nothing on that key, because its result would
@@ -40,9 +16,7 @@ extension Shard {
     {
         guard let name = store.recordName(of: entry) else { return }
         let own = store.stamp(of: name) ?? Stamp(rawValue: 0)
-        if let missing = peers.missingHeads.byName[name], !missing.edit.stamp.replaces(own) {
-            peers.missingHeads.byName[name] = nil
-        }
+        peers.missingHeads.didMerge(name, ownStamp: own)
         guard entry.stamp.replaces(own) else {
             if entry.key == MissingHeads.requestMark { reproposeRecord(name) }
             return
@@ -52,42 +26,38 @@ extension Shard {
         guard entry.key == MissingHeads.editMark, !hasExpired,
             leaseGroup(of: name).map({ hasAllRecords(ofGroup: $0) }) ?? true
         else { return }
-        if let missing = peers.missingHeads.byName[name] { return missing.edit = entry }
-        let missing = MissingHeads.MissingHead(entry)
         if peers.missingHeads.isEmpty {
             log.info("log fetched from other nodes", ("table", displayName(of: name.table)))
         }
-        peers.missingHeads.byName[name] = missing
-        requestLogHead(name, missing: missing)
+        if let search = peers.missingHeads.editDidNotMatch(entry, of: name) { advance(search) }
     }
 
-    private mutating func requestLogHead(_ name: RecordName, missing: MissingHeads.MissingHead) {
-        guard peers.missingHeads.byName[name] === missing else { return }
-        guard missing.requestsLeft > 0, store.isInCluster else {
-            peers.missingHeads.byName[name] = nil
-            // Only the head that is lost could say how many entries it had.
-            return store.reportLostEntries(1, of: name, cause: .lostHead)
+    private mutating func advance(_ search: MissingHeads.Search) {
+        let isInCluster = store.isInCluster
+        switch peers.missingHeads.advance(search, isInCluster: isInCluster) {
+        case .stop: break
+        case .request: requestLogHead(for: search)
+        // Only the head that is lost could say how many entries it had.
+        case .reportLoss: store.reportLostEntries(1, of: search.name, cause: .lostHead)
         }
+    }
+
+    private mutating func requestLogHead(for search: MissingHeads.Search) {
         let requestAgain = { (shard: inout Shard) in
-            shard.after(ms: MissingHeads.replyTimeoutMs) {
-                $0.requestLogHead(name, missing: missing)
-            }
+            shard.after(ms: MissingHeads.replyTimeoutMs) { $0.advance(search) }
         }
         let request = StrongRequest(
             run: { shard in
-                var entry = missing.edit
-                entry.key = MissingHeads.requestMark
-                shard.currentDraft?.add(entry)
+                shard.currentDraft?.add([search.request])
                 return { shard in
                     // A member that is away may be the one that has the head.
                     shard.queryPeers(.strongLogOnAll) { shard, result in
-                        if result != nil { missing.requestsLeft -= 1 }
+                        if result != nil { search.allMembersDidReadRequest() }
                         requestAgain(&shard)
                     }
                 }
             }, fail: { shard, _ in requestAgain(&shard) })
-        proposeStrongRequest(
-            request, bytes: missing.edit.value.count, for: .backend, on: shardIndex)
+        proposeStrongRequest(request, bytes: search.edit.value.count, for: .backend, on: shardIndex)
     }
 
     /// Sends this node's record through the strong log, with the stamp that it has.
@@ -96,7 +66,7 @@ extension Shard {
             [name],
             run: { shard in
                 if let entry = shard.store.replicationEntry(of: name) {
-                    shard.currentDraft?.add(entry)
+                    shard.currentDraft?.add([entry])
                 }
                 return { _ in }
             }, fail: { _, _ in })

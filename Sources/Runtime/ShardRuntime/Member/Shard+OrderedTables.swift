@@ -5,31 +5,6 @@ import Safety
 import Storage
 import Wire
 
-/// The strong requests of the tables that can't be drafted yet, each table's in their order.
-struct HeldRequests {
-    private var byTable: [TableNumber: [StrongRequest]] = [:]
-    private(set) var count = 0
-
-    /// From now on, the table's requests are held.
-    mutating func beginHolding(_ table: TableNumber) {
-        invariant(byTable[table] == nil, "a request of a waiting table was not held")
-        byTable[table] = []
-    }
-
-    mutating func holdIfTableWaits(_ request: StrongRequest) -> Bool {
-        guard let table = request.names.first?.table, byTable[table] != nil else { return false }
-        byTable[table]?.append(request)
-        count += 1
-        return true
-    }
-
-    mutating func release(_ table: TableNumber) -> [StrongRequest] {
-        let requests = byTable.removeValue(forKey: table) ?? []
-        count -= requests.count
-        return requests
-    }
-}
-
 /// Makes tables ordered. The mark is one of a table's rules, and so a guard: each node has it before
 /// any record that is agreed under it. See docs/internals/decisions/0065.
 extension Shard {
@@ -77,16 +52,18 @@ extension Shard {
     /// A table's first write on this node may come when another has just died. `settleTable` would
     /// then wait until that one counts as dead.
     private mutating func settleTablesInAdvance() {
-        guard store.isInCluster, !isLoading, !peers.isSettling else { return }
+        guard store.isInCluster, !isLoading, !peers.orderedTables.isSettlingInAdvance else {
+            return
+        }
         let tables = (0..<TableNumber(store.tables.count)).filter {
-            store.tables[$0].isOrdered && !peers.settledTables.contains($0)
+            store.tables[$0].isOrdered && !peers.orderedTables.isSettled($0)
         }
         guard !tables.isEmpty else { return }
-        peers.isSettling = true
+        peers.orderedTables.beginSettlingInAdvance()
         queryPeers(.writesBeforeLog) { shard, result in
-            if result != nil { shard.peers.settledTables.formUnion(tables) }
+            if result != nil { shard.peers.orderedTables.didSettle(tables) }
             shard.after(ms: 100) { shard in
-                shard.peers.isSettling = false
+                shard.peers.orderedTables.endSettlingInAdvance()
                 shard.settleTablesInAdvance()
             }
         }
@@ -94,10 +71,10 @@ extension Shard {
 
     /// Stores the marks that `Store.markOrdered` has set, one after the other.
     private mutating func storeOrderedMarks() {
-        guard !isLoading, !peers.isStoringMark, let table = store.registry.takeUnstoredMark() else {
-            return
-        }
-        peers.isStoringMark = true
+        guard !isLoading, !peers.orderedTables.isStoringMark,
+            let table = store.registry.takeUnstoredMark()
+        else { return }
+        peers.orderedTables.beginStoringMark()
         storeOrderedMark(of: table)
     }
 
@@ -108,7 +85,7 @@ extension Shard {
             guard failure == nil else {
                 return shard.after(ms: 1000) { $0.storeOrderedMark(of: table) }
             }
-            shard.peers.isStoringMark = false
+            shard.peers.orderedTables.didStoreMark()
             shard.storeOrderedMarks()
         }
     }
@@ -118,28 +95,25 @@ extension Shard {
     /// Call before a draft, when the shard has the rules at the end of the strong log.
     mutating func holdRequestsOfWaitingTables() {
         var steps: [TableNumber: Callback<(inout Shard) -> Void>] = [:]
-        for request in peers.requests {
-            guard let table = request.names.first?.table, steps[table] == nil else { continue }
-            if let step = stepBefore(request, in: table) { steps[table] = Callback(step) }
+        for queued in peers.drafts.queued {
+            guard let table = queued.request.names.first?.table, steps[table] == nil,
+                let step = stepBefore(queued.request, in: table, untilMs: queued.deadlineMs)
+            else { continue }
+            steps[table] = Callback(step)
         }
         guard !steps.isEmpty else { return }
-        for (table, step) in steps {
-            peers.heldRequests.beginHolding(table)
-            runLater(onShard: shardIndex) { step.invoke(&$0) }
-        }
-        // The earlier requests of those tables wait too, so that a table never has two queues.
-        let requests = peers.requests
-        peers.requests = requests.filter { !peers.heldRequests.holdIfTableWaits($0) }
+        peers.drafts.holdRequests(of: steps.keys)
+        for step in steps.values { runLater(onShard: shardIndex) { step.invoke(&$0) } }
     }
 
     /// What has to happen before a request can be drafted. It ends with `releaseRequests`.
-    private mutating func stepBefore(_ request: StrongRequest, in table: TableNumber) -> (
-        (inout Shard) -> Void
-    )? {
+    private mutating func stepBefore(
+        _ request: StrongRequest, in table: TableNumber, untilMs: UInt64
+    ) -> ((inout Shard) -> Void)? {
         guard request.writes else { return nil }
         if store.consistency(of: table) == .ordered {
-            guard !peers.settledTables.contains(table) else { return nil }
-            return { $0.settleTable(table, untilMs: request.deadlineMs) }
+            guard !peers.orderedTables.isSettled(table) else { return nil }
+            return { $0.settleTable(table, untilMs: untilMs) }
         }
         guard let name = request.newLog, let author = request.author,
             store.refusalOfNewLog(in: table) == .notOrdered, mayWrite(name, as: author)
@@ -149,7 +123,7 @@ extension Shard {
             unsafe request.mayDeleteFirst || store.isStrong(table)
                 || store.record(named: name) == nil
         else { return nil }
-        return { $0.orderTable(table, for: author, untilMs: request.deadlineMs) }
+        return { $0.orderTable(table, for: author, untilMs: untilMs) }
     }
 
     private mutating func mayWrite(_ name: RecordName, as author: Caller) -> Bool {
@@ -161,7 +135,7 @@ extension Shard {
     /// A draft that lacks a plain write from the table's eventual time would replace it on all nodes.
     private mutating func settleTable(_ table: TableNumber, untilMs: UInt64) {
         afterPlainWrites(untilMs: untilMs) { shard, refusal in
-            if refusal == nil { shard.peers.settledTables.insert(table) }
+            if refusal == nil { shard.peers.orderedTables.didSettle([table]) }
             shard.releaseRequests(of: table) { _ in refusal.map { .refused($0) } }
         }
     }
@@ -226,7 +200,7 @@ extension Shard {
     private mutating func releaseRequests(
         of table: TableNumber, failure: (StrongRequest) -> StrongRequest.Failure? = { _ in nil }
     ) {
-        for request in peers.heldRequests.release(table) {
+        for request in peers.drafts.releaseRequests(of: table) {
             if let failure = failure(request) {
                 request.fail(&self, failure)
             } else {

@@ -43,7 +43,7 @@ extension Shard {
         switch message {
         case .sync, .logProgress, .dropTombstones, .barrier(.merged, _), .endWalk: .afterParked
         // A walk stands for the records at its beginning, so only its first slice waits.
-        case .walk(let request): peers.walks[request.number] == nil ? .afterParked : .free
+        case .walk(let request): peers.walks.isUnderWay(request.number) ? .free : .afterParked
         case .cut(let snapshot):
             store.durability.snapshotter?.endingBackup?.snapshot == snapshot ? .strict : .free
         case .drop, .dropRecords, .alone: .strict
@@ -56,19 +56,20 @@ extension Shard {
     /// The key for whose lock a change of this record has to wait. nil: it may change now.
     mutating func blockingKey(of name: RecordName) -> UInt64? {
         guard hasLocks, let hash = store.hashOfLock(protecting: name) else { return nil }
-        return peers.parked.hasChanges(of: hash) || transactions.locks.isHeld(hash) ? hash : nil
+        let mustWait = peers.merging.parked.hasChanges(of: hash) || transactions.locks.isHeld(hash)
+        return mustWait ? hash : nil
     }
 
     mutating func park(_ change: ParkedChange, behind key: UInt64) {
         transactions.locks.reserve(key)
-        peers.parked.park(change, of: key)
+        peers.merging.park(change, behind: key)
         peers.exchange.backlog.parkedBytes.add(change.memoryBytes, ordering: .relaxed)
     }
 
     // MARK: Waiting
 
     mutating func hasParkedChanges(_ name: RecordName) -> Bool {
-        !peers.parked.isEmpty && peers.parked.hasChanges(of: store.hash(of: name))
+        !peers.merging.parked.isEmpty && peers.merging.parked.hasChanges(of: store.hash(of: name))
     }
 
     /// Calls `step` once the parked changes of these keys are merged, perhaps at once.
@@ -90,18 +91,19 @@ extension Shard {
         }
         let caller = shardIndex
         var shardsLeft = shardCount
-        peers.mergeWaitCount += 1
+        peers.merging.beginReadBarrier()
         let count = { (shard: inout Shard) in
+            invariant(shardsLeft > 0, "a shard reports its parked changes twice")
             shardsLeft -= 1
             guard shardsLeft == 0 else { return }
-            shard.peers.mergeWaitCount -= 1
+            shard.peers.merging.endReadBarrier()
             step(&shard)
         }
         let report = { (shard: inout Shard) in shard.run(onShard: caller, count) }
         for target in 0..<shardCount {
             run(onShard: target) { shard in
-                if shard.peers.parked.isEmpty { return report(&shard) }
-                shard.peers.parked.postpone(.step(Callback(report)))
+                if shard.peers.merging.parked.isEmpty { return report(&shard) }
+                shard.peers.merging.postpone(.step(Callback(report)))
             }
         }
     }
@@ -110,26 +112,26 @@ extension Shard {
 
     /// Whether a lock has ended that changes were waiting for, or a step is due.
     var hasUnblockedChanges: Bool {
-        @inline(always) mutating get { !peers.parked.isEmpty && hasFreedKeyOrDueStep() }
+        @inline(always) mutating get { !peers.merging.parked.isEmpty && hasFreedKeyOrDueStep() }
     }
 
     @inline(never)
     private mutating func hasFreedKeyOrDueStep() -> Bool {
-        transactions.locks.firstFreedKey() != nil || peers.parked.dueStep != nil
+        transactions.locks.firstFreedKey() != nil || peers.merging.parked.dueStep != nil
     }
 
     mutating func mergeUnblockedChanges(until endNs: UInt64) {
         repeat {
             let key = transactions.locks.firstFreedKey()
-            let change = key.flatMap { peers.parked.firstChange(of: $0) }
+            let change = key.flatMap { peers.merging.parked.firstChange(of: $0) }
             guard store.hasJournalCapacity(changes: 2, valueBytes: change?.valueBytes ?? 0) else {
-                peers.parkedRetryMs = turn.nowMs + 100
+                peers.merging.pauseParkedChangesForJournalSpace(atMs: turn.nowMs)
                 break
             }
             if let key, let change {
                 mergeFirstParkedChange(change, of: key)
-            } else if let step = peers.parked.dueStep {
-                if runPostponedStep(step, until: endNs) { peers.parked.removeDueStep() }
+            } else if let step = peers.merging.parked.dueStep {
+                if runPostponedStep(step, until: endNs) { peers.merging.didRunDueStep() }
             } else {
                 break
             }
@@ -143,9 +145,9 @@ extension Shard {
         case .record(let entry): mergeRemoteEntry(entry)
         case .step(let step): step.invoke(&self)
         }
-        peers.parked.removeFirstChange(of: key)
+        let wasLast = peers.merging.didMergeFirstParkedChange(of: key)
         peers.exchange.backlog.parkedBytes.subtract(change.memoryBytes, ordering: .relaxed)
-        guard !peers.parked.hasChanges(of: key) else { return }
+        guard wasLast else { return }
         transactions.locks.endReservation(key)
         resumeRequestsAwaitingMerges()
     }
@@ -169,8 +171,8 @@ extension Shard {
     /// Tells the node whether locks keep this shard from applying the changes of all its keys.
     mutating func reportLockStall() {
         var isStalled = hasLocks && transactions.locks.isWholeShardHeld
-        if !isStalled, !peers.parked.isEmpty {
-            let isInboxBlocked = peers.inbox.first.map { order(of: $0) } == .strict
+        if !isStalled, !peers.merging.parked.isEmpty {
+            let isInboxBlocked = peers.merging.nextMessage.map { order(of: $0) } == .strict
             isStalled = isInboxBlocked || peers.exchange.isMergeBacklogFull
         }
         peers.exchange.backlog.recordLockStall(isStalled, of: shardIndex, atMs: turn.nowMs)

@@ -7,31 +7,31 @@ public import Storage
 
 /// Requests that query other members: those with `X-Needletail-Token`, and subscriber counts.
 extension Shard {
-    /// Queries outlive disconnected clients, so the connection limit does not bound them.
-    private static var queriesMax: Int { 4096 }
-
     /// Calls `step` with the result. nil: there was none in time, or too many clients wait.
     package mutating func queryPeers(
         _ subject: PeerQuery.Subject, _ step: @escaping (inout Shard, Int?) -> Void
     ) {
-        guard peers.leaseWaiters.querySteps.count < Self.queriesMax else {
-            return step(&self, nil)
+        sendQuery(subject) { shard, result, _ in step(&shard, result) }
+    }
+
+    private mutating func sendQuery(
+        _ subject: PeerQuery.Subject,
+        _ step: @escaping (inout Shard, Int?, ClusterQuestions.Rows) -> Void
+    ) {
+        guard let number = peers.questions.beginQuery(Callback(step), atMs: turn.nowMs) else {
+            return step(&self, nil, [:])
         }
-        peers.leaseWaiters.lastWait += 1
-        let query = PeerQuery(
-            subject: subject, shard: shardIndex, number: peers.leaseWaiters.lastWait)
-        peers.leaseWaiters.querySteps.add(
-            Callback(step), number: query.number, dueMs: turn.nowMs + UInt64(PeerQuery.timeoutMs))
+        let query = PeerQuery(subject: subject, shard: shardIndex, number: number)
         peers.exchange.sendToThread(.queryPeers(query))
     }
 
     /// Fails the queries and the waits for receipts that the cluster thread has not ended in time.
     mutating func failOverdueAnswers() {
         let nowMs = turn.nowMs
-        for step in peers.leaseWaiters.querySteps.takeOverdue(atMs: nowMs) {
-            step.invoke(&self, nil)
+        for step in peers.questions.takeOverdueQueries(atMs: nowMs) {
+            step.invoke(&self, nil, [:])
         }
-        for step in peers.leaseWaiters.receiptSteps.takeOverdue(atMs: nowMs) {
+        for step in peers.questions.takeOverdueReceiptWaits(atMs: nowMs) {
             // Without other members, this node alone would be a majority.
             let others = max(1, clusterNodes.count - 1)
             step.invoke(&self, Receipts(count: 0, others: others))
@@ -43,10 +43,7 @@ extension Shard {
         forRows subject: PeerQuery.Subject,
         _ step: @escaping (inout Shard, [Origin: ConnectionRows]) -> Void
     ) {
-        let wait = peers.leaseWaiters.lastWait + 1
-        queryPeers(subject) { shard, _ in
-            step(&shard, shard.peers.leaseWaiters.connectionRows.removeValue(forKey: wait) ?? [:])
-        }
+        sendQuery(subject) { shard, _, rows in step(&shard, rows) }
     }
 
     /// Calls `step` once this node has every write that a living member has acknowledged, strong

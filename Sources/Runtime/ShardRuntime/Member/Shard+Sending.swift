@@ -11,18 +11,18 @@ extension Shard {
             _ = flushLongRecordChanges()
         } else if !store.pendingChanges.deferred.isEmpty,
             turn.nowMs >= store.pendingChanges.deferredDueMs,
-            !peers.isSendingWhole
+            !peers.transfers.isSendingWhole
         {
             transferDelayedRecords()
         }
         queueCommittedChanges()
         if !peers.transfers.isEmpty { continueRecordTransfers() }
         reportCompletedSyncs()
-        if peers.isDiskFull != (metrics.counters.diskTrouble != 0) {
-            peers.isDiskFull.toggle()
-            peers.exchange.sendToThread(.disk(shard: shardIndex, isFull: peers.isDiskFull))
+        let isDiskFull = metrics.counters.diskTrouble != 0
+        if peers.transfers.didCheckDisk(isFull: isDiskFull) {
+            peers.exchange.sendToThread(.disk(shard: shardIndex, isFull: isDiskFull))
         }
-        if !peers.leaseWaiters.barriers.isEmpty { reportReachedBarriers() }
+        if !peers.barriers.isEmpty { reportReachedBarriers() }
     }
 
     mutating func queueCommittedChanges() {
@@ -32,15 +32,14 @@ extension Shard {
         }
         while let entries = store.pendingChanges.nextCommitted(through: limit) {
             peers.exchange.enqueueForThread(.changed(entries))
-            peers.hasQueued = true
-            peers.sentCount += UInt64(entries.count)
+            peers.transfers.didSend(changeCount: entries.count)
         }
     }
 
     /// Called after the turn's replies are sent, because the woken thread may preempt this shard.
     @inline(never)
     mutating func wakeClusterThread() {
-        peers.hasQueued = false
+        peers.transfers.willWakeThread()
         flushFlows()
         peers.exchange.wakeThread()
     }
@@ -51,25 +50,20 @@ extension Shard {
         let flush = flushLongRecordChanges()
         let stamp = store.stampBeforeFutureChanges(at: timeMs)
         let position = store.keyspace.position
-        peers.syncs.append(
-            Peers.Sync(number: number, stamp: stamp, position: position, flush: flush))
+        peers.transfers.beginSync(
+            Transfers.Sync(number: number, stamp: stamp, position: position, flush: flush))
         store.requestSync(upTo: position)
     }
 
     /// A restart forgets which heads are missing, so it has to read their edits again.
     private mutating func reportCompletedSyncs() {
-        while let first = peers.syncs.first, store.isSynced(upTo: first.position),
-            peers.isFlushComplete(first.flush), peers.missingHeads.isEmpty
+        while let first = peers.transfers.flushedSync, store.isSynced(upTo: first.position),
+            peers.missingHeads.isEmpty
         {
             peers.exchange.sendToThread(
                 .synced(
                     number: first.number, first.stamp, shard: shardIndex, position: first.position))
-            peers.syncs.removeFirst()
+            peers.transfers.didReportSync()
         }
     }
-}
-
-extension Shard {
-    /// The number of changes sent to the cluster thread, and of those that are still to be sent.
-    var recordedChangeCount: UInt64 { peers.sentCount + UInt64(store.pendingChanges.count) }
 }

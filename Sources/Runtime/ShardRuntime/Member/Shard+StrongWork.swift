@@ -140,6 +140,9 @@ extension Shard {
         _ owned: OwnedWork, for caller: Int, ticket: UInt64
     ) -> StrongRequest.Reply {
         let work = unsafe owned.work
+        invariant(
+            store.isDrafting || work.kind == .get || work.kind == .check,
+            "a strong write runs outside of its draft")
         let start = Clock.cycleCount()
         var outcome = unsafe refusalOfStrongStream(work) ?? runWork(work)
         if tookLong(sinceTicks: start) {
@@ -147,7 +150,7 @@ extension Shard {
             chargeTime(to: work.caller, since: start, for: "\(work.kind) in /\(table)")
         }
         let owners = store.owners
-        let replicas = peers.replicas
+        let replicas = peers.drafts.replicas
         let isRead = work.kind == .get || outcome.status == .preconditionFailed
         if unsafe outcome.mustWait
             || (isRead

@@ -4,25 +4,6 @@ import Cluster
 import Journal
 import Keyspace
 
-/// A set of long records that must reach every member.
-struct Transfer {
-    var number: UInt64
-    /// The records that are still to be sent. `order` also has those that another transfer has sent.
-    var names: Set<RecordName>
-    var order: [RecordName]
-    var step: Step
-
-    enum Step: Equatable {
-        /// Ask the members whether they have these versions, once `sentCount` changes have been
-        /// sent.
-        case queryVersions([Entry], sentCount: UInt64)
-        case awaitReply
-        case sendWhole
-        /// The transfer ends once `sentCount` changes have been sent.
-        case end(sentCount: UInt64)
-    }
-}
-
 /// Sends long records whole, a few in each turn. A member ignores a splice (a partial update) if it
 /// lacks the previous version. So spliced records are also sent whole, unless all members confirm
 /// that they have them. See docs/internals/decisions/0030.
@@ -30,84 +11,58 @@ extension Shard {
     /// Up to this size, records are sent without asking first. Asking costs each member a sync.
     private static var unqueriedBytesMax: Int { 64 << 10 }
 
-    /// What finding a record counts for in a slice, so that many short ones do not make a long turn.
-    private static var lookupBytes: Int { 512 }
-
     // MARK: Sending
 
     /// Starts to send all long records that were delayed or sent as splices.
-    mutating func flushLongRecordChanges() -> Peers.Flush {
+    mutating func flushLongRecordChanges() -> Transfers.Flush {
         if !store.pendingChanges.deferred.isEmpty { transferDelayedRecords() }
         if !store.pendingChanges.spliced.isEmpty { transferSplicedRecords() }
-        return Peers.Flush(changeCount: recordedChangeCount, transfer: peers.lastTransfer)
+        return peers.transfers.makeFlush(unsentCount: store.pendingChanges.count)
     }
 
     mutating func transferDelayedRecords() {
-        beginRecordTransfer(
-            of: store.pendingChanges.takeDeferred(nowMs: turn.nowMs), with: .sendWhole)
+        let names = store.pendingChanges.takeDeferred(nowMs: turn.nowMs)
+        peers.transfers.beginSendingWhole(names)
     }
 
     private mutating func transferSplicedRecords() {
         let names = store.pendingChanges.takeSpliced()
         let bytes = names.reduce(0) { unsafe $0 + (store.lastVersion(of: $1)?.valueCount ?? 0) }
         guard bytes > Self.unqueriedBytesMax, !acceptsNoMoreRequests else {
-            return beginRecordTransfer(of: names, with: .sendWhole)
+            return peers.transfers.beginSendingWhole(names)
         }
         let versions = names.compactMap { store.replicationEntry(of: $0, withValue: false) }
-        beginRecordTransfer(
-            of: names, with: .queryVersions(versions, sentCount: recordedChangeCount))
-    }
-
-    private mutating func beginRecordTransfer(of names: Set<RecordName>, with step: Transfer.Step) {
-        peers.lastTransfer += 1
-        let transfer = Transfer(
-            number: peers.lastTransfer, names: names, order: Array(names), step: step)
-        peers.transfers.append(transfer)
+        let unsentCount = store.pendingChanges.count
+        peers.transfers.beginQuerying(names, versions: versions, unsentCount: unsentCount)
     }
 
     mutating func continueRecordTransfers() {
         var budgetBytes = store.pendingChanges.isBacklogged ? 0 : Peers.sliceBytes
         if acceptsNoMoreRequests { budgetBytes = .max }
         for index in peers.transfers.indices {
-            switch peers.transfers[index].step {
-            case .queryVersions(let versions, ...peers.sentCount):
-                queryPeerVersions(versions, forTransferAt: index)
+            switch peers.transfers.advance(transferAt: index) {
+            case .query(let versions, let number):
+                queryPeers(.versions(versions)) { shard, result in
+                    shard.peers.transfers.queryDidEnd(
+                        ofTransfer: number, isConfirmed: result != nil)
+                }
             case .sendWhole: sendWholeRecords(ofTransferAt: index, budgetBytes: &budgetBytes)
-            case .queryVersions, .awaitReply, .end: break
+            case .wait: break
             }
         }
         queueCommittedChanges()
-        let sent = peers.sentCount
-        peers.transfers.removeAll { if case .end(...sent) = $0.step { true } else { false } }
+        peers.transfers.removeEnded()
     }
 
-    private mutating func queryPeerVersions(_ versions: [Entry], forTransferAt index: Int) {
-        let number = peers.transfers[index].number
-        peers.transfers[index].step = .awaitReply
-        queryPeers(.versions(versions)) { shard, result in
-            guard
-                let index = shard.peers.transfers.firstIndex(where: { $0.number == number })
-            else { return }
-            shard.peers.transfers[index].step =
-                result == nil ? .sendWhole : .end(sentCount: 0)
-        }
-    }
-
-    private mutating func sendWholeRecords(ofTransferAt index: Int, budgetBytes: inout Int) {
-        while let name = peers.transfers[index].order.last {
-            guard budgetBytes > 0 else { return }
-            budgetBytes -= Self.lookupBytes
-            peers.transfers[index].order.removeLast()
-            guard peers.transfers[index].names.contains(name) else { continue }
-            // The record is sent in its current state, so later transfers need not send it again.
-            for other in index..<peers.transfers.count {
-                peers.transfers[other].names.remove(name)
-            }
+    private mutating func sendWholeRecords(ofTransferAt index: Int, budgetBytes budget: inout Int) {
+        while let name = peers.transfers.takeNextRecord(ofTransferAt: index, budgetBytes: &budget) {
             guard let entry = store.replicationEntry(of: name) else { continue }
-            budgetBytes -= entry.value.count
+            budget -= entry.value.count
             store.pendingChanges.append(entry)
         }
-        peers.transfers[index].step = .end(sentCount: recordedChangeCount)
+        guard !peers.transfers.hasRecordsLeft(inTransferAt: index) else { return }
+        let unsentCount = store.pendingChanges.count
+        peers.transfers.didQueueAllRecords(ofTransferAt: index, unsentCount: unsentCount)
     }
 
     // MARK: Queries from other members

@@ -6,50 +6,9 @@ import Safety
 import Storage
 import Synchronization
 
-/// One shard's work that waits for the lease, for barriers or for acknowledgements. Each waiting
-/// step has a pending-reply slot or a slot in the account service, which bounds their number.
-package struct LeaseWaiters {
-    enum Condition {
-        /// The transactions of this round have ended. `isCommon`: so have the common lease's users.
-        case closed(round: UInt32, isCommon: Bool)
-        /// The messages of other shards that waited for their turn, up to this number, have run.
-        /// The barrier goes on with its `groups` if it has any, and else with the locks.
-        case mailRun(upTo: UInt64, groups: GroupSet?)
-        /// The writes that waited for locks, up to this number, have run or lost the lease.
-        case unlocked(Int)
-        /// The long writes that began until this time have ended.
-        case finished(sinceMs: UInt64)
-        case idle(GroupSet)
-        /// The thread has the changes that were flushed.
-        case sent(Peers.Flush)
-        case synced(CommitPosition, untilMs: UInt64)
-    }
-
-    package enum Status { case granted, waits, refused(WriteBlock) }
-
-    var isOpen = false
-    package internal(set) var block: WriteBlock?
-    var hasRequested = false
-    var openedTurn: UInt32 = 0
-    /// How many changes of a table's consistency are running.
-    var pinCount = 0
-    var steps: [Callback<(inout Shard, _ hasMajority: Bool) -> Void>] = []
-    /// The tickets of blocked clients that were woken while the lease was refused.
-    package var woken: [UInt64] = []
-    var barriers: [(number: UInt64, condition: Condition)] = []
-    var receiptSteps = AwaitedAnswers<Callback<(inout Shard, Receipts) -> Void>>()
-    var querySteps = AwaitedAnswers<Callback<(inout Shard, Int?) -> Void>>()
-    /// The replies to a query, until its step runs.
-    var connectionRows: [UInt64: [Origin: ConnectionRows]] = [:]
-    package var lastWait: UInt64 = 0
-
-    /// Why writes that read first are refused.
-    var refusal: WriteBlock? { block == .slow ? nil : block }
-}
-
 /// A read-modify-write runs only while this node is the cluster's write leader. See `WriteLease`.
 extension Shard {
-    package var receiptWaitCount: Int { mutating get { peers.leaseWaiters.receiptSteps.count } }
+    package var receiptWaitCount: Int { mutating get { peers.questions.receiptWaitCount } }
 
     /// How long a write waits for a live member to acknowledge it, unless its client says otherwise.
     private static var receiptWaitMs: Int64 { 10_000 }
@@ -101,26 +60,19 @@ extension Shard {
     /// or out of reach. `group` comes from `leaseGroup`.
     @inline(never)
     package mutating func requestLease(_ group: Int? = nil, isBlindWrite: Bool = false)
-        -> LeaseWaiters.Status
+        -> LeaseStatus
     {
         guard store.isInCluster else { return .granted }
         if let group { return requestLease(ofGroup: group, isBlindWrite: isBlindWrite) }
-        if let block = peers.leaseWaiters.refusal {
-            return isBlindWrite && !block.refusesAll ? .granted : .refused(block)
-        }
-        let isOpen = peers.leaseWaiters.isOpen
-        if isOpen, turn.nowMs < peers.exchange.leaseUntilMs.load(ordering: .acquiring) {
-            return .granted
-        }
-        if !peers.leaseWaiters.hasRequested {
-            peers.exchange.sendToThread(.wantLease(anew: isOpen))
-        }
-        peers.leaseWaiters.hasRequested = true
-        return isBlindWrite && peers.leaseWaiters.block == .slow ? .granted : .waits
+        let hasExpired = turn.nowMs >= peers.exchange.leaseUntilMs.load(ordering: .acquiring)
+        let (status, mustAsk) = peers.leaseWaiters.request(
+            isBlindWrite: isBlindWrite, hasExpired: hasExpired)
+        if mustAsk { peers.exchange.sendToThread(.wantLease(anew: peers.leaseWaiters.isOpen)) }
+        return status
     }
 
     @inline(never)
-    mutating func requestLease(for work: TableWork) -> LeaseWaiters.Status {
+    mutating func requestLease(for work: TableWork) -> LeaseStatus {
         requestLease(unsafe leaseGroup(of: work.key.bytes, in: work.table))
     }
 
@@ -148,7 +100,7 @@ extension Shard {
     }
 
     /// How often the other members went on without this node's writes. No receipt confirms those.
-    public var overtakenCount: Int { peers.overtakenCount }
+    public var overtakenCount: Int { peers.status.overtakenCount }
 
     /// Call after `requestLease` has failed. Calls `then` once this node is the write leader, or
     /// with the reason why it cannot be.
@@ -164,7 +116,7 @@ extension Shard {
             let refusal = shard.peers.leaseWaiters.refusal
             step(&shard, refusal)
         }
-        peers.leaseWaiters.steps.append(Callback(resume))
+        peers.leaseWaiters.add(Callback(resume))
     }
 
     /// Asks all members to make this node the write leader. Calls `then` with whether a majority
@@ -180,17 +132,16 @@ extension Shard {
             then(&shard, hasMajority)
         }
         guard peers.leaseWaiters.refusal == nil else { return step(&self, false) }
-        peers.leaseWaiters.steps.append(Callback(step))
+        peers.leaseWaiters.add(Callback(step))
         peers.exchange.sendToThread(.wantLease(anew: true))
     }
 
     /// This node stays the write leader from `pinLease` until `unpinLease`.
-    package mutating func pinLease() { peers.leaseWaiters.pinCount += 1 }
-    package mutating func unpinLease() { peers.leaseWaiters.pinCount -= 1 }
+    package mutating func pinLease() { peers.leaseWaiters.pin() }
+    package mutating func unpinLease() { peers.leaseWaiters.unpin() }
 
     mutating func didBecomeWriteLeader(hasMajority: Bool) {
-        peers.leaseWaiters.isOpen = true
-        peers.leaseWaiters.openedTurn = turn.number
+        peers.leaseWaiters.didOpen(inTurn: turn.number)
         applyNewGuards()
         commandServer?.serveBlockedClients(on: &self)
         runLeaseWaiters(hasMajority: hasMajority)
@@ -198,29 +149,30 @@ extension Shard {
     }
 
     mutating func setWriteBlock(_ block: WriteBlock?) {
-        peers.leaseWaiters.block = block
+        peers.leaseWaiters.blockDidChange(to: block)
         if peers.leaseWaiters.refusal != nil {
             runLeaseWaiters(hasMajority: false)
         } else {
-            commandServer?.handle(.leasesChanged(tickets: peers.leaseWaiters.woken), on: &self)
-            peers.leaseWaiters.woken = []
+            wakeRefusedBlockedClients()
         }
         wakeConnectionsAwaitingLease()
         if store.mapView != nil { recheckGroupLeaseWaiters() }
     }
 
+    mutating func wakeRefusedBlockedClients() {
+        let tickets = peers.leaseWaiters.takeRefusedTickets()
+        commandServer?.handle(.leasesChanged(tickets: tickets), on: &self)
+    }
+
     private mutating func runLeaseWaiters(hasMajority: Bool) {
-        let steps = peers.leaseWaiters.steps
-        peers.leaseWaiters.steps = []
-        peers.leaseWaiters.hasRequested = false
-        for step in steps { step.invoke(&self, hasMajority) }
+        for step in peers.leaseWaiters.takeSteps() { step.invoke(&self, hasMajority) }
     }
 
     /// Lets the connections that wait for the lease try again.
     private mutating func wakeConnectionsAwaitingLease() {
-        for (number, wait) in peers.waits where wait == .lease(group: nil) {
+        for (number, wait) in peers.connectionWaits.byConnection where wait == .lease(group: nil) {
             // The request of another protocol is a step, which its successors must not overtake.
-            if !peers.leaseWaiters.steps.isEmpty, !transport.connection(number).sendsCommands {
+            if peers.leaseWaiters.stepCount > 0, !transport.connection(number).sendsCommands {
                 continue
             }
             endClusterWait(ofConnection: number, wait: wait)
@@ -236,13 +188,11 @@ extension Shard {
         _ step: @escaping (inout Shard, Receipts) -> Void
     ) {
         guard store.isInCluster else { return step(&self, Receipts(count: 0, others: 0)) }
-        peers.leaseWaiters.lastWait += 1
         let timeoutMs = timeoutMs ?? Self.receiptWaitMs
+        let dueMs = turn.nowMs + UInt64(clamping: timeoutMs)
+        let number = peers.questions.beginReceiptWait(Callback(step), dueMs: dueMs)
         let wait = ReceiptWait(
-            shard: shardIndex, number: peers.leaseWaiters.lastWait, count: count, groups: groups,
-            timeoutMs: timeoutMs)
-        peers.leaseWaiters.receiptSteps.add(
-            Callback(step), number: wait.number, dueMs: turn.nowMs + UInt64(clamping: timeoutMs))
+            shard: shardIndex, number: number, count: count, groups: groups, timeoutMs: timeoutMs)
         peers.exchange.sendToThread(.wantReceipts(wait))
     }
 
@@ -261,9 +211,9 @@ extension Shard {
 
     /// Returns false if the barrier must wait for a later turn.
     mutating func beginBarrier(_ barrier: Barrier, number: UInt64) -> Bool {
-        let condition: LeaseWaiters.Condition
+        let condition: PendingBarriers.Condition
         switch barrier {
-        case .received, .merged: condition = .sent(Peers.Flush())
+        case .received, .merged: condition = .sent(.empty)
         case .sent: condition = .sent(flushLongRecordChanges())
         case .stored(let versions):
             guard !versions.contains(where: { isMissingVersion($0) }) else {
@@ -274,12 +224,11 @@ extension Shard {
             store.requestSync(upTo: position)
             condition = .synced(position, untilMs: turn.nowMs + UInt64(PeerQuery.versionsTimeoutMs))
         case .closed(let groups):
-            // Connections that waited for the lease get one turn before it is given up again.
-            if peers.leaseWaiters.openedTurn == turn.number { return false }
+            guard peers.leaseWaiters.mayCloseLeases(inTurn: turn.number) else { return false }
             if let groups {
-                peers.groupWaiters.open.subtract(groups)
+                peers.groupWaiters.close(groups)
             } else {
-                peers.leaseWaiters.isOpen = false
+                peers.leaseWaiters.close()
             }
             condition = .closed(round: peers.groupWaiters.endRound(), isCommon: groups == nil)
         case .idle(let groups):
@@ -289,32 +238,30 @@ extension Shard {
             readMailboxes()
             condition = .mailRun(upTo: scheduling.mail.nextNumber, groups: nil)
         }
-        peers.leaseWaiters.barriers.append((number, condition))
+        peers.barriers.add(number, until: condition)
         return true
     }
 
     /// Reports the barriers that the shard has reached. Called after the commit point.
     mutating func reportReachedBarriers() {
-        let barriers = peers.leaseWaiters.barriers
-        peers.leaseWaiters.barriers = []
-        for (number, var condition) in barriers {
+        for (number, var condition) in peers.barriers.takeAll() {
             if isBarrierReached(&condition) {
                 peers.exchange.sendToThread(.barrierPassed(number: number))
             } else if case .synced(_, let untilMs) = condition, turn.nowMs >= untilMs {
                 peers.exchange.sendToThread(.barrierFailed(number: number))
             } else {
-                peers.leaseWaiters.barriers.append((number, condition))
+                peers.barriers.add(number, until: condition)
             }
         }
     }
 
-    private mutating func isBarrierReached(_ condition: inout LeaseWaiters.Condition) -> Bool {
+    private mutating func isBarrierReached(_ condition: inout PendingBarriers.Condition) -> Bool {
         let overdueMs = turn.nowMs - min(turn.nowMs, Self.lockWaitMs)
         switch condition {
         case .closed(let round, let isCommon):
             publishMailboxes()
             peers.groupWaiters.takeLeaseFromWaitingTransactions(before: overdueMs)
-            if isCommon, peers.leaseWaiters.pinCount > 0 { return false }
+            if isCommon, peers.leaseWaiters.isPinned { return false }
             let end = store.mapView == nil ? peers.groupWaiters.round : round
             return !peers.groupWaiters.hasOpenTransactions(upToRound: end) && !hasMailBacklog()
         case .mailRun(let end, let groups):
@@ -338,7 +285,7 @@ extension Shard {
             continueRecordTransfers()
             return isBarrierReached(&condition)
         case .idle(let groups): return !hasPendingRequests(inUnserved: groups)
-        case .sent(let flush): return peers.isFlushComplete(flush)
+        case .sent(let flush): return peers.transfers.isComplete(flush)
         case .synced(let position, _):
             return store.isSynced(upTo: position)
         }

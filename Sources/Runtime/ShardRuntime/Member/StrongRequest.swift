@@ -1,9 +1,7 @@
 import Buffers
-import Cluster
 package import HTTPAPI
 package import Keyspace
 import Pools
-import Replication
 package import Storage
 
 /// A request that is answered once the cluster has agreed on its result. It waits on the shard of
@@ -20,7 +18,7 @@ package final class StrongRequest {
         case notHere
         /// This node waits for the present head of a log. The request has no effect.
         case missingHead
-        /// Its table has not become ready for it; see `HeldRequests`. The request has no effect.
+        /// Its table has not become ready for it; see `DraftQueue`. The request has no effect.
         case refused(RequestRefusal)
         /// Its credential was revoked while it waited. The request has no effect.
         case revoked
@@ -32,9 +30,6 @@ package final class StrongRequest {
     }
 
     package typealias Reply = (inout Shard) -> Void
-
-    /// How long a request waits for consensus. This is longer than a leader election in the engine.
-    static let timeoutMs: UInt64 = 10_000
 
     /// All keys that the request reads or writes.
     let names: [RecordName]
@@ -56,16 +51,9 @@ package final class StrongRequest {
     var isPatient = false
     /// See `TableWork.isPartOfBatch`.
     var isPartOfBatch = false
-    /// No draft takes it before the parked changes of its keys are merged.
-    var awaitsMerge = false
     var tenant = Tenant.backend
     /// Counts the request as client memory.
     var held: HeldBytes?
-    var deadlineMs: UInt64 = 0
-    /// Until when it may wait for parked changes. A merge moves `deadlineMs`, but not this.
-    var mergeDeadlineMs: UInt64 = 0
-    /// The request's result in the shard's last draft; nil: the request was not in that draft.
-    var reply: Reply?
 
     package init(
         _ names: [RecordName] = [], writes: Bool = false, growthBytes: Int = 0,
@@ -82,24 +70,5 @@ package final class StrongRequest {
     /// confirmed the round.
     convenience init(then step: @escaping (inout Shard, Bool) -> Void) {
         self.init(run: { _ in { step(&$0, true) } }, fail: { shard, _ in step(&shard, false) })
-    }
-}
-
-/// The strong writes that a shard has tried out in this round.
-package final class Draft {
-    let records: DraftRecords
-    /// The records that were written, and their size in a proposal.
-    var entries: [Entry] = []
-    var bytes = 0
-    /// A script of the running request has called a command that needs memory.
-    package var hasScriptAdded = false
-    /// Why the last request must have no effect. The whole draft is dropped then.
-    package var failure: StrongRequest.Failure?
-
-    init(_ records: DraftRecords) { self.records = records }
-
-    func add(_ entry: Entry) {
-        entries.append(entry)
-        bytes += StrongLog.bytes(of: [entry])
     }
 }

@@ -9,7 +9,7 @@ public import Storage
 /// records. Until then it replies that the node is loading.
 extension Shard {
     /// Also while a node that has joined a cluster waits for the first copy of its records.
-    @inlinable public var isLoading: Bool { !store.hasJournal || peers.isNew }
+    @inlinable public var isLoading: Bool { !store.hasJournal || peers.status.isNew }
 
     /// Takes over this shard's loaded records and its journal, once those of all shards are loaded.
     ///

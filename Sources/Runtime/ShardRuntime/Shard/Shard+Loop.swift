@@ -117,7 +117,7 @@ extension Shard {
     @inline(always)
     private mutating func endTurn() {
         commandServer?.endTurn(on: &self)
-        if peers.hasQueued {
+        if peers.transfers.mustWakeThread {
             transport.driver.submitQueuedSends()
             wakeClusterThread()
         }

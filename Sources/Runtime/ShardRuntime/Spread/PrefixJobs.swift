@@ -175,7 +175,7 @@ package struct PrefixDeletion: GatherJob {
 
     package func pack(into packer: inout Packer, on shard: inout Shard) {
         shard.packWalk(walk, credential: credential, into: &packer)
-        packer.put(shard.peers.guardStamp)
+        packer.put(shard.peers.guards.stamp)
     }
 
     /// No strong request deletes by prefix in a cluster, so it needs no sync.

@@ -40,7 +40,7 @@ extension Shard {
     /// this node has found the credential valid.
     public mutating func packAuthor(_ caller: Caller, into packer: inout Packer) {
         packCaller(caller, into: &packer)
-        packer.put(peers.guardStamp)
+        packer.put(peers.guards.stamp)
     }
 
     /// Also nil if the other node may have accepted a revoked credential.

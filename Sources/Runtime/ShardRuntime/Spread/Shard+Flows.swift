@@ -95,7 +95,7 @@ extension Shard {
 
     // MARK: Packets
 
-    mutating func flushFlowsLater() { peers.hasQueued = true }
+    mutating func flushFlowsLater() { peers.transfers.didQueueFlowPackets() }
 
     /// Called at the end of a turn.
     mutating func flushFlows() {

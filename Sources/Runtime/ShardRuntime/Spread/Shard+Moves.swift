@@ -15,14 +15,14 @@ extension Shard {
         -> Bool
     {
         guard store.hasJournalCapacity(changes: 1) else {
-            peers.retryMs = turn.nowMs + 100
+            peers.merging.pauseForJournalSpace(atMs: turn.nowMs)
             return false
         }
-        var walk = peers.walks[request.number] ?? Peers.Walk(request: request)
+        var walk = peers.walks.position(of: request.number)
         let endNs = Clock.monotonicNs() + Peers.sliceNsMax
         var isClean = true
         repeat {
-            if let name = walk.long.popLast() {
+            if let name = walk.leftOver.popLast() {
                 guard store.isSpread(name) else { continue }
                 let isLocked = hasLocks && mustWaitForLock(store.hash(of: name))
                 if isLocked || !store.removeLocalCopy(of: name, upTo: stamp) { isClean = false }
@@ -30,12 +30,11 @@ extension Shard {
                 break
             } else {
                 let (names, isMore) = store.scanForLeftoverRecords(in: groups, cursor: &walk.cursor)
-                walk.long = names
+                walk.leftOver = names
                 walk.isAtEnd = !isMore
             }
         } while Clock.monotonicNs() < endNs && store.hasJournalCapacity(changes: 1)
-        let isEnd = walk.isAtEnd && walk.long.isEmpty
-        peers.walks[request.number] = isEnd ? nil : walk
+        let isEnd = peers.walks.didFinishSlice(of: request.number, at: walk)
         peers.exchange.sendToThread(.swept(number: request.number, isClean: isClean, isEnd: isEnd))
         return true
     }
