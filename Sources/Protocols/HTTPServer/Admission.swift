@@ -137,7 +137,7 @@ public enum Admission {
             {
                 return true
             }
-            shard.peers.forwarding.tokens[connection.number] = token
+            shard.peers.forwarding.requestDidArrive(onConnection: connection.number, token: token)
         }
         // A write on another node may have just created the table.
         let needsTable =

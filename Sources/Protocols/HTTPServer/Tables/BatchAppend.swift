@@ -354,9 +354,8 @@ final class BatchAppend {
     }
 
     private func finish(on shard: inout Shard) {
-        // No token covers the writes of several replicas.
-        if shard.store.isSpread(table) { shard.peers.forwarding.replyToken = Stamp(rawValue: 0) }
-        defer { shard.peers.forwarding.replyToken = nil }
+        if shard.store.isSpread(table) { shard.peers.forwarding.beginReplyOfManyReplicas() }
+        defer { shard.peers.forwarding.endReplyOfManyReplicas() }
         // The connection's output counts the reply from here on.
         held.shrink(by: held.count)
         shard.deliverReplyInOrder(ticket) { shard, connection, format in

@@ -335,9 +335,9 @@ import Wire
                 status: .ok, body: reply, revealing: position, ticket: ticket)
         } else {
             if unsafe shard.store.isSpread(work.table) {
-                shard.peers.forwarding.replyToken = Stamp(rawValue: 0)
+                shard.peers.forwarding.beginReplyOfManyReplicas()
             }
-            defer { shard.peers.forwarding.replyToken = nil }
+            defer { shard.peers.forwarding.endReplyOfManyReplicas() }
             shard.deliverReplyInOrder(ticket) { shard, connection, format in
                 if position > 0 { connection.revealedTurn = shard.turn.number }
                 guard let refusal else {

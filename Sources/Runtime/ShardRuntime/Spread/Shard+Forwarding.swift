@@ -8,48 +8,11 @@ import Safety
 import Storage
 import Wire
 
-/// What a shard keeps about the requests that it forwards to other nodes.
-package final class Forwarding {
-    struct Request {
-        let bytes: [UInt8]
-        let ticket: UInt64
-        let caller: Caller
-        let isWrite: Bool
-
-        var tenant: Tenant { Tenant(caller) }
-        /// The owner whose quota the reply may show.
-        var quotaOwner: UInt32 { caller.principal.rawValue }
-    }
-
-    final class Key {
-        var queue = ForwardQueue<Request>()
-        /// nil during the pause before another attempt.
-        var flow: Flow?
-    }
-
-    var keys: [KeyName: Key] = [:]
-
-    /// For each group, the newest write that each of its replicas has made for this shard's
-    /// clients.
-    var lastWrites: [Int: [Origin: Stamp]] = [:]
-    /// This node is known to have each origin's writes up to this stamp.
-    var confirmed: [Origin: Stamp] = [:]
-    /// The `X-Needletail-Token` of the present request of each connection that sent one.
-    package var tokens: [UInt32: Stamp] = [:]
-    /// The token for the reply that is being written, if it is not this node's.
-    package var replyToken: Stamp?
-    /// For the same reply: what its client uses of the quota on the replica.
-    package internal(set) var replyUsage: Quota.Amount?
-    /// The nodes that have announced that they stop, and until when they are avoided.
-    var stopping: [Origin: UInt64] = [:]
-}
-
 /// Forwards work to a replica if this node lacks the key. See `Shard+ForwardedKeys` for the
 /// replica's side.
 extension Shard {
     /// How long a stopping node goes on after its farewell, for the requests on their way to it.
     private static var farewellMs: UInt64 { 500 }
-    private static var avoidedMs: UInt64 { 15_000 }
 
     /// Whether the work must go through `forwardWork`.
     @inline(never)
@@ -109,7 +72,7 @@ extension Shard {
         let key = known ?? Forwarding.Key()
         key.queue.add(request, isWrite: isWrite, at: turn.nowMs)
         if known == nil {
-            peers.forwarding.keys[name] = key
+            peers.forwarding.begin(key, named: name)
             openForwardingFlow(for: key, name: name)
         } else if let flow = key.flow {
             for request in key.queue.takeRequestsToSend() {
@@ -145,10 +108,10 @@ extension Shard {
         -> Origin?
     {
         guard let mapView = store.mapView else { return store.pendingChanges.origin }
-        let stopping = peers.forwarding.stopping
+        let forwarding = peers.forwarding
         let nowMs = turn.nowMs
         return mapView.chooseReplica(of: group, attempts: attempts) {
-            stopping[$0] ?? 0 > nowMs || failed.contains($0)
+            forwarding.avoids($0, atMs: nowMs) || failed.contains($0)
         }
     }
 
@@ -157,7 +120,7 @@ extension Shard {
         guard let replica = chooseReplica(of: name, group: group, attempts: key.queue.attempts)
         else {
             return after(ms: 0) { shard in
-                shard.peers.forwarding.keys[name] = nil
+                shard.peers.forwarding.endKey(named: name)
                 for request in key.queue.takeRequestsToSend() {
                     shard.failForwardedRequest(request, verdict: .noReplica)
                 }
@@ -187,7 +150,7 @@ extension Shard {
         key.flow = nil
         let failed = key.queue.flowDidEnd(isRefused: isRefused, at: turn.nowMs)
         if key.queue.isEmpty {
-            peers.forwarding.keys[name] = nil
+            peers.forwarding.endKey(named: name)
         } else {
             after(ms: key.queue.pauseMs) { $0.openForwardingFlow(for: key, name: name) }
         }
@@ -203,7 +166,7 @@ extension Shard {
         }
         if key.queue.isEmpty, let flow = key.flow {
             closeFlow(flow)
-            peers.forwarding.keys[name] = nil
+            peers.forwarding.endKey(named: name)
         }
         clientMemory.release(request.bytes.count, from: request.tenant)
         let token = unpacker.readStamp()
@@ -216,12 +179,8 @@ extension Shard {
             return replyUnavailable(ticket: request.ticket, message: Outcome.outOfClientMemory)
         }
         if request.isWrite { recordLastWrite(token, inGroup: group) }
-        peers.forwarding.replyToken = token
-        peers.forwarding.replyUsage = reply.usage
-        defer {
-            peers.forwarding.replyToken = nil
-            peers.forwarding.replyUsage = nil
-        }
+        peers.forwarding.beginRelayedReply(token: token, usage: reply.usage)
+        defer { peers.forwarding.endRelayedReply() }
         func relay(_ body: Outcome.Body) {
             var outcome = Outcome(status: reply.status, body: body, tag: reply.tag)
             outcome.extras = reply.extras
@@ -278,9 +237,7 @@ extension Shard {
 
     mutating func markPeerStopping(_ peer: Origin) {
         for target in 0..<store.shardCount {
-            run(onShard: target) {
-                $0.peers.forwarding.stopping[peer] = $0.turn.nowMs + Self.avoidedMs
-            }
+            run(onShard: target) { $0.peers.forwarding.nodeWillStop(peer, atMs: $0.turn.nowMs) }
         }
     }
 }

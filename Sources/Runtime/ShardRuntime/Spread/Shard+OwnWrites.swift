@@ -23,8 +23,7 @@ extension Shard {
 
     /// Remembers the token of a write that a replica has acknowledged.
     public mutating func recordLastWrite(_ stamp: Stamp, inGroup group: Int) {
-        guard peers.forwarding.lastWrites[group]?[stamp.origin] ?? stamp <= stamp else { return }
-        peers.forwarding.lastWrites[group, default: [:]][stamp.origin] = stamp
+        peers.forwarding.replicaDidWrite(stamp, inGroup: group)
     }
 
     /// A dead node's writes are left out. Nobody can confirm them, and its groups must stay readable.
@@ -52,12 +51,12 @@ extension Shard {
     func hasWrites(upTo stamp: Stamp) -> Bool {
         stamp.origin == store.pendingChanges.origin
             || stamp.isTokenOfStrongLog && stamp <= newestWriteStamp(isStrong: true)
-            || peers.forwarding.confirmed[stamp.origin].map { $0 >= stamp } == true
+            || peers.forwarding.hasReceivedWrites(upTo: stamp)
     }
 
     mutating func markWritesReceived(upTo stamps: [Stamp]) {
         for stamp in stamps where !hasWrites(upTo: stamp) {
-            peers.forwarding.confirmed[stamp.origin] = stamp
+            peers.forwarding.didReceiveWrites(upTo: stamp)
         }
     }
 
