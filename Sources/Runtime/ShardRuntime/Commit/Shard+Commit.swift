@@ -13,6 +13,7 @@ extension Shard {
     /// disk. No reply that reveals a write leaves before this.
     mutating func commitTurn() {
         guard store.hasJournal else { return }
+        invariant(!store.isDrafting, "a turn ends inside a draft")
         if !store.writeJournal() { withholdRepliesOfFailedCommit() }
         if unsafe !mail.revealingReplies.isEmpty {
             unsafe mail.revealingReplies.removeAll(keepingCapacity: true)

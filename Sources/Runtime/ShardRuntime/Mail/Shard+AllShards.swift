@@ -1,5 +1,6 @@
 import Machine
 package import Pools
+import Safety
 import Storage
 
 /// A job that runs on all shards, with the results so far.
@@ -121,6 +122,7 @@ extension Shard {
         }
         let shard = shardIndex
         let isLast = broadcast.results.withLock {
+            invariant($0[shard] == nil, "a shard finishes its part of a job twice")
             $0[shard] = result
             return $0.allSatisfy { $0 != nil }
         }

@@ -162,6 +162,7 @@ import Storage
     }
 
     mutating func endReservation(_ key: UInt64) {
+        invariant(reserved.contains(key), "a reservation ends that was never made")
         reserved.remove(key)
         if reserved.isEmpty { freed = [] }
         addWakeCandidates(for: LockSet(keys: [key]))
@@ -273,6 +274,7 @@ import Storage
 
         /// A request may name the same key more than once.
         mutating func append(_ number: Int) {
+            invariant(number >= others.last ?? first, "a request overtakes another for its key")
             if number != others.last ?? first { others.append(number) }
         }
 
