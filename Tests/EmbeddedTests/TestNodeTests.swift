@@ -13,9 +13,9 @@ import Testing
     @Test func `a read that waits for memory is refused after its token is revoked`() {
         let node = TestNode(shards: 2)
         let alice = node.connect(as: "alice")
-        alice.require("PUT /notes/key/long", value(ofBytes: 100_000))
+        alice.require("POST /inbox/append/alice", value(ofBytes: 100_000))
         let memory = node.fillClientMemory()
-        #expect(alice.call("GET /notes/key/long") == nil)
+        #expect(alice.call("GET /inbox/entries/alice") == nil)
         node.revoke("alice")
         memory.release()
         node.run(forMs: 100)
