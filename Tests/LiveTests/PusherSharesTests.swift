@@ -24,4 +24,9 @@ import Wire
         let found = MessageShares.publisher(of: text.bytes, owner: .pusher)
         #expect(found == publisher)
     }
+
+    @Test func `a client event that another node has forwarded does not count as a backend's`() {
+        #expect(Caller.pusherClient.with(login: .unknown, checkedAt: 0).isPusherClient)
+        #expect(!Caller.nodeComponent(.pusher).isPusherClient)
+    }
 }

@@ -27,7 +27,7 @@ enum Messages {
         of work: TableWork, by owner: RecordOwner, valueBytes: Int, on shard: inout Shard
     ) -> MessageDelay? {
         let fullTopics = shard[.live].shared.fullTopics
-        let publisher = work.caller == .pusherClient ? MessageShares.pusherClients : owner
+        let publisher = work.caller.isPusherClient ? MessageShares.pusherClients : owner
         if unsafe fullTopics.isFull(topicOf: work, for: publisher) { return .ownFlood }
         let tenant = work.caller.publishingTenant
         // Each subscriber that has stopped reading can keep a long message, until it has to give
@@ -199,8 +199,11 @@ extension Caller {
     /// Publishes the events of Pusher's clients, which together wait as one user.
     public static var pusherClient: Caller { Caller(.pusher, [.admin, .ownerless]) }
 
+    /// Also if another node has forwarded the event, which gives the caller a login and a check.
+    package var isPusherClient: Bool { irrevocable == .pusherClient }
+
     /// Whose share its waiting messages take. A publisher has signed in, or is on this machine.
     var publishingTenant: Tenant {
-        self == .pusherClient ? .user(principal.rawValue) : Tenant(self, network: 0)
+        isPusherClient ? .user(principal.rawValue) : Tenant(self, network: 0)
     }
 }

@@ -43,7 +43,7 @@ enum PusherRoutes {
             })
         server.route(
             .get, "/admin/channels", summary: "List Pusher's channels", query: ["prefix"],
-            access: .admin, handler: PusherCall.serveChannelList)
+            access: .admin, traits: .readsRequestItself, handler: PusherCall.serveChannelList)
         server.onEachShard { shard in
             guard let app = app.value else { return }
             shard[.routes].registerBackendCheck { isSigned($0, byBackendOf: app, atMs: $1) }
