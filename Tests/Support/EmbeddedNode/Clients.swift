@@ -1,3 +1,4 @@
+import Glibc
 @testable import TestClient
 import Testing
 import Wire
@@ -38,11 +39,15 @@ public final class HTTPConnection: TestConnection {
 
     /// Sends a request such as `"PUT /notes/key/a"`. Several calls make a pipeline.
     public func send(_ request: String, _ body: String = "", headers: [String: String] = [:]) {
-        var fields = ["Host": "localhost", "Content-Length": "\(body.utf8.count)"]
+        send(request, bytes: Array(body.utf8), headers: headers)
+    }
+
+    func send(_ request: String, bytes body: [UInt8], headers: [String: String]) {
+        var fields = ["Host": "localhost", "Content-Length": "\(body.count)"]
         if !body.isEmpty { fields["Content-Type"] = "application/json" }
         if let token { fields["Authorization"] = "Bearer \(token)" }
         let lines = fields.merging(headers) { $1 }.map { "\($0): \($1)\r\n" }.sorted()
-        socket.send(Array("\(request) HTTP/1.1\r\n\(lines.joined())\r\n\(body)".utf8))
+        socket.send(Array("\(request) HTTP/1.1\r\n\(lines.joined())\r\n".utf8) + body)
         requestCount += 1
     }
 
@@ -67,6 +72,16 @@ public final class HTTPConnection: TestConnection {
         #expect(
             (200..<300).contains(reply?.status ?? 0), "\(request): \(reply?.text ?? "no reply")",
             sourceLocation: sourceLocation)
+        return reply
+    }
+
+    /// Runs the node until the reply comes. Real time passes too, so the request may need one of the
+    /// node's real threads, as a password hash does.
+    public func awaitReply() -> Reply? {
+        for _ in 0..<30_000 where reply == nil {
+            timeline.run(forMs: 1)
+            usleep(1000)
+        }
         return reply
     }
 

@@ -7,7 +7,7 @@ import Synchronization
 /// Plays the part of one node's cluster thread, through the real `ClusterExchange`.
 ///
 /// It sends the shards what `ShardFeed`, `StrongLog`, `Leases` and `PeerQueries` would, in the same
-/// order. It has no timeouts, no spread tables and no copies. A test can `send` any other message.
+/// order. It has no timeouts, no spread tables, and asks for no copy. A test can `send` any other message.
 public final class PlayedThread: TestThread {
     /// The node gets nothing from the others, neither plain writes nor the strong log. It can't
     /// append either, once it is behind.
@@ -79,6 +79,21 @@ public final class PlayedThread: TestThread {
     public func loseMajority() {
         holdsProposals = true
         send(.noMajority)
+    }
+
+    /// Gives the shards a whole copy of another node's records, as a node gets it that has missed too
+    /// much of the strong log. It must have no guards that this node lacks.
+    public func receiveCopy(_ entries: [Entry], from source: PlayedThread) {
+        let (zero, stamp) = (Stamp(rawValue: 0), source.journal.next.committedStamp)
+        let head = CopyHead(complete: stamp, horizon: zero, cursors: [:])
+        let coverage = CopyCoverage(head, stamp: stamp, history: LogHistory(), receiverStamp: nil)!
+        for case (let shard?, let own) in Dictionary(grouping: entries, by: journal.shard) {
+            countAsMerging(own + own)
+            exchange.send(.merge(own), to: shard)
+            exchange.send(.copiedKeys(own), to: shard)
+        }
+        send(.dropRecords(missingFrom: coverage))
+        send(.copyEnded)
     }
 
     /// Asks all shards to reach a barrier. The closure says whether all have passed it.

@@ -182,7 +182,7 @@ public struct User: ExpressibleByStringInterpolation, Sendable {
         return user
     }
 
-    func signToken() -> String {
+    public func signToken() -> String {
         var claims = claims
         claims.issuedAtS = test_clock_first_date_s - 60
         claims.expiresAtS = test_clock_first_date_s + 3600
