@@ -14,6 +14,8 @@ public final class PlayedThread: TestThread {
     public var isLagging = false
     /// The shards draft their requests, but the proposal is not stored yet.
     public var holdsProposals = false
+    /// A backup does not get the write leases, so its snapshot waits for its cut.
+    public var holdsCuts = false
     /// All that the shards have sent to this thread.
     public private(set) var received: [ClusterExchange.ForThread] = []
 
@@ -54,6 +56,22 @@ public final class PlayedThread: TestThread {
 
     public func send(_ message: ClusterExchange.ForShard, toShard shard: Int) {
         exchange.send(message, to: shard)
+    }
+
+    /// Lets the plain writes that wait because of `isLagging` overtake the strong log.
+    public func mergePlainWrites() {
+        for (entries, _, _) in Swift.exchange(&incoming, with: []) {
+            for entry in entries { journal.merge(entry) }
+        }
+        flush()
+    }
+
+    /// Tells all shards that an incoming copy has these records.
+    public func sendCopiedKeys(_ entries: [Entry]) {
+        for shard in 0..<exchange.shardCount {
+            countAsMerging(entries)
+            exchange.send(.copiedKeys(entries), to: shard)
+        }
     }
 
     /// How many shards have answered a message `sync`.
@@ -130,10 +148,16 @@ public final class PlayedThread: TestThread {
         case .wantLease: network.requestLease(for: me)
         case .queryPeers(let query): begin(query)
         case .wantReceipts(let wait): begin(wait)
-        case .wantCut(let snapshot, _): send(.cut(snapshot: snapshot))
+        case .wantCut(let snapshot, _): cut(snapshot)
         case .disk(_, let isFull): send(.block(isFull ? .diskFull : nil))
         case .message(let message): for other in others { other.exchange.deliverToShards(message) }
         default: break
+        }
+    }
+
+    private func cut(_ snapshot: UInt64) {
+        wait(until: { [unowned self] in !holdsCuts }) { [unowned self] in
+            send(.cut(snapshot: snapshot))
         }
     }
 

@@ -69,6 +69,18 @@ public struct TestNode {
         HTTPConnection(node.connect(toShard: shard), timeline: timeline, token: token)
     }
 
+    /// Connects with a token as a login gives it. Only such a user may make API keys.
+    public func connectLoggedIn(toShard shard: Int = 0) -> HTTPConnection {
+        let id = Identifier(high: 1, low: 1)
+        let claims = Claims(
+            subject: id, name: UserName("programmer")!, expiresAtS: test_clock_first_date_s + 3600,
+            issuedAtS: test_clock_first_date_s - 60, token: Identifier(high: 2, low: 2),
+            login: Identifier(high: 3, low: 3), use: .access)
+        let key = Array(EmbeddedNode.signingKey.utf8)
+        let token = String(decoding: TokenSigner(key: key.bytes)!.sign(claims), as: UTF8.self)
+        return connect(token: token, toShard: shard)
+    }
+
     public func connectRedis(toShard shard: Int = 0) -> RedisConnection {
         RedisConnection(node.connect(toShard: shard), timeline: timeline)
     }
@@ -164,10 +176,13 @@ public struct User: ExpressibleByStringInterpolation, Sendable {
     public init(stringLiteral name: String) { self.init(name) }
 
     /// Without topics, the token may do what the tables' rules allow every user.
-    public init(_ name: String, read: [String]? = nil, write: [String]? = nil) {
+    public init(
+        _ name: String, read: [String]? = nil, write: [String]? = nil, mark: [String]? = nil
+    ) {
         claims = ApplicationClaims.Unsigned(
             subject: Array(name.utf8), expiresAtS: 0, read: read?.map { Array($0.utf8) },
             write: write?.map { Array($0.utf8) }, isAdmin: false)
+        claims.mark = mark?.map { Array($0.utf8) }
     }
 
     public static var admin: User {
