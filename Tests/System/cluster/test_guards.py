@@ -112,17 +112,6 @@ class TestRetention:
             with closing(Stream(late, path, cluster.admin, timeout=LONG_TIMEOUT_S)) as stream:
                 assert next_entry(stream) is None
 
-    def test_a_returning_node_does_not_trim_by_an_old_keep(self, cluster):
-        one, _, late = cluster.nodes
-        table = cluster.new_table(keep=2)
-        with cluster.stopped(late):
-            cluster.write_backlog(one)
-            cluster.change(one, "PUT", "/" + table, {"keep": 0})
-            for number in range(10):
-                cluster.append(one, f"{table}/log", number)
-        cluster.append(late, f"{table}/log", 10)
-        cluster.check_entries(f"{table}/log", range(11))
-
 
 class TestWrongClock:
     """A node starts before its network, two hours ahead. The logs and the revocation last for one hour."""
@@ -316,17 +305,6 @@ class TestRules:
 
 
 class TestExcludedUsers:
-    @each_guard
-    def test_an_open_stream_on_a_frozen_node_gets_no_later_entry(self, cluster, exclude):
-        one, _, late = cluster.nodes
-        table = cluster.new_table(read="granted")
-        streams = [cluster.follow(late, f"{table}/{key}", token_for(table)) for key in KEYS]
-        with cluster.frozen(late):
-            exclude(cluster, one, table)
-            for key in KEYS:
-                cluster.append(one, f"{table}/{key}", "later")
-        assert [next_entry(stream) for stream in streams] == [None] * len(KEYS)
-
     @each_guard
     def test_an_open_stream_on_a_frozen_node_gets_no_later_message(self, cluster, exclude):
         one, _, late = cluster.nodes

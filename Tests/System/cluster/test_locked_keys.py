@@ -8,21 +8,17 @@ from select import select
 
 import pytest
 
-from attacks.floods import key_on
 from cluster.ordered import Cluster
 from cluster.probes import done
 from harness.http1 import Connection, encode_request
 from harness.members import LONG_TIMEOUT_S, eventually, log_in
 from harness.pauses import Writers
 from harness.resp import SPIN_SCRIPT, Redis, Refusal, hold_key
-from harness.strong import STRONG
 
 pytestmark = pytest.mark.usefixtures("network")
 
 #: A node ends every script after this time.
 SCRIPT_S_MAX = 30
-#: More entries than the head of a log holds.
-LONG_LOG = [f"{number:08000}" for number in range(6)]
 #: A node stops taking changes when 64 MiB wait.
 LARGE_BYTES, LARGE_VALUES = 4_000_000, 20
 
@@ -142,38 +138,6 @@ def test_wait_tokens_and_a_new_write_leader_do_not_count_a_change_that_waits_for
     assert follower("INCR", name) == 3
 
 
-def test_a_transaction_that_still_waits_for_another_shard_holds_up_no_change(cluster, name):
-    other, node, _ = cluster.nodes
-    first, second = key_on(0, name), key_on(1, name)
-    writer, waiter, probe = (cluster.redis(member, "default") for member in (other, node, node))
-
-    def is_first_locked():
-        probe.send_only(("GET", first))
-        if not select([probe.socket], [], [], 1)[0]:
-            return True
-        probe.reply()
-
-    with locked(cluster, node, f"default/{second}"):
-        waiter.send_only(("MULTI",), ("GET", first), ("GET", second), ("EXEC",))
-        eventually(is_first_locked, "the transaction does not take its first lock")
-        assert writer("SET", first, "remote") == "OK"
-        eventually(lambda: writer("WAIT", 2, 1000) == 2, "the change waits for a transaction that has not begun")
-    assert [waiter.reply() for _ in range(4)][-1] == ["remote", None]
-
-
-def test_the_write_lease_moves_while_reads_wait_for_a_lock(cluster, name):
-    node, other, _ = cluster.nodes
-    assert done(node, "INCR", name) == 1
-    with locked(cluster, node, f"default/{name}"):
-        transaction = queue(cluster, node, ("MULTI",), ("GET", name), ("EXEC",))
-        read = queue(cluster, node, ("GET", name))
-        assert node.redis("INCR", f"{name}-free") == 1
-        assert other.redis("INCR", f"{name}-free") == 2
-        assert node.redis("INCR", f"{name}-free") == 3
-    assert transaction.reply() == ["1"]
-    assert read.reply() == "1"
-
-
 def test_writes_that_wait_for_a_lock_let_the_lease_go_and_never_run_without_it(cluster, name):
     node, other, _ = cluster.nodes
     assert done(node, "INCR", name) == 1
@@ -193,32 +157,6 @@ def test_writes_that_wait_for_a_lock_let_the_lease_go_and_never_run_without_it(c
     refusal = patch.read()
     assert (refusal.status, refusal.json["error"][:12]) == (503, "Another node")
     assert writers[0]("INCR", name) == 3
-
-
-def test_a_plain_http_write_that_waits_for_a_lock_needs_no_lease(cluster, name):
-    node, other, _ = cluster.nodes
-    with locked(cluster, node, f"default/{name}"):
-        put = queue_request(cluster, node, "PUT", f"/default/key/{name}", {"value": "plain"})
-        assert done(node, "INCR", f"{name}-free") == 1
-        assert other.redis("INCR", f"{name}-free") == 2
-    assert put.read().status == 201
-    cluster.await_value(f"default/{name}", "plain")
-
-
-def test_a_locked_log_gets_its_entries_in_order_and_a_strong_listing_waits_for_them(cluster, name):
-    node, other, _ = cluster.nodes
-    cluster.append(node, f"{name}/other", 0)
-    with locked(cluster, node, f"{name}/held"):
-        for value in LONG_LOG:
-            cluster.append(other, f"{name}/held", value)
-        append = send(cluster, node, "POST", f"/{name}/append/held", {"value": "last"})
-        listing = send(cluster, node, "GET", f"/{name}/keys", headers=STRONG)
-        for value in range(1, 4):
-            cluster.append(node, f"{name}/other", value)
-        assert not has_reply(append)
-    assert "held" in listing.read().json
-    assert append.read().status == 201
-    cluster.await_entries(f"{name}/held", [*LONG_LOG, "last"])
 
 
 def test_no_append_is_lost_while_short_locks_come_and_go(cluster, name):

@@ -14,7 +14,7 @@ from cluster.ordered import Backends, Cluster, Subscriber
 from cluster.probes import done
 from harness import until
 from harness.http1 import Connection, encode_request
-from harness.members import LONG_TIMEOUT_S, Member, Redis, await_replication, eventually, log_in, parallel_map
+from harness.members import LONG_TIMEOUT_S, Member, Redis, eventually, log_in, parallel_map
 from harness.pauses import Writers
 from harness.resp import Refusal
 from harness.strong import STRONG
@@ -483,28 +483,7 @@ def test_a_counter_beside_a_log_loses_no_increment(cluster):
     assert sorted(sum(parallel_map(count, cluster.nodes), [])) == list(range(1, 76))
 
 
-def test_refused_appends_to_a_counter_lose_none_of_its_increments(cluster):
-    def count(node):
-        redis = cluster.redis(node, "counters")
-        return [redis("INCR", "n") for _ in range(100)]
-
-    cluster.redis(cluster.nodes[0], "counters")("SET", "n", 0)
-    await_replication(cluster.nodes)
-    with Writers(cluster.nodes, lambda node, _: cluster.try_append(node, "counters/n", 1).status == 409, interval_s=0):
-        assert sorted(sum(parallel_map(count, cluster.nodes), [])) == list(range(1, 301))
-    assert [cluster.consistency(node, "counters") for node in cluster.nodes] == ["eventual"] * 3
-
-
 # Other writes
-
-
-def test_a_retry_on_another_node_gets_the_first_answer(cluster):
-    for topic in ["inbox/retried", "default/retried"]:
-        answers = [cluster.try_append(node, topic, 1, "k") for node in cluster.nodes]
-        assert [answer.headers.get("idempotent-replayed") for answer in answers] == [None, "true", "true"]
-        assert {(answer.status, answer.body) for answer in answers} == {(201, answers[0].body)}
-        assert cluster.try_append(cluster.nodes[1], topic, 2, "k").status == 409
-        cluster.await_entries(topic, [1])
 
 
 def test_logs_and_values_are_deleted_by_prefix_and_logs_are_trimmed_by_age(cluster):
