@@ -202,4 +202,39 @@ import Testing
         node.restart()
         #expect(node.connectRedis().call("MGET \(a) \(b)") == "[7 7]")
     }
+
+    @Test(arguments: [0, 1])
+    func `an append to a durable stream whose sync fails is not acknowledged`(shard: Int) {
+        let node = TestNode(options: ["fsync": "always"])
+        let alice = node.connect(as: "alice")
+        let path = "/ai/log/\(node.key(onShard: shard, in: "ai"))"
+        alice.require("PUT \(path)", "[0]")
+        node.disk.fault = { call, _ in call == .sync ? EIO : 0 }
+        #expect(alice.call("POST \(path)", "[1]")?.status == 503)
+    }
+
+    @Test func `a subscriber gets no event for a write whose sync fails`() {
+        let node = TestNode(options: ["fsync": "always"])
+        let key = node.key(onShard: 0, in: "notes")
+        let (alice, bob) = (node.connect(as: "alice"), node.connect(as: "bob", toShard: 1))
+        bob.require("GET /notes/subscribe/\(key)")
+        alice.require("PUT /notes/key/\(key)", value(#""synced""#))
+        node.disk.fault = { call, _ in call == .sync ? EIO : 0 }
+        alice.send("PUT /notes/key/\(key)", value(#""doomed""#))
+        node.run(forMs: 3000)
+        #expect(["synced", "doomed"].map { bob.reply?.text.contains($0) } == [true, false])
+    }
+
+    /// The request goes on at the commit point, when the check of its key gets its result.
+    @Test
+    func `a write of several keys that has waited for a lock survives a kill after its reply`() {
+        let node = TestNode(shards: 1)
+        let alice = node.connect(as: "alice")
+        let lock = node.lock("a", in: "notes")
+        #expect(alice.call("POST /notes/store", #"{"a":1,"b":2}"#) == nil)
+        lock.release()
+        node.stepUntil { alice.reply != nil }
+        node.restart()
+        #expect(node.connect(as: "alice").call("GET /notes/key/b")?.value == "2")
+    }
 }

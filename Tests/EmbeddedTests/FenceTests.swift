@@ -110,4 +110,18 @@ import Testing
         cluster[0].revoke("alice")
         #expect(cluster[1].connect(as: "alice").call("PUT /notes/key/b", value(1))?.status == 401)
     }
+
+    @Test func `a revocation that no majority has agreed on is synced before its reply`() {
+        let cluster = TestCluster(options: ["fsync": "no"])
+        let admin = cluster[0].connect(as: .admin)
+        cluster[0].journalWorkers.pause()
+        cluster.threads[0].holdsProposals = true
+        admin.call("POST /token/revoke", revocation(of: "alice"))
+        cluster.threads[0].loseMajority()
+        cluster.runUntilIdle()
+        #expect(admin.reply == nil)
+        cluster[0].journalWorkers.resume()
+        cluster.runUntilIdle()
+        #expect(admin.reply?.status == 503)
+    }
 }

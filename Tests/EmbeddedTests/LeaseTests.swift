@@ -127,4 +127,28 @@ import Testing
         #expect([counter.reply, waiter.reply] == ["1", "0"])
         backend.require("POST /inbox/append/alice", value(3))
     }
+
+    @Test func `a blocked client that was woken without a majority is served when it returns`() {
+        let cluster = TestCluster()
+        let worker = cluster[0].connectRedis()
+        worker.call("BLPOP jobs 0")
+        cluster.threads[0].send(.block(.noMajority))
+        cluster[1].connectRedis().call("RPUSH jobs mail")
+        #expect(worker.reply == nil)
+        cluster.threads[0].send(.block(nil))
+        cluster.runUntilIdle()
+        #expect(worker.reply == "[jobs mail]")
+    }
+
+    /// The end of the test checks that the copy of the patch is freed.
+    @Test func `a long patch that waits for the lease in vain is refused`() {
+        let cluster = TestCluster()
+        let alice = cluster[0].connect(as: "alice")
+        alice.require("PUT /notes/key/a", value("{}"))
+        cluster.threads[0].pause()
+        alice.call("PATCH /notes/key/a", value(ofBytes: 100_000))
+        cluster.threads[0].send(.block(.noMajority))
+        cluster.runUntilIdle()
+        #expect(alice.reply?.status == 503)
+    }
 }

@@ -223,6 +223,17 @@ import Testing
         alice.call("GET /default/entries/a", headers: strong)
         #expect(alice.statuses == [201, 400, 400, 400])
     }
+
+    @Test func `an entry of a durable stream may be exactly as long as the longest value`() {
+        let node = TestNode(options: ["max-value": "64KiB"])
+        let alice = node.connect(as: "alice")
+        let text = ["Content-Type": "text/plain"]
+        alice.require("PUT /ai/log/a", "", headers: text)
+        let statuses = [65_536, 65_537].map {
+            alice.call("POST /ai/log/a", String(repeating: "x", count: $0), headers: text)?.status
+        }
+        #expect(statuses == [204, 413])
+    }
 }
 
 extension HTTPConnection {

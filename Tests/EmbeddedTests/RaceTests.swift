@@ -270,20 +270,6 @@ extension TestCluster {
 }
 
 extension TestNode {
-    /// Takes single turns, and stops right after the one that makes the condition true.
-    fileprivate func stepUntil(
-        sourceLocation: SourceLocation = #_sourceLocation, _ condition: () -> Bool
-    ) {
-        for _ in 0..<1000 {
-            for thread in shards + [journalWorkers] as [TestThread] {
-                if condition() { return }
-                thread.step()
-            }
-            advanceClock(ms: 1)
-        }
-        Issue.record("The condition never came true.", sourceLocation: sourceLocation)
-    }
-
     /// The stamp of a record's last write or its deletion. It takes no turn.
     fileprivate func stamp(of key: String, in table: String) -> Stamp? {
         shards[shard(of: key, in: table)].inspect { shard in

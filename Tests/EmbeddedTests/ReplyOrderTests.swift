@@ -159,4 +159,41 @@ import Testing
         cluster.runUntilIdle()
         #expect(alice.call("GET /notes/key/a")?.value == "2")
     }
+
+    @Test func `a command that waits for the earlier replies runs when the last has come`() {
+        let node = TestNode()
+        let redis = node.connectRedis()
+        redis.call("PING")
+        redis.send("GET \(node.key(onShard: 1))", "RESET", "PING")
+        node.runUntilIdle()
+        #expect(redis.replies == ["PONG", "nil", "RESET", "PONG"])
+    }
+
+    @Test func `a pipeline goes on after own replies have left between those of two other shards`()
+    {
+        let node = TestNode(shards: 3)
+        let keys = (0..<3).map { node.key(onShard: $0) }
+        let redis = node.connectRedis()
+        node.shards[2].pause()
+        redis.send("GET \(keys[1])", "ECHO own", "GET \(keys[2])")
+        node.runUntilIdle()
+        #expect(redis.replies == ["nil", "own"])
+        node.shards[2].resume()
+        node.runUntilIdle()
+        redis.send("GET \(keys[1])", "ECHO a", "ECHO b")
+        node.runUntilIdle()
+        #expect(redis.replies.dropFirst(2) == ["nil", "nil", "a", "b"])
+    }
+
+    @Test func `a count does not overtake its connection's writes that wait on a busy shard`() {
+        let node = TestNode()
+        let (alice, far) = (node.connect(as: "alice"), node.key(onShard: 1))
+        node.shards[1].pause()
+        for index in 0..<60 { alice.send("PUT /default/key/{\(far)}\(index)", value(1)) }
+        alice.call("GET /default/count")
+        node.slowDown(usPerClockReading: 100)
+        node.shards[1].resume()
+        node.run(forMs: 1000)
+        #expect(alice.reply?.json?["count"]?.int == 60)
+    }
 }

@@ -78,6 +78,7 @@ import Testing
         #expect(reader.reply?.value == "1")
     }
 
+    /// The answer comes at the end of the test, which checks that the question is forgotten then.
     @Test func `a question that the cluster thread never answers ends all the same`() {
         let cluster = TestCluster()
         let redis = cluster[0].connectRedis()
@@ -101,5 +102,17 @@ import Testing
             node: 0, ClusterWalk(number: 1, after: stamp, origin: nil, scope: .all))
         #expect(entries.count { !$0.isTombstone } == 50)
         #expect(entries.count { $0.isTombstone } == 1)
+    }
+
+    /// The end of the test checks that the messages no longer count as waiting to be merged.
+    @Test func `a published message reaches the subscribers of other nodes`() {
+        let cluster = TestCluster()
+        let (redis, page) = (cluster[1].connectRedis(toShard: 1), cluster[1].connect(as: "bob"))
+        redis.call("SUBSCRIBE news")
+        page.require("GET /notes/subscribe/a")
+        cluster[0].connectRedis().call("PUBLISH news hello")
+        cluster[0].connect(as: "alice").require("POST /notes/publish/a", value(1234))
+        #expect(redis.replies.last == "[message news hello]")
+        #expect(page.reply?.text.contains("1234") == true)
     }
 }

@@ -61,4 +61,12 @@ import Testing
         let page = cluster[2].connect(as: .backend).call("GET /inbox/entries/alice")
         #expect(page?.json?["entries"]?[0]?["value"]?.int == 17)
     }
+
+    /// The second example in the README.
+    @Test func `a member that lags gets no write of the others`() {
+        let cluster = TestCluster(nodes: 2)
+        cluster.threads[1].isLagging = true
+        cluster[0].connect(as: "alice").require("PUT /notes/key/a", value(1))
+        #expect(cluster[1].connect(as: "bob").call("GET /notes/key/a")?.status == 404)
+    }
 }

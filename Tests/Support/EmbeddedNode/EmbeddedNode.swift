@@ -11,6 +11,7 @@ import Safety
 import ShippedFeatures
 import Simulation
 import Storage
+import Synchronization
 import TestClient
 
 /// The parts of one node: what `Node` makes at a start, with `TestThread`s in place of its threads.
@@ -144,12 +145,22 @@ final class EmbeddedNode {
         for socket in sockets { socket.close() }
     }
 
-    /// What a real node looks for at the end of a drain, by kind.
+    /// What a real node looks for at the end of a drain, and what still waits for the cluster.
     var leftovers: [String: Int] {
         let shards = run.shards.map { thread in thread.inspect { $0.countLeakedResources() } }
         var counts = Dictionary(shards.flatMap(\.counts).map { ($0.kind, $0.count) }) { $0 + $1 }
         let bytes = clientMemory.balanceBytes - shards.reduce(0) { $0 + $1.lastingBytes }
-        if bytes != 0 { counts["client_memory_bytes"] = bytes }
-        return counts
+        counts["client_memory_bytes"] = bytes
+        counts["merging_bytes"] = run.start.exchange.backlog.mergingBytes.load(ordering: .relaxed)
+        counts["parked_bytes"] = run.start.exchange.backlog.parkedBytes.load(ordering: .relaxed)
+        for thread in run.shards {
+            thread.inspect { shard in
+                counts["strong_requests", default: 0] += shard.peers.drafts.count
+                counts["read_barriers", default: 0] += shard.peers.merging.readBarrierCount
+                counts["peer_queries", default: 0] += shard.peers.questions.queryCount
+                counts["receipt_waits", default: 0] += shard.peers.questions.receiptWaitCount
+            }
+        }
+        return counts.filter { $0.value != 0 }
     }
 }

@@ -9,8 +9,8 @@ import Synchronization
 /// It sends the shards what `ShardFeed`, `StrongLog`, `Leases` and `PeerQueries` would, in the same
 /// order. It has no timeouts, no spread tables, and asks for no copy. A test can `send` any other message.
 public final class PlayedThread: TestThread {
-    /// The node gets nothing from the others, neither plain writes nor the strong log. It can't
-    /// append either, once it is behind.
+    /// The node gets nothing from the others, neither plain writes nor the strong log. Its own strong
+    /// requests go on until another node appends to that log, and then wait.
     public var isLagging = false
     /// The shards draft their requests, but the proposal is not stored yet.
     public var holdsProposals = false
@@ -121,6 +121,11 @@ public final class PlayedThread: TestThread {
         return { hasPassed }
     }
 
+    override func endFaults() {
+        (isLagging, holdsProposals, holdsCuts) = (false, false, false)
+        super.endFaults()
+    }
+
     // MARK: A turn
 
     @discardableResult
@@ -151,6 +156,11 @@ public final class PlayedThread: TestThread {
         case .wantCut(let snapshot, _): cut(snapshot)
         case .disk(_, let isFull): send(.block(isFull ? .diskFull : nil))
         case .message(let message): for other in others { other.exchange.deliverToShards(message) }
+        case .published(let channel, let message, let isSharded):
+            for other in others {
+                other.exchange.deliverToShards(
+                    channel: channel, message: message, isSharded: isSharded)
+            }
         default: break
         }
     }

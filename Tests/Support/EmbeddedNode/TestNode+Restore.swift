@@ -48,7 +48,7 @@ extension TestNode {
         }
         let words = String(decoding: head, as: UTF8.self).split { $0.isWhitespace }
         guard let lengthAt = words.firstIndex(of: "Content-Length:") else { return }
-        let admin = connect(as: .admin)
+        let admin = connect(as: .admin.signedNow)
         defer { admin.close() }
         admin.send(
             "\(words[0]) \(words[1])", bytes: receive(Int(words[lengthAt + 1])!, from: fd),

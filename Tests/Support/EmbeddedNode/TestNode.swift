@@ -3,6 +3,7 @@ import CEmbedded
 import Cluster
 import Identity
 import Keyspace
+import Machine
 import Safety
 @testable import ShardRuntime
 import Simulation
@@ -41,6 +42,20 @@ public struct TestNode {
 
     /// The same for longer, so that timeouts end.
     public func run(forMs ms: UInt64) { timeline.run(forMs: ms) }
+
+    /// Takes single turns, and stops right after the one that makes the condition true.
+    public func stepUntil(
+        sourceLocation: SourceLocation = #_sourceLocation, _ condition: () -> Bool
+    ) {
+        for _ in 0..<1000 {
+            for thread in shards + [journalWorkers] as [TestThread] {
+                if condition() { return }
+                thread.step()
+            }
+            advanceClock(ms: 1)
+        }
+        Issue.record("The condition never came true.", sourceLocation: sourceLocation)
+    }
 
     /// Gives one step to a random thread that has work.
     public func stepAtRandom(using random: inout SeededRandom) {
@@ -191,6 +206,13 @@ public struct User: ExpressibleByStringInterpolation, Sendable {
         return user
     }
 
+    /// The same user with a new token, which no earlier revocation ends.
+    public var signedNow: User {
+        var user = self
+        user.claims.issuedAtS = Clock.wallMs() / 1000
+        return user
+    }
+
     public static var backend: User {
         var user = User("backend")
         user.claims.isBackend = true
@@ -199,7 +221,7 @@ public struct User: ExpressibleByStringInterpolation, Sendable {
 
     public func signToken() -> String {
         var claims = claims
-        claims.issuedAtS = test_clock_first_date_s - 60
+        claims.issuedAtS = claims.issuedAtS ?? test_clock_first_date_s - 60
         claims.expiresAtS = test_clock_first_date_s + 3600
         let key = Array(EmbeddedNode.signingKey.utf8)
         return String(decoding: TokenSigner(key: key.bytes)!.sign(claims), as: UTF8.self)

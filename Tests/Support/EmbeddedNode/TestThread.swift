@@ -14,6 +14,9 @@ public class TestThread {
     @discardableResult
     public func step() -> Bool { false }
 
+    /// Call when the test is over.
+    func endFaults() { resume() }
+
     /// When it wakes by itself, on the monotonic clock.
     var wakeNs: UInt64? { nil }
 }

@@ -21,7 +21,7 @@ final class Timeline {
 
     deinit {
         test_clock_set_reading_ns(100)
-        for thread in threads { thread.resume() }
+        for thread in threads { thread.endFaults() }
         for node in nodes { node.endClientsAndFaults() }
         run(forMs: Self.endingMs)
         for node in nodes {
