@@ -30,18 +30,30 @@ import Testing
         listeners.add(7, as: 0)
         let stops = [listeners.stop(), listeners.stop()]
         let closed = [listeners.remove(0), listeners.remove(0)]
-        #expect(stops == [.cancel([Listener(number: 0, fd: 7)]), .nothing])
+        #expect(stops == [.init(cancel: [Listener(number: 0, fd: 7)]), .init()])
         #expect(closed == [7, nil])
     }
 
-    @Test func `paused listeners are closed at once, and never resume`() {
+    @Test func `a paused listener is closed at once, and the others are cancelled`() {
         var listeners = ListeningSockets()
         listeners.add(7, as: 0)
-        listeners.pause(untilMs: 100)
+        listeners.add(8, as: 2)
+        listeners.pause(0, untilMs: 100)
         #expect(!listeners.isRetryDue(atMs: 99) && listeners.isRetryDue(atMs: 100))
         let stop = listeners.stop()
-        #expect(stop == .close([Listener(number: 0, fd: 7)]))
+        #expect(stop.close == [Listener(number: 0, fd: 7)])
+        #expect(stop.cancel == [Listener(number: 2, fd: 8)])
         #expect(!listeners.isRetryDue(atMs: 100))
+    }
+
+    @Test func `only the listener that was paused accepts again`() {
+        var listeners = ListeningSockets()
+        listeners.add(7, as: 0)
+        listeners.add(8, as: 2)
+        listeners.pause(0, untilMs: 100)
+        let resumed = listeners.resume()
+        #expect(resumed == [Listener(number: 0, fd: 7)])
+        #expect(listeners.retryMs == nil)
     }
 
     @Test func `a drain visits each connection once, over several turns`() {

@@ -4,6 +4,7 @@ import collections
 import json
 import os
 import re
+import resource
 import shutil
 import subprocess
 import types
@@ -191,6 +192,20 @@ def test_refusals_are_not_logged_at_info(home):
     with start(home).wait_ready() as node:
         assert node.request("GET", "/admin/users").status == 401
         assert " refused " not in node.log()
+
+
+def test_a_node_with_two_listeners_survives_a_lack_of_open_files(home):
+    port = free_port()
+    with start(home, "--io", "epoll", "--operations", str(port)).wait_listening() as node:
+        operations = types.SimpleNamespace(port=port)
+        until(lambda: Connection(operations).request("GET", "/ready").status == 200, "it is not ready", node)
+        limits = resource.prlimit(node.process.pid, resource.RLIMIT_NOFILE)
+        resource.prlimit(node.process.pid, resource.RLIMIT_NOFILE, (1, limits[1]))
+        waiting = Connection(node)
+        until(lambda: node.log().count("accept paused") >= 2, "it does not try again", node)
+        resource.prlimit(node.process.pid, resource.RLIMIT_NOFILE, limits)
+        waiting.expect(200, "GET", "/health")
+        Connection(operations).expect(200, "GET", "/ready")
 
 
 @pytest.mark.needs("curl")

@@ -53,13 +53,9 @@ extension Shard {
     }
 
     mutating func stopAccepting() {
-        switch transport.listeners.stop() {
-        case .nothing: break
-        case .cancel(let listeners):
-            for listener in listeners { transport.driver.stopAccepting(listener: listener.number) }
-        case .close(let listeners):
-            for listener in listeners { closeListener(listener.number) }
-        }
+        let stop = transport.listeners.stop()
+        for listener in stop.cancel { transport.driver.stopAccepting(listener: listener.number) }
+        for listener in stop.close { closeListener(listener.number) }
     }
 
     private mutating func drainConnections() {

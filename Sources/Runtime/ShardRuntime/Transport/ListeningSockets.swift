@@ -9,28 +9,22 @@ struct ListeningSockets {
     }
 
     /// What the shard must do to stop accepting.
-    enum Stop: Equatable {
-        case nothing
+    struct Stop: Equatable {
         /// The driver must stop accepting on these. Each is closed when the driver reports that.
-        case cancel([Listener])
-        /// Accepting is paused, so the driver has nothing to stop and would not report an end.
-        case close([Listener])
+        var cancel: [Listener] = []
+        /// These are paused, so the driver has nothing to stop and would not report an end.
+        var close: [Listener] = []
     }
 
-    private enum State {
-        case accepting
-        /// The kernel had no descriptors or memory left.
-        case paused
-        case stopped
-    }
-
-    private var state = State.accepting
     /// In the order of their numbers.
     private var listeners: [Listener] = []
-    /// When the pause ends; nil in the other states.
+    /// The listeners on which the driver has stopped accepting, because the kernel had no descriptors
+    /// or memory left. It goes on accepting on the others.
+    private var paused: Set<UInt32> = []
+    /// When the pause ends; nil: no listener is paused.
     private(set) var retryMs: UInt64?
+    private(set) var isStopped = false
 
-    var isStopped: Bool { state == .stopped }
     var isEmpty: Bool { listeners.isEmpty }
 
     @inline(__always)
@@ -45,35 +39,34 @@ struct ListeningSockets {
         listeners.sort { $0.number < $1.number }
     }
 
-    mutating func pause(untilMs retryMs: UInt64) {
+    mutating func pause(_ number: UInt32, untilMs retryMs: UInt64) {
         invariant(!isStopped, "a shard that has stopped accepting plans to accept again")
-        state = .paused
+        paused.insert(number)
         self.retryMs = retryMs
     }
 
     /// Ends the pause. Returns the listeners on which the driver must accept again.
     mutating func resume() -> [Listener] {
-        invariant(state == .paused, "accepting is resumed without a pause")
-        state = .accepting
-        retryMs = nil
-        return listeners
+        invariant(retryMs != nil, "accepting is resumed without a pause")
+        return takePaused()
     }
 
     mutating func stop() -> Stop {
-        defer {
-            state = .stopped
-            retryMs = nil
-        }
-        switch state {
-        case .accepting: return .cancel(listeners)
-        case .paused: return .close(listeners)
-        case .stopped: return .nothing
-        }
+        guard !isStopped else { return Stop() }
+        isStopped = true
+        let accepting = listeners.filter { !paused.contains($0.number) }
+        return Stop(cancel: accepting, close: takePaused())
     }
 
     /// Returns the descriptor that the caller must close; nil if it is closed already.
     mutating func remove(_ number: UInt32) -> Int32? {
         guard let index = listeners.firstIndex(where: { $0.number == number }) else { return nil }
         return listeners.remove(at: index).fd
+    }
+
+    private mutating func takePaused() -> [Listener] {
+        let numbers = exchange(&paused, with: [])
+        retryMs = nil
+        return listeners.filter { numbers.contains($0.number) }
     }
 }

@@ -117,7 +117,7 @@ extension Shard {
         log.warn(
             "accept paused", ("error", SystemError.message(for: -result)),
             ("hint", "the node retries; if it is out of files, raise LimitNOFILE or ulimit -n"))
-        transport.listeners.pause(untilMs: turn.nowMs + Self.acceptRetryAfterMs)
+        transport.listeners.pause(listener, untilMs: turn.nowMs + Self.acceptRetryAfterMs)
     }
 
     /// This refuses all clients in the kernel's queue, unless systemd has a copy of the listener.
