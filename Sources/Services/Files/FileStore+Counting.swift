@@ -32,7 +32,7 @@ extension FileStore {
 
     /// A member confirms a record within this time too.
     private static let lateMs: UInt64 = 3000
-    /// One failure may be that of a busy node.
+    /// A node that has just started may not know its files yet.
     private static let failuresUntilLost = 3
 
     /// On the indexer. It visits every missing file, so unless it `isDue` it counts only after a change.

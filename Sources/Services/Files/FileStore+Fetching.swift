@@ -11,8 +11,18 @@ public protocol FileSource: Sendable {
     var isReturning: Bool { get }
     /// Tells the other nodes which files are missing here.
     func report(_ missingFiles: MissingFiles)
-    /// Bytes of a version from an offset on, none at its end; nil: that node does not give them.
-    func fetchPiece(of id: VersionID, at offset: Int, from node: String) -> [UInt8]?
+    /// Asks a node for the bytes of a version from an offset on. At its end there are none.
+    func fetchPiece(of id: VersionID, at offset: Int, from node: String) -> FetchedPiece
+}
+
+public enum FetchedPiece: Equatable {
+    case bytes([UInt8])
+    /// The node does not have the version.
+    case absent
+    /// The node is busy or out of reach, so it may well have the version.
+    case unanswered
+
+    var bytes: [UInt8]? { if case .bytes(let bytes) = self { bytes } else { nil } }
 }
 
 /// A version on its way from another node.
@@ -31,6 +41,8 @@ struct Fetch {
         var checksum = Checksum()
         /// The nodes that are left to ask; nil before the first piece.
         var nodes: [String]?
+        /// A node has not answered, so this try can't show that the file is lost.
+        var hasUnansweredRequest = false
     }
 }
 
@@ -39,6 +51,10 @@ struct Fetch {
 extension FileStore {
     public static let pieceBytes = 1 << 20
     private static let retryMsMax: UInt64 = 60_000
+
+    private static var onBusyNode: FileFailure {
+        .unavailable("A node that may have the contents of this file is busy or does not answer")
+    }
 
     /// The other side: up to `pieceBytes` for another node; nil if they are not here. For a worker.
     public func readPieceForPeer(of id: VersionID, at offset: Int) -> [UInt8]? {
@@ -129,10 +145,12 @@ extension FileStore {
             try directory.resize(name, to: 0)
         }
         if progress.offset < version.size {
-            guard let node = nodes.first else { throw Self.onNoLiveNode }
-            guard let piece = source.fetchPiece(of: id, at: progress.offset, from: node),
-                !piece.isEmpty
-            else {
+            guard let node = nodes.first else {
+                throw progress.hasUnansweredRequest ? Self.onBusyNode : Self.onNoLiveNode
+            }
+            let fetched = source.fetchPiece(of: id, at: progress.offset, from: node)
+            guard let piece = fetched.bytes, !piece.isEmpty else {
+                if fetched == .unanswered { progress.hasUnansweredRequest = true }
                 progress.nodes?.removeFirst()
                 return false
             }
@@ -145,7 +163,9 @@ extension FileStore {
         guard progress.offset == version.size, progress.checksum.text == version.sha256 else {
             directory.log.error("file damaged", ("id", "\(id)"), ("node", nodes.first ?? ""))
             if nodes.isEmpty { throw .unavailable("The file's checksum is wrong") }
-            progress = Fetch.Progress(nodes: Array(nodes.dropFirst()))
+            progress = Fetch.Progress(
+                nodes: Array(nodes.dropFirst()),
+                hasUnansweredRequest: progress.hasUnansweredRequest)
             return false
         }
         try directory.commitFile(name, as: id)

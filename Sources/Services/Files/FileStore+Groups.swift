@@ -76,7 +76,7 @@ extension FileStore {
             }
             guard let node = version.nodes.first else { throw Self.onNoLiveNode }
             version.offset = offset + done
-            version.piece = source?.fetchPiece(of: id, at: version.offset, from: node) ?? []
+            version.piece = source?.fetchPiece(of: id, at: version.offset, from: node).bytes ?? []
             if version.piece.isEmpty { version.nodes.removeFirst() }
         }
     }
@@ -137,6 +137,6 @@ extension FileStore {
 
 extension FileSource {
     fileprivate func hasVersion(_ id: VersionID, size: Int, at node: String) -> Bool {
-        fetchPiece(of: id, at: size, from: node)?.isEmpty == true
+        fetchPiece(of: id, at: size, from: node) == .bytes([])
     }
 }

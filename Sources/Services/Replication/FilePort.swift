@@ -21,6 +21,14 @@ public struct FilePort: Sendable {
         fileprivate let nonce: [UInt8]
     }
 
+    public enum Reply: Sendable {
+        case bytes([UInt8])
+        /// The member has answered that it does not have what was asked for.
+        case refused
+        /// The member is busy, or no answer came.
+        case unanswered
+    }
+
     private static let purpose = "file question"
     private static let requestBytesMax = 256
 
@@ -46,16 +54,19 @@ public struct FilePort: Sendable {
         exchange.files.withLock { $0 = files }
     }
 
-    /// Waits for the reply; nil: there is none.
-    public func request(_ text: String, from node: String) -> [UInt8]? {
-        guard let keys, let member = Address(node) else { return nil }
+    /// Waits for the reply.
+    public func request(_ text: String, from node: String) -> Reply {
+        guard let keys, let member = Address(node) else { return .unanswered }
         let nonce = Randomness.bytes(JoinMessages.nonceBytes)
         let port = MemberPort(member: member, keys: keys, timeoutMs: 5000)
         let request = keys.seal(nonce + text.utf8, for: Self.purpose)
-        guard case .success(let sealed, _) = port.post(request, to: "/cluster/file") else {
-            return nil
+        switch port.post(request, to: "/cluster/file") {
+        case .success(let sealed, _):
+            let bytes = keys.open(sealed, for: JoinMessages.encryptionPurpose("file", nonce: nonce))
+            return bytes.map(Reply.bytes) ?? .unanswered
+        case .failed(.refused): return .refused
+        case .failed: return .unanswered
         }
-        return keys.open(sealed, for: JoinMessages.encryptionPurpose("file", nonce: nonce))
     }
 
     /// nil: no member has sent it.

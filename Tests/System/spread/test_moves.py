@@ -406,6 +406,23 @@ def test_going_back_to_one_node_keeps_every_file(home):
         await_status(one, "All is well.")
 
 
+def test_a_file_does_not_count_as_lost_while_its_only_holder_is_busy(home):
+    with Spread(binary(), home, 2, "--test-routes", "--client-memory", "64MiB", replicas="all", shards=1) as cluster:
+        holder, other = cluster.nodes
+        scene = Scene(cluster).upload(1, 1000)
+        eventually(lambda: scene.copies_on(cluster.nodes) == 2, "the file does not arrive")
+        other.drain()
+        (version,) = scene.versions.values()
+        os.remove(f"{other.directory}/files/{version}")
+        holder.request("GET", f"/_test/unbalance?n={64 << 20}")
+        other.start()
+        eventually(lambda: "file missing" in other.log(), "the fetch does not fail", other)
+        assert "is busy or does not answer" in other.log()
+        assert "files_lost" not in other.log()
+        # A clean stop would report the memory that the test has taken.
+        holder.kill()
+
+
 @pytest.mark.all
 @pytest.mark.soak
 def test_forget_says_how_many_files_it_would_lose_and_lost_files_block_no_move(home):

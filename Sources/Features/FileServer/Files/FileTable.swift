@@ -70,8 +70,12 @@ private struct ClusterFileSource: FileSource {
             fetchedPieces: shortfall.fetchedPieces)
     }
 
-    func fetchPiece(of id: VersionID, at offset: Int, from node: String) -> [UInt8]? {
-        port.request("\(id) \(offset)", from: node)
+    func fetchPiece(of id: VersionID, at offset: Int, from node: String) -> FetchedPiece {
+        switch port.request("\(id) \(offset)", from: node) {
+        case .bytes(let bytes): .bytes(bytes)
+        case .refused: .absent
+        case .unanswered: .unanswered
+        }
     }
 }
 
