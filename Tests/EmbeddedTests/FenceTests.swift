@@ -121,7 +121,7 @@ import Testing
         cluster.runUntilIdle()
         #expect(admin.reply == nil)
         cluster[0].journalWorkers.resume()
-        cluster.runUntilIdle()
+        cluster.run(forMs: 11_000)
         #expect(admin.reply?.status == 503)
     }
 }

@@ -131,13 +131,14 @@ import Testing
     @Test func `a blocked client that was woken without a majority is served when it returns`() {
         let cluster = TestCluster()
         let worker = cluster[0].connectRedis()
-        worker.call("BLPOP jobs 0")
+        let queues = [0, 1].map { cluster[0].key(onShard: $0) }
+        worker.call("BLPOP \(queues[0]) \(queues[1]) 0")
         cluster.threads[0].send(.block(.noMajority))
-        cluster[1].connectRedis().call("RPUSH jobs mail")
+        cluster[1].connectRedis().call("RPUSH \(queues[1]) mail")
         #expect(worker.reply == nil)
         cluster.threads[0].send(.block(nil))
         cluster.runUntilIdle()
-        #expect(worker.reply == "[jobs mail]")
+        #expect(worker.reply == "[\(queues[1]) mail]")
     }
 
     /// The end of the test checks that the copy of the patch is freed.

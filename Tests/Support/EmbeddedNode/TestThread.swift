@@ -1,5 +1,6 @@
 import CEmbedded
 import Machine
+import Safety
 @testable import ShardRuntime
 
 /// What is a thread in a real node. Here it runs on the test's thread, one step at a time.
@@ -35,7 +36,11 @@ public final class ShardThread: TestThread {
         shard = try Shard.make(start, driver: driver)
     }
 
-    deinit { driver.destroy() }
+    /// A real shard's store lasts until its process ends, but a test's process has hundreds.
+    deinit {
+        driver.destroy()
+        shard.storage.box.address.deinitialize(count: 1)
+    }
 
     override var wakeNs: UInt64? { sleepsUntilNs }
 
