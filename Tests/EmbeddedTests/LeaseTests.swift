@@ -133,8 +133,9 @@ import Testing
         let worker = cluster[0].connectRedis()
         let queues = [0, 1].map { cluster[0].key(onShard: $0) }
         worker.call("BLPOP \(queues[0]) \(queues[1]) 0")
-        cluster.threads[0].send(.block(.noMajority))
-        cluster[1].connectRedis().call("RPUSH \(queues[1]) mail")
+        // The client's shard hears of the loss first.
+        cluster.threads[0].send(.block(.noMajority), toShard: 0)
+        cluster[0].connectRedis(toShard: 1).call("RPUSH \(queues[1]) mail")
         #expect(worker.reply == nil)
         cluster.threads[0].send(.block(nil))
         cluster.runUntilIdle()

@@ -112,7 +112,8 @@ import Testing
         let backup = try #require(old.connect(as: .admin.signedNow).require("GET /admin/backup"))
             .body
         new.slowDown(usPerClockReading: 300)
-        #expect(try new.restore(backup) {} == 0)
+        let status = try new.restore(backup) { #expect($0.status == 200, "\($0.text)") }
+        #expect(status == 0)
         for user in ["a", "z"] {
             #expect(new.connect(as: User(user)).call("PUT /notes/key/a", value(1))?.status == 401)
         }
