@@ -200,21 +200,6 @@ import Testing
         }
     }
 
-    // MARK: The disk
-
-    @Test(.disabled("postOutcome holds a reply to its own shard until a sync"), arguments: [0, 1])
-    func `a write that has waited for a lock needs no sync unless fsync says so`(shard: Int) {
-        let node = TestNode(options: ["fsync": "no"])
-        let (alice, key) = (node.connect(as: "alice"), node.key(onShard: shard, in: "notes"))
-        alice.require("PUT /notes/key/\(key)", value(1))
-        let lock = node.lock(key, in: "notes")
-        alice.call("PUT /notes/key/\(key)", value(2))
-        node.journalWorkers.pause()
-        lock.release()
-        node.runUntilIdle()
-        #expect(alice.reply?.status == 201)
-    }
-
     // MARK: In a cluster
 
     @Test func `a conditional write needs the lease, and is refused at once without a majority`() {

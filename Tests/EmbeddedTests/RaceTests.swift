@@ -155,7 +155,7 @@ import Testing
         admin.require("POST /inbox/append/a", value(ofBytes: 300_000))
         for number in 1...3 { admin.require("POST /inbox/append/a", value(number)) }
         let backup = try #require(admin.require("GET /admin/backup")).body
-        let status = try new.restore(backup) { _ in new.run(forMs: 3000) }
+        let status = try new.restore(backup) { new.run(forMs: 3000) }
         #expect(status == 0)
         let log = new.connect(as: .admin).call("GET /inbox/key/a")
         #expect(log?.json?["value"]?["count"]?.int == 4)

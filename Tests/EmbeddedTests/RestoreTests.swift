@@ -200,4 +200,27 @@ import Testing
         old.disk.fault = { call, _ in call == .sync ? EIO : 0 }
         #expect(old.connect(as: .admin).call("POST /admin/restore?mark=unfinished")?.status == 503)
     }
+
+    @Test func `a restore goes on after it has restored the end of its own token`() {
+        var names: [RecordName] = []
+        for user in ["operator", "alice", "bob", "carol"] {
+            old.connect(as: .admin.signedNow).require("POST /token/revoke", revocation(of: user))
+            let (stored, _) = old.shards[0].inspect { shard in
+                var cursor: UInt64 = 0
+                return shard.store.scanLiveRecords(cursor: &cursor) { table, _, _ in
+                    table == ReservedTable.logins
+                }
+            }
+            names += stored.filter { !names.contains($0) }
+        }
+        let records = names.map { name in
+            old.shards[0].inspect { $0.store.replicationEntry(of: name)!.value }
+        }
+        let node = TestNode(shards: 1)
+        node.slowDown(usPerClockReading: 300)
+        let admin = post(pack(records, of: "_logins"), to: node)
+        node.run(forMs: 1000)
+        #expect(admin.reply?.status == 200)
+        #expect(node.connect(as: "carol").call("PUT /notes/key/a", value(1))?.status == 401)
+    }
 }

@@ -103,19 +103,4 @@ import Testing
         cluster.run(forMs: 200)
         #expect(admin.reply?.status == 200 && cluster[1].logPageCount == 0)
     }
-
-    @Test func `a restore goes on after it has restored the end of the admin's tokens`() throws {
-        let (old, new) = (TestNode(shards: 1), TestNode(shards: 1))
-        for user in ["a", "b", "c", "operator", "x", "y", "z"] {
-            old.connect(as: .admin.signedNow).require("POST /token/revoke", revocation(of: user))
-        }
-        let backup = try #require(old.connect(as: .admin.signedNow).require("GET /admin/backup"))
-            .body
-        new.slowDown(usPerClockReading: 300)
-        let status = try new.restore(backup) { #expect($0.status == 200, "\($0.text)") }
-        #expect(status == 0)
-        for user in ["a", "z"] {
-            #expect(new.connect(as: User(user)).call("PUT /notes/key/a", value(1))?.status == 401)
-        }
-    }
 }

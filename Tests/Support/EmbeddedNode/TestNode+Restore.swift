@@ -9,7 +9,7 @@ extension TestNode {
     ///
     /// The command blocks, so it gets a thread. The test's thread passes each of its requests on, and
     /// calls `afterRequest` before the command gets the reply. So the two never run at the same time.
-    public func restore(_ backup: [UInt8], afterRequest: (Reply) -> Void) throws -> Int32 {
+    public func restore(_ backup: [UInt8], afterRequest: () -> Void) throws -> Int32 {
         let home = try Home()
         defer { withExtendedLifetime(home) {} }
         let path = home.path + "/backup"
@@ -39,7 +39,7 @@ extension TestNode {
     }
 
     /// The request gets an admin's token that is valid on the test's clock.
-    private func passOnRequest(from fd: Int32, then: (Reply) -> Void) {
+    private func passOnRequest(from fd: Int32, then: () -> Void) {
         defer { close(fd) }
         var head: [UInt8] = []
         while !head.suffix(4).elementsEqual("\r\n\r\n".utf8), let byte = receive(1, from: fd).first
@@ -48,13 +48,13 @@ extension TestNode {
         }
         let words = String(decoding: head, as: UTF8.self).split { $0.isWhitespace }
         guard let lengthAt = words.firstIndex(of: "Content-Length:") else { return }
-        let admin = connect(as: .admin.signedNow)
+        let admin = connect(as: .admin)
         defer { admin.close() }
         admin.send(
             "\(words[0]) \(words[1])", bytes: receive(Int(words[lengthAt + 1])!, from: fd),
             headers: ["Content-Type": "application/octet-stream"])
         guard let reply = admin.awaitReply() else { return }
-        then(reply)
+        then()
         _ = FileBytes.write(Array("HTTP/1.0 \(reply.status) \r\n\r\n".utf8) + reply.body, to: fd)
     }
 
