@@ -48,7 +48,7 @@ final class EmbeddedNode {
             let directory = try DataDirectory.open(configuration.dir, nodeID: "test")
             let setup = try Setup(
                 configuration, ports: [], directory: directory, shardCount: shardCount,
-                descriptors: Descriptors(connectionsMax: 1024),
+                descriptors: .raiseLimit(shards: shardCount),
                 log: Logger(configuration))
             let workers = DiskWorkers.withoutThreads()
             let node = try Node(
