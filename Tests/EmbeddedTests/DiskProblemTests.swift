@@ -1,6 +1,7 @@
 import EmbeddedNode
 import Glibc
 import Replication
+@testable import ShardRuntime
 import Testing
 
 /// Who hears of it when a journal takes no more writes.
@@ -76,5 +77,16 @@ import Testing
         node.shards[1].step()
         node.runUntilIdle()
         #expect(early.reply == "OK" && late.isClosed)
+    }
+
+    @Test func `no shard's drain waits for a snapshot while another shard's disk fails`() {
+        let node = TestNode()
+        let redis = node.connectRedis()
+        node.snapshotWorker.pause()
+        node.connect(as: .admin).call("POST /admin/snapshot")
+        #expect(node.shards[0].inspect { $0.awaitsSnapshot })
+        node.disk.fault = { call, _ in call == .write ? EIO : 0 }
+        redis.call("SET \(node.key(onShard: 1)) 1")
+        #expect(!node.shards[0].inspect { $0.awaitsSnapshot })
     }
 }

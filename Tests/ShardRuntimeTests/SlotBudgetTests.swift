@@ -43,4 +43,13 @@ import Testing
         #expect(requests == 0)
         #expect(spares == 1)
     }
+
+    @Test func `a reservation knows whether it has taken a spare slot`() {
+        let budget = SlotBudget(capacity: 64, shardCount: 1)
+        let whileFree = budget.reserveOrSpare(for: .request)?.isSpare
+        _ = exhaust { budget.reserve(for: .request) }
+        let whenFull = budget.reserveOrSpare(for: .request)?.isSpare
+        #expect(whileFree == false)
+        #expect(whenFull == true)
+    }
 }
