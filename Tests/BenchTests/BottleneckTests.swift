@@ -113,6 +113,15 @@ import Testing
         #expect(cause(throttle, times: histogram { _ in 0.5 }) == nil)
     }
 
+    @Test func `a little steal time during one line does not hide the quota's pauses in another`() {
+        var stolen = MachineCounters(seconds: 10, allTicks: 1000)
+        stolen.stolenTicks = 17
+        var paused = MachineCounters(seconds: 10, allTicks: 1000, hasMetrics: true)
+        throttle(&paused)
+        let lines = [stolen, paused].map { Verdicts.Line.push(slow, counters: $0) }
+        #expect(Verdicts(command: .measure, lines: lines).cause?.contains("CPU quota") == true)
+    }
+
     @Test func `a reading without the node's metrics invents no pauses`() {
         var later = MachineCounters(seconds: 10, hasMetrics: true)
         throttle(&later)

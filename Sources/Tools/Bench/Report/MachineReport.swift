@@ -32,12 +32,14 @@ struct MachineReport {
         metrics.isEmpty ? nil : metrics.map { "\($0.name) \($0.value)" }.joined(separator: ", ")
     }
 
+    static func isPausedByQuota(_ counters: MachineCounters) -> Bool {
+        counters.quotaCores != nil && counters.pausedShare >= stoppedShareMin
+    }
+
     /// What explains a latency of `serverNs`, given the counters of its own measurement.
     func cause(ofLatency serverNs: Double, during counters: MachineCounters?) -> String? {
         let explainingNs = Self.explainingShareMin * serverNs
-        if let counters, let cores = counters.quotaCores,
-            counters.pausedShare >= Self.stoppedShareMin
-        {
+        if let counters, let cores = counters.quotaCores, Self.isPausedByQuota(counters) {
             return "A CPU quota of \(cores) processors paused the node "
                 + "\(TextFormat.counted(counters.pauses, "time")) in \(TextFormat.duration(ns: counters.seconds * 1e9))."
         }

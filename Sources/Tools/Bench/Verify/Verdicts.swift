@@ -90,7 +90,10 @@ struct Verdicts {
         let timed = lines.filter { $0.promise.unit == .ms && !$0.isRefused }
         let missed = timed.filter { $0.judged ?? .infinity > $0.promise.promised ?? .infinity }
         let slow = timed.filter { $0.judged ?? 0 > $0.promise.aim }
-        for line in missed.isEmpty ? slow : missed {
+        let late = missed.isEmpty ? slow : missed
+        // A quota's pauses are certain, so a little steal time during another line must not hide them.
+        let paused = late.filter { $0.counters.map(MachineReport.isPausedByQuota) == true }
+        for line in paused + late {
             let latencyNs = (line.judged ?? .infinity) * 1e6
             let counters = line.counters ?? machine.counters
             guard let cause = machine.cause(ofLatency: latencyNs, during: counters) else {
