@@ -41,7 +41,7 @@ struct MissingHeads {
     static let editMark = Array("edit".utf8)
     static let requestMark = Array("lacks".utf8)
     static let replyTimeoutMs: UInt64 = 2000
-    /// If every member has read so many requests, none has the head any more.
+    /// A search ends after this many requests. Every member has read them, so the head is lost.
     private static let requestsMax = 15
 
     private var searches: [RecordName: Search] = [:]
