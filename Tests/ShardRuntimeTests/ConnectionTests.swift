@@ -75,8 +75,8 @@ import Testing
 
     @Test func `is in each queue once, even if a new connection has taken it`() throws {
         var runnable = try RunQueue(of: slots)
-        var dirty = try FlushQueue(of: slots)
-        var frames = try FrameQueue(of: slots)
+        var dirty = try OutputQueue(of: slots, mark: .flush)
+        var frames = try OutputQueue(of: slots, mark: .frames)
         for _ in 0..<2 {
             let connection = open(0)
             runnable.append(connection)

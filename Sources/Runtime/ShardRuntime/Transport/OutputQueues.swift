@@ -12,34 +12,38 @@ extension ConnectionSlot {
 
         @inlinable init(rawValue: UInt8) { self.rawValue = rawValue }
 
-        @inlinable static var flush: Self { Self(rawValue: 1 << 0) }
-        fileprivate static var cork: Self { Self(rawValue: 1 << 1) }
-        fileprivate static var frames: Self { Self(rawValue: 1 << 2) }
+        static var flush: Self { Self(rawValue: 1 << 0) }
+        static var cork: Self { Self(rawValue: 1 << 1) }
+        static var frames: Self { Self(rawValue: 1 << 2) }
     }
 }
 
-/// Connections with output to send after the commit point.
-@usableFromInline package struct FlushQueue: ~Copyable {
+/// Connections in the order in which they were added. No two queues may have the same mark.
+@usableFromInline package struct OutputQueue: ~Copyable {
     private let slots: ImmortalArray<ConnectionSlot>
-    /// Only this type uses it. It is not private because other modules inline `append`.
+    // Only this type uses these two. They are not private because other modules inline `append`.
+    @usableFromInline let mark: ConnectionSlot.QueueMarks
     @usableFromInline var numbers: IndexQueue
 
-    init(of slots: ImmortalArray<ConnectionSlot>) throws(SystemError) {
+    init(
+        of slots: ImmortalArray<ConnectionSlot>, mark: ConnectionSlot.QueueMarks
+    ) throws(SystemError) {
         numbers = try IndexQueue(capacity: slots.count)
         self.slots = slots
+        self.mark = mark
     }
 
     @inlinable package var count: Int { @inline(__always) get { numbers.count } }
 
     @inlinable @inline(__always)
     func contains(_ connection: Connection) -> Bool {
-        connection.slot.value.queueMarks.contains(.flush)
+        connection.slot.value.queueMarks.contains(mark)
     }
 
     @inlinable @inline(__always)
     mutating func append(_ connection: Connection) {
         guard !contains(connection) else { return }
-        connection.slot.value.queueMarks.formUnion(.flush)
+        connection.slot.value.queueMarks.formUnion(mark)
         numbers.append(connection.number)
     }
 
@@ -47,7 +51,8 @@ extension ConnectionSlot {
     mutating func popFirst() -> Connection? {
         guard let number = numbers.popFirst() else { return nil }
         let connection = Connection(slots, number)
-        connection.slot.value.queueMarks.subtract(.flush)
+        invariant(contains(connection), "an output queue has an unmarked connection")
+        connection.slot.value.queueMarks.subtract(mark)
         return connection
     }
 
@@ -61,14 +66,12 @@ extension ConnectionSlot {
 ///
 /// All of them are due together, when the first has waited for `ShardSettings.corkedMs`.
 struct CorkQueue: ~Copyable {
-    private let slots: ImmortalArray<ConnectionSlot>
-    private var numbers: IndexQueue
+    private var connections: OutputQueue
     /// nil while the queue is empty.
     private(set) var dueMs: UInt64?
 
     init(of slots: ImmortalArray<ConnectionSlot>) throws(SystemError) {
-        numbers = try IndexQueue(capacity: slots.count)
-        self.slots = slots
+        connections = try OutputQueue(of: slots, mark: .cork)
     }
 
     @inline(__always)
@@ -78,50 +81,13 @@ struct CorkQueue: ~Copyable {
     }
 
     mutating func append(_ connection: Connection, atMs nowMs: UInt64) {
-        guard !connection.slot.value.queueMarks.contains(.cork) else { return }
-        connection.slot.value.queueMarks.formUnion(.cork)
-        numbers.append(connection.number)
+        connections.append(connection)
         if dueMs == nil { dueMs = nowMs + ShardSettings.corkedMs }
     }
 
     mutating func popFirst() -> Connection? {
-        guard let number = numbers.popFirst() else { return nil }
-        let connection = Connection(slots, number)
-        invariant(
-            connection.slot.value.queueMarks.contains(.cork),
-            "the cork queue has an unmarked connection")
-        connection.slot.value.queueMarks.subtract(.cork)
-        if numbers.count == 0 { dueMs = nil }
-        return connection
-    }
-}
-
-/// HTTP/2 connections with frames to send, and proxied sessions whose flows have something to do.
-struct FrameQueue: ~Copyable {
-    private let slots: ImmortalArray<ConnectionSlot>
-    private var numbers: IndexQueue
-
-    init(of slots: ImmortalArray<ConnectionSlot>) throws(SystemError) {
-        numbers = try IndexQueue(capacity: slots.count)
-        self.slots = slots
-    }
-
-    var count: Int { @inline(__always) get { numbers.count } }
-
-    @inline(__always)
-    mutating func append(_ connection: Connection) {
-        guard !connection.slot.value.queueMarks.contains(.frames) else { return }
-        connection.slot.value.queueMarks.formUnion(.frames)
-        numbers.append(connection.number)
-    }
-
-    mutating func popFirst() -> Connection? {
-        guard let number = numbers.popFirst() else { return nil }
-        let connection = Connection(slots, number)
-        invariant(
-            connection.slot.value.queueMarks.contains(.frames),
-            "the frame queue has an unmarked connection")
-        connection.slot.value.queueMarks.subtract(.frames)
+        let connection = connections.popFirst()
+        if connections.count == 0 { dueMs = nil }
         return connection
     }
 }

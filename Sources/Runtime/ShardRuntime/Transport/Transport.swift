@@ -13,8 +13,8 @@ package import Wire
 ///
 /// It knows nothing of what the bytes mean. The shard serves the protocols.
 ///
-/// Each of its parts keeps its state private, and is told of events. The extensions of `Shard` in
-/// this folder connect those parts with each other, and with the driver.
+/// Each part keeps its state private. The extensions of `Shard` in this folder tell the parts what
+/// has happened, and call the driver.
 public struct Transport: ~Copyable {
     /// An atomic cannot move, so `Shard` is passed by address. See docs/internals/compiler-workarounds.md.
     private let pinned = Atomic(false)
@@ -46,9 +46,11 @@ public struct Transport: ~Copyable {
 
     @usableFromInline var timers: TimerWheel
     var runnable: RunQueue
-    @usableFromInline package var dirty: FlushQueue
+    /// Connections with output to send after the commit point.
+    @usableFromInline package var dirty: OutputQueue
     var corked: CorkQueue
-    var awaitingFrames: FrameQueue
+    /// HTTP/2 connections with frames to send, and proxied sessions whose flows have something to do.
+    var awaitingFrames: OutputQueue
     /// Set with `--bandwidth`. Hot paths ask `isPaced`, which retains nothing.
     package private(set) var pacer: Pacer!
     package private(set) var isPaced = false
@@ -79,9 +81,9 @@ public struct Transport: ~Copyable {
         let connections = try unsafe ImmortalArray<ConnectionSlot>(zeroes: slotCount)
         let freeSlots = try FreeSlots(count: slotCount)
         let runnable = try RunQueue(of: connections)
-        let dirty = try FlushQueue(of: connections)
+        let dirty = try OutputQueue(of: connections, mark: .flush)
         let corked = try CorkQueue(of: connections)
-        let awaitingFrames = try FrameQueue(of: connections)
+        let awaitingFrames = try OutputQueue(of: connections, mark: .frames)
         return Transport(
             driver: driver, slotCount: slotCount, pool: pool, timers: timers,
             connections: connections, freeSlots: freeSlots, runnable: runnable, dirty: dirty,
@@ -92,8 +94,8 @@ public struct Transport: ~Copyable {
     private init(
         driver: Driver, slotCount: Int, pool: consuming BlockPool, timers: consuming TimerWheel,
         connections: ImmortalArray<ConnectionSlot>, freeSlots: consuming FreeSlots,
-        runnable: consuming RunQueue, dirty: consuming FlushQueue, corked: consuming CorkQueue,
-        awaitingFrames: consuming FrameQueue, certificates: Certificates?, longPartsMax: Int
+        runnable: consuming RunQueue, dirty: consuming OutputQueue, corked: consuming CorkQueue,
+        awaitingFrames: consuming OutputQueue, certificates: Certificates?, longPartsMax: Int
     ) {
         self.driver = driver
         self.slotCount = slotCount
