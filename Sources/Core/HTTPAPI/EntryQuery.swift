@@ -11,7 +11,7 @@ public struct EntryQuery: Equatable, Sendable, BitwiseCopyable {
     public var limit: Int
     /// The page has only entries in these states. nil: the request names none.
     public var states: EntryStates?
-    /// For a deletion, it names the entry in place of `offset`.
+    /// The page has only this entry. For a deletion, it names the entry in place of `offset`.
     public var name: EntryName?
 
     /// The default limit is about a screen of notifications.
@@ -20,7 +20,7 @@ public struct EntryQuery: Equatable, Sendable, BitwiseCopyable {
         self.limit = limit
     }
 
-    /// `?before=O&limit=N&state=unread,read`
+    /// `?before=O&limit=N&state=unread,read&id=I`
     public static func parsePage(_ items: QueryItems, in bytes: RawSpan) throws(RequestRefusal)
         -> EntryQuery
     {
@@ -40,6 +40,7 @@ public struct EntryQuery: Equatable, Sendable, BitwiseCopyable {
         if let range = try valueRange(of: "state", items, in: bytes) {
             query.states = try parseStates(bytes.slice(range))
         }
+        query.name = try parseName(items, in: bytes)
         return query
     }
 
@@ -72,7 +73,7 @@ public struct EntryQuery: Equatable, Sendable, BitwiseCopyable {
         return states
     }
 
-    fileprivate static func parseName(_ items: QueryItems, in bytes: RawSpan) throws(RequestRefusal)
+    private static func parseName(_ items: QueryItems, in bytes: RawSpan) throws(RequestRefusal)
         -> EntryName?
     {
         guard let range = try valueRange(of: "id", items, in: bytes) else { return nil }
@@ -80,12 +81,12 @@ public struct EntryQuery: Equatable, Sendable, BitwiseCopyable {
             throw .badRequest(.badEscape)
         }
         guard let name = EntryName(text.bytes) else {
-            throw .badRequest("id must be 1 to \(EntryName.bytesMax) bytes")
+            throw .badRequest(EntryOptions.Field.id.rule)
         }
         return name
     }
 
-    fileprivate static func valueRange(
+    private static func valueRange(
         of name: StaticString, _ items: QueryItems, in bytes: RawSpan
     )
         throws(RequestRefusal) -> ByteRange?
@@ -98,42 +99,6 @@ public struct EntryQuery: Equatable, Sendable, BitwiseCopyable {
             found = item.value
         }
         return found
-    }
-}
-
-/// `?id=I&quiet=true` of an append. It travels to the key's shard as plain bytes.
-public struct Replacement: Equatable, Sendable, BitwiseCopyable {
-    public let name: EntryName?
-    public let isQuiet: Bool
-
-    public var change: EntryChange { .replace(name, isQuiet: isQuiet) }
-
-    public init(name: EntryName?, isQuiet: Bool) {
-        self.name = name
-        self.isQuiet = isQuiet
-    }
-
-    /// nil: the append asks for neither.
-    public static func parse(_ items: QueryItems, in bytes: RawSpan) throws(RequestRefusal)
-        -> Replacement?
-    {
-        guard isAsked(in: items, bytes) else { return nil }
-        let name = try EntryQuery.parseName(items, in: bytes)
-        var isQuiet = false
-        if let range = try EntryQuery.valueRange(of: "quiet", items, in: bytes) {
-            isQuiet = try QueryFlag.parse(bytes.slice(range), named: "quiet")
-        }
-        return name != nil || isQuiet ? Replacement(name: name, isQuiet: isQuiet) : nil
-    }
-
-    /// A plain append pays for one pass over its query.
-    private static func isAsked(in items: QueryItems, _ bytes: RawSpan) -> Bool {
-        var items = items
-        while let item = items.next(in: bytes) {
-            let name = bytes.slice(item.name)
-            if QueryName.isNamed(name, "id") || QueryName.isNamed(name, "quiet") { return true }
-        }
-        return false
     }
 }
 

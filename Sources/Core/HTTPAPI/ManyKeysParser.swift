@@ -92,11 +92,6 @@ public struct ManyKeysParser {
         }
     }
 
-    /// A list of keys within a body that is known to be JSON.
-    static func forKeys(at range: Range<Int>) -> ManyKeysParser {
-        ManyKeysParser(range, .elements(JSONPosition()))
-    }
-
     private init(_ part: Range<Int>, _ state: State) {
         self.part = part
         self.state = state

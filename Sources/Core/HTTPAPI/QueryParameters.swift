@@ -32,7 +32,9 @@ public struct QueryParameters: OptionSet, Sendable {
     @inlinable static var quiet: QueryParameters { QueryParameters(rawValue: 1 << 23) }
     @inlinable static var state: QueryParameters { QueryParameters(rawValue: 1 << 24) }
     @inlinable static var states: QueryParameters { QueryParameters(rawValue: 1 << 25) }
-    private static let count = 26
+    @inlinable static var hooks: QueryParameters { QueryParameters(rawValue: 1 << 26) }
+    @inlinable static var time: QueryParameters { QueryParameters(rawValue: 1 << 27) }
+    private static let count = 28
 
     /// Accepts everything. A refused probe would take a healthy node out of service.
     @inlinable static var any: QueryParameters { QueryParameters(rawValue: .max) }
@@ -64,7 +66,9 @@ public struct QueryParameters: OptionSet, Sendable {
         case 22: "id"
         case 23: "quiet"
         case 24: "state"
-        default: "states"
+        case 25: "states"
+        case 26: "hooks"
+        default: "time"
         }
     }
 

@@ -130,21 +130,21 @@ public enum Route: UInt8, CaseIterable, Sendable {
                 path: "/{table}/append/{key}",
                 post: Operation(
                     summary: "Append an entry to a log",
-                    parameters: [.ttl, .retention, .id, .quiet],
+                    parameters: [.ttl, .retention, .id, .quiet, .state, .hooks, .time],
                     body: .value, access: .writer))
         case .batchAppend:
             Row(
                 path: "/{table}/append",
                 post: Operation(
-                    summary: "Append an entry to many logs",
-                    parameters: [.ttl, .retention, .id, .quiet],
+                    summary: "Append entries to many logs",
+                    parameters: [.ttl, .retention, .id, .quiet, .state, .hooks, .time],
                     body: .batch, access: .writer))
         case .entries:
             Row(
                 path: "/{table}/entries/{key}",
                 get: Operation(
                     summary: "Read a page of a log's entries",
-                    parameters: [.before, .limit, .state],
+                    parameters: [.before, .limit, .id, .state],
                     access: .reader),
                 delete: Operation(
                     summary: "Delete an entry of a log", parameters: [.offset, .id], access: .writer

@@ -47,6 +47,8 @@ public struct DeliveryQueue {
         case value(revision: UInt64)
         /// `skipped` replaces that of the delivery.
         case entries(upTo: LogOffset, skipped: SkippedEntries = SkippedEntries())
+        /// A run of muted entries, which the delivery has never counted.
+        case mutedEntries(upTo: LogOffset, skipped: SkippedEntries)
     }
 
     public enum Outcome: Equatable, Sendable {
@@ -443,6 +445,10 @@ public struct DeliveryQueue {
                 state.resetAge(of: pending, dueSinceMs: offset.stamp.milliseconds + state.waitMs)
                 return dropEntries(upTo: offset, from: pending, in: state) ? nowMs : nil
             }
+            if case .mutedEntries(let offset, let skipped) = part {
+                editEvent(of: pending, in: state) { $0.entries?.skipped = skipped }
+                return dropEntries(upTo: offset, counted: 0, from: pending, in: state) ? nowMs : nil
+            }
             if sent.closes { editEvent(of: pending, in: state) { $0.entries?.closes = false } }
             return dropEntries(upTo: sent.end, from: pending, in: state) ? nowMs : nil
         }
@@ -581,10 +587,12 @@ public struct DeliveryQueue {
 
     /// False: nothing is left of the delivery.
     private mutating func dropEntries(
-        upTo offset: LogOffset, from pending: PendingDelivery, in state: HookState
+        upTo offset: LogOffset, counted: Int = 1, from pending: PendingDelivery, in state: HookState
     ) -> Bool {
         var isLeft = true
-        editEvent(of: pending, in: state) { isLeft = $0.entries?.dropEntries(upTo: offset) ?? true }
+        editEvent(of: pending, in: state) {
+            isLeft = $0.entries?.dropEntries(upTo: offset, counted: counted) ?? true
+        }
         return isLeft
     }
 

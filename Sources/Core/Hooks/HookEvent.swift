@@ -8,7 +8,7 @@ public struct HookEvent: Equatable, Sendable {
     public struct Entries: Equatable, Sendable {
         public var after: LogOffset
         public var end: LogOffset
-        /// At least as many as there are. A push hook sends only the last `count`.
+        /// At least as many as there are, without the muted ones. A push hook sends only the last `count`.
         public var count: Int
         /// Whether `Closed` follows them.
         public var closes: Bool
@@ -21,9 +21,9 @@ public struct HookEvent: Equatable, Sendable {
             self.closes = closes
         }
 
-        /// Drops the entries up to an offset. False: nothing is left.
-        mutating func dropEntries(upTo offset: LogOffset) -> Bool {
-            if offset > after { (after, count) = (offset, max(1, count - 1)) }
+        /// Drops the entries up to an offset, of which `counted` are in `count`. False: nothing is left.
+        mutating func dropEntries(upTo offset: LogOffset, counted: Int = 1) -> Bool {
+            if offset > after { (after, count) = (offset, max(1, count - counted)) }
             if after >= end { count = 0 }
             return count > 0 || closes
         }

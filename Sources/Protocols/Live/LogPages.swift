@@ -128,8 +128,9 @@ struct LogPages {
                 }
                 return .entries(through: end)
             }
-            let fields = InboxFields(
-                state: hasStates ? entry.state : nil, summary: reader.announces ? nil : summary)
+            let fields =
+                hasStates
+                ? InboxFields(of: entry, summary: reader.announces ? nil : summary) : InboxFields()
             guard unsafe add(entry, fields: fields, of: log, to: &page, in: &store) else {
                 if page.entries.isEmpty { throw .outOfMemory }
                 break

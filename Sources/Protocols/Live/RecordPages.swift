@@ -97,6 +97,7 @@ extension PageRequest {
             .updated, table: store.tableName(topic.table), record: record,
             owner: store.owners.name(of: record.owner.rawValue).unsafeBuffer,
             version: record.version, isInitial: isInitial)
+        text.isInbox = unsafe store.isInbox(record, in: topic.table)
         let count: Int
         switch unsafe store.renderEvent(
             text, for: record, of: topic.table, as: .text(for: head.tenant), mayWait: true)

@@ -20,6 +20,8 @@ public struct DeliveryRead: Sendable {
     public static let retryMs: Int64 = 50
     /// A longer value does not fit a push, even if it is a string of escapes.
     private static let pushedBytesMax = 6 * WebPush.messageBytesMax + 2
+    /// One read passes this many muted entries, in a fraction of a millisecond.
+    private static let mutedEntriesMax = 10_000
 
     public let number: UInt64
     public let hook: Hook
@@ -109,30 +111,16 @@ public struct DeliveryRead: Sendable {
     {
         let (log, table) = unsafe (Log(record), record.table)
         let after = max(entries.after, floor)
-        var cursor = unsafe store.keyspace.seek(log, to: hook.isPush ? .end : .after(after))
-        var found: LogEntry?
-        if hook.isPush {
-            // Only the newest entries are pending.
-            var left = entries.count
-            while left > 0, let entry = unsafe store.keyspace.previousEntry(&cursor),
-                entry.offset > after
-            {
-                if entry.offset <= entries.end {
-                    found = entry
-                    left -= 1
-                }
+        let next: LogEntry?
+        do {
+            if hook.isPush {
+                next = try unsafe oldestOfNewest(entries, after: after, in: log, store: &store)
+            } else {
+                next = try unsafe firstEntry(of: entries, after: after, in: log, store: &store)
             }
-        } else if after < entries.end {
-            // Retention has dropped the entry at `after`, or the cluster has lost it.
-            if cursor.state == .gone {
-                cursor = unsafe store.keyspace.seek(log, to: .since(ms: after.stamp.milliseconds))
-            }
-            repeat {
-                found = unsafe store.keyspace.nextEntry(&cursor)
-            } while found.map({ $0.offset <= after }) == true
+        } catch {
+            return retryLater(nowMs: store.wallMs)
         }
-        if cursor.state == .missing { return retryLater(nowMs: store.wallMs) }
-        let next = found.flatMap { $0.offset <= entries.end ? $0 : nil }
         let passed = next?.offset ?? entries.end
         let quiet = unsafe pendingQuietEntries(of: log, passing: passed, entries, in: &store)
         // The delivery could end before the trigger of the newest one has come.
@@ -147,24 +135,26 @@ public struct DeliveryRead: Sendable {
                 logEventJSON(.closed, entry: nil, in: log),
                 change: unsafe "\(record.created.rawValue) closed", part: .all)
         }
+        let skipped = SkippedEntries(quiet.map(\.since))
+        if entry.isMuted {
+            return .outcome(.dropped(.mutedEntries(upTo: entry.offset, skipped: skipped)))
+        }
         // Quiet updates must not put off a notification for ever.
         let dueMs = (entry.quietSince ?? entry.offset).stamp.milliseconds + hook.waitMs
-        let part = DeliveryQueue.Part.entries(
-            upTo: entry.offset, skipped: SkippedEntries(quiet.map(\.since)))
+        let part = DeliveryQueue.Part.entries(upTo: entry.offset, skipped: skipped)
         if let since = entry.quietSince, !wasPending(since, entries) {
             return .outcome(.dropped(part))
         }
         if hook.waitMs > 0, dueMs > store.wallMs { return .outcome(.postponed(untilMs: dueMs)) }
-        let isRead =
-            unsafe hook.isOnlyForUnread && entry.state != .unread
-            && store.isInbox(log, in: table)
+        let isInbox = unsafe store.isInbox(log, in: table)
+        let isRead = hook.isOnlyForUnread && entry.state != .unread && isInbox
         if isUnwanted || isRead { return .outcome(.dropped(part)) }
         var body: [UInt8]?
         if !hook.isPush {
             guard unsafe store.hasMemory(forText: entry.bytes.count, of: .backend) else {
                 return retryLater(nowMs: store.wallMs)
             }
-            body = unsafe logEventJSON(.appended, entry: entry, in: log)
+            body = unsafe logEventJSON(.appended, entry: entry, in: log, hasTime: isInbox)
         } else if unsafe entry.bytes.count <= Self.pushedBytesMax {
             body =
                 unsafe entry.kind == .data && !log.holdsJSON
@@ -175,6 +165,55 @@ public struct DeliveryRead: Sendable {
             bodyWithinPushLimit(body, event: "Appended", offset: entry.offset),
             change: entry.offset.text, part: part, expiresAtMs: record.expiresAt,
             followsGap: !hook.isPush && after < log.start)
+    }
+
+    /// A page of the log has not reached this node.
+    private struct MissingPage: Error {}
+
+    /// The oldest pending entry. After a long run of muted entries, it is one of those.
+    private func firstEntry(
+        of entries: HookEvent.Entries, after: LogOffset, in log: Log, store: inout Store
+    ) throws(MissingPage) -> LogEntry? {
+        guard after < entries.end else { return nil }
+        var cursor = unsafe store.keyspace.seek(log, to: .after(after))
+        // Retention has dropped the entry at `after`, or the cluster has lost it.
+        if cursor.state == .gone {
+            cursor = unsafe store.keyspace.seek(log, to: .since(ms: after.stamp.milliseconds))
+        }
+        var mutedCount = 0
+        while let entry = unsafe store.keyspace.nextEntry(&cursor), entry.offset <= entries.end {
+            guard entry.offset > after else { continue }
+            guard entry.isMuted, mutedCount < Self.mutedEntriesMax else { return entry }
+            mutedCount += 1
+        }
+        if cursor.state == .missing { throw MissingPage() }
+        return nil
+    }
+
+    /// A push hook sends only the newest `entries.count` entries. This is the oldest of them.
+    private func oldestOfNewest(
+        _ entries: HookEvent.Entries, after: LogOffset, in log: Log, store: inout Store
+    ) throws(MissingPage) -> LogEntry? {
+        var cursor = unsafe store.keyspace.seek(log, to: .beyond(entries.end))
+        var found: LogEntry?
+        var left = entries.count
+        var mutedCount = 0
+        while left > 0, let entry = unsafe store.keyspace.previousEntry(&cursor),
+            entry.offset > after
+        {
+            if !entry.isMuted {
+                found = entry
+                left -= 1
+                continue
+            }
+            mutedCount += 1
+            // Only a search from the front can go on in the next read.
+            if mutedCount == Self.mutedEntriesMax {
+                return try unsafe firstEntry(of: entries, after: after, in: log, store: &store)
+            }
+        }
+        if cursor.state == .missing { throw MissingPage() }
+        return found
     }
 
     /// Whether the hook has yet to send the entry at this offset, which a quiet one has replaced.
@@ -192,7 +231,9 @@ public struct DeliveryRead: Sendable {
         cursor.holesLeft = LogCursor.holesPerStep
         for _ in 0..<LogRetention.inboxEntriesMax {
             guard let entry = unsafe store.keyspace.nextEntry(&cursor) else { break }
-            if let since = entry.quietSince, since <= offset, wasPending(since, entries) {
+            if let since = entry.quietSince, !entry.isMuted, since <= offset,
+                wasPending(since, entries)
+            {
                 found.append((entry.offset, since))
             }
         }
@@ -236,11 +277,14 @@ public struct DeliveryRead: Sendable {
         return text.count <= WebPush.messageBytesMax ? text : JSONText(["event": event]).bytes
     }
 
-    private func logEventJSON(_ kind: LogEventHead.Kind, entry: LogEntry?, in log: Log) -> [UInt8] {
+    private func logEventJSON(
+        _ kind: LogEventHead.Kind, entry: LogEntry?, in log: Log, hasTime: Bool = false
+    ) -> [UInt8] {
         subject.withParts { table, key in
-            let text = unsafe LogEventText(
+            var text = unsafe LogEventText(
                 LogEventHead(kind, at: entry?.offset ?? log.end), table: table.unsafeBuffer,
                 key: key.unsafeBuffer, entry: entry, isJSON: log.holdsJSON)
+            if hasTime { text.fields = InboxFields(timeMs: entry?.timeMs) }
             return unsafe [UInt8](capacity: text.byteCount, writing: text.write)
         }
     }

@@ -165,7 +165,7 @@ extension Store {
         // A log with a status belongs to a fork, which decides when it ends.
         guard ageMs > 0, unsafe log.count == 0 && log.end != .zero && log.durableStatus == nil
         else { return .max }
-        return unsafe log.end.stamp.milliseconds + ageMs
+        return unsafe log.lastTimeMs + ageMs
     }
 
     private mutating func cleanupTask(for parts: LogParts, hasEnded: Bool) -> LogCleanupTask? {

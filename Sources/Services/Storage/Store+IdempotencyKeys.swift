@@ -18,7 +18,7 @@ public struct RememberedAppend {
     /// Tells the log from a later one at the same key.
     let logCreated: Stamp
     public let offset: LogOffset
-    /// It covers the entry's name too. Only the writer could forge it, and would deceive only itself.
+    /// It covers the entry's options too. Only the writer could forge it, and would deceive only itself.
     let valueChecksum: UInt32
 
     @unsafe public func matches(_ entry: UnwrittenLogEntry, change: EntryChange) -> Bool {
@@ -29,11 +29,15 @@ public struct RememberedAppend {
         -> UInt32
     {
         let ofValue = unsafe Journal.checksum(of: entry.bytes.bytes)
-        guard case .replace(let name, let isQuiet) = change else { return ofValue }
+        if change.isNone, !entry.isMuted { return ofValue }
         var packer = Packer()
         packer.put(ofValue)
-        packer.put(isQuiet)
-        packer.put(name?.bytes ?? [])
+        if case .replace(let name, let isQuiet, let state) = change {
+            packer.put(isQuiet)
+            packer.put(name?.bytes ?? [])
+            if state != .unread { packer.put(state.rawValue) }
+        }
+        if entry.isMuted { packer.put(entry.importedMs ?? 0) }
         let packed = packer.bytes
         return Journal.checksum(of: packed.bytes)
     }
@@ -59,9 +63,10 @@ extension RememberedAppend {
 /// replicated and moved like the log, outlives a trim of its entry, and leaves nothing behind when
 /// it expires.
 extension Store {
-    /// Half of a SHA-256, which is the same on every node.
+    /// Half of a SHA-256, which is the same on every node. A batch may have several entries for one
+    /// log, and `number` counts them from 0.
     public mutating func digest(
-        ofIdempotencyKey key: RawSpan, for log: RawSpan, by writer: RecordOwner
+        ofIdempotencyKey key: RawSpan, for log: RawSpan, number: Int = 0, by writer: RecordOwner
     ) -> Identifier {
         let id = owners.identifier(of: writer.rawValue)
         return ByteWriter.withScratch(capacity: 17 + key.count + log.count) { text in
@@ -70,7 +75,8 @@ extension Store {
             text.write(byte: UInt8(key.count))
             text.write(key)
             text.write(log)
-            return Digest.sha256(text.bytes()).firstHalf
+            let first = Digest.sha256(text.bytes()).firstHalf
+            return Identifier(high: first.high, low: first.low &+ UInt64(number))
         }
     }
 

@@ -38,8 +38,8 @@ extension Store {
                 let text = unsafe LogEventText(
                     LogEventHead(.appended, before: offset, after: entry.offset), table: table,
                     key: key, entry: visibleEntry(entry, in: change.table), isJSON: log.holdsJSON)
-                let trailer = InboxFields(
-                    state: summary == nil ? nil : entry.state, summary: summary)
+                let trailer =
+                    summary == nil ? InboxFields() : InboxFields(of: entry, summary: summary)
                 unsafe recordLogEvent(
                     text, trailer: trailer, of: change, hash: hash, interest: interest)
                 if entry.replaced != nil { explainedCount &+= 1 }

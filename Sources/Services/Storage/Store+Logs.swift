@@ -53,6 +53,11 @@ extension Store {
             && allowsInboxes(in: table)
     }
 
+    @inline(always)
+    public mutating func isInbox(_ record: Record, in table: TableNumber) -> Bool {
+        unsafe record.kind == .log && isInbox(Log(record), in: table)
+    }
+
     /// The entry as subscribers and hooks get it. It may have got a name before its table refused
     /// inboxes, or in the table from which its log was copied.
     @inline(always)

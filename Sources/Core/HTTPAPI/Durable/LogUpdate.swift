@@ -18,6 +18,8 @@ public struct LogUpdate {
     public var copiedThrough: LogOffset?
     /// It goes with at most one entry.
     public var change = EntryChange.none
+    /// No hook sends the new entries.
+    public var isMuted = false
     /// The side records that get the log's new end, in the same transaction.
     public var markers: [AppendMarker] = []
     public var isTrial = false

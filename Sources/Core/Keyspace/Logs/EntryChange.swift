@@ -71,9 +71,9 @@ public enum EntryMark: Equatable, Sendable {
 /// It is indirect, so that a plain append passes only a word.
 public indirect enum EntryChange: Sendable {
     case none
-    /// Names the write's one entry, and removes the older one of that name. A quiet entry takes
-    /// that one's state.
-    case replace(EntryName?, isQuiet: Bool)
+    /// Gives the write's one entry a name and a state, and removes the older one of that name. A
+    /// quiet entry takes that one's state.
+    case replace(EntryName?, isQuiet: Bool, state: EntryState = .unread)
     case remove(EntryName)
     case mark(EntryMark)
 

@@ -58,7 +58,8 @@ struct LogState: BitwiseCopyable {
     var status: UInt64 = 0
     /// Bit 0: closed. Bit 1: a non-owner has added the limit on bytes, or has deleted or named an
     /// entry since. Bit 2: `hasGaps`. Bit 3: `hasSmallPages`. Bit 4: `hasInheritedGaps`.
-    /// Bit 5: `isRestored`. Bits 8 to 10: `lostRangeCount`. Bits 16 to 31: the tag of the parts.
+    /// Bit 5: `isRestored`. Bit 6: `endsWithImport`. Bit 7: `hasRemovedImport`.
+    /// Bits 8 to 10: `lostRangeCount`. Bits 16 to 31: the tag of the parts.
     private var flags: UInt32 = 0
     /// The marks, removals, replacements, and trims without an append.
     var changeCount: UInt32 = 0
@@ -113,6 +114,22 @@ struct LogState: BitwiseCopyable {
         get { flags & 32 != 0 }
         set { flags = newValue ? flags | 32 : flags & ~32 }
     }
+
+    /// The last entry that the log has had was imported.
+    var endsWithImport: Bool {
+        get { flags & 64 != 0 }
+        set { flags = newValue ? flags | 64 : flags & ~64 }
+    }
+
+    /// The time of the last entry that the log has had. No earlier entry has a later time.
+    var lastTimeMs: Int64 {
+        let appendedMs = endStamp.milliseconds
+        return endsWithImport ? min(Int64(clamping: lastID.ms), appendedMs) : appendedMs
+    }
+
+    /// An imported entry was removed, so `deletedIDMax` does not tell when it was appended.
+    var hasRemovedImport: Bool { flags & 128 != 0 }
+    mutating func recordRemovedImport() { flags |= 128 }
 
     /// How many `LostRanges` follow the note.
     var lostRangeCount: Int {
@@ -205,6 +222,8 @@ struct LogState: BitwiseCopyable {
     /// The offset after the newest entry.
     public var end: LogOffset { unsafe state.end }
     public var lastID: LogID { unsafe state.lastID }
+    /// The time of the last entry that the log has had.
+    public var lastTimeMs: Int64 { unsafe state.lastTimeMs }
     /// How many entries were ever appended.
     public var addedCount: UInt64 { unsafe state.addedCount }
     public var deletedIDMax: LogID { unsafe state.deletedIDMax }

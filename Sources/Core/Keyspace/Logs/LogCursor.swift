@@ -10,7 +10,7 @@ public enum LogSeekTarget: Equatable, Sendable {
     case from(LogID)
     /// After the last entry with this id or a smaller one.
     case through(LogID)
-    /// Before the first entry of this time or a later one.
+    /// Before the first entry that was appended at this time or later.
     case since(ms: Int64)
 }
 
@@ -96,6 +96,7 @@ extension Log {
         if unsafe beganAfter(offset) { return state.hasInheritedGaps }
         // An eventual log may have lost the entry instead.
         return !offset.stamp.isPlain || offset.stamp.milliseconds <= state.deletedIDMax.ms
+            || state.hasRemovedImport
     }
 }
 
@@ -134,7 +135,7 @@ extension Keyspace {
             if unsafe offset <= log.start { return unsafe seek(log, to: .start) }
             unsafe seekBackward(&cursor) { $0.offset <= offset }
         case .from(let id): unsafe seekBackward(&cursor) { $0.id < id }
-        case .since(let ms): unsafe seekBackward(&cursor) { $0.timeMs < ms }
+        case .since(let ms): unsafe seekBackward(&cursor) { $0.offset.stamp.milliseconds < ms }
         case .through(let id): unsafe seekBackward(&cursor) { $0.id <= id }
         }
         return cursor
@@ -177,15 +178,16 @@ extension Keyspace {
     /// Adds the newest entries before an offset to `entries`, newest first. It stops at `limit`, or
     /// before an entry that would exceed `bytesMax` and is not the first.
     public mutating func readBackward(
-        _ log: Log, before offset: LogOffset, states: EntryStates = .all, limit: Int, bytesMax: Int,
-        into entries: inout [LogEntry]
+        _ log: Log, before offset: LogOffset, states: EntryStates = .all, name: [UInt8]? = nil,
+        limit: Int, bytesMax: Int, into entries: inout [LogEntry]
     ) -> BackwardReadEnd {
         var cursor = unsafe seek(log, to: .end)
         unsafe seekBackward(&cursor) { $0.offset < offset }
         var bytes = 0
         var holeCount = 0
         while let entry = unsafe stepBackward(&cursor) {
-            if entry.isHole || !states.contains(EntryStates(only: entry.state)) {
+            let hasOtherName = name.map { unsafe !entry.name.elementsEqual($0) } ?? false
+            if entry.isHole || hasOtherName || !states.contains(EntryStates(only: entry.state)) {
                 holeCount += 1
                 if holeCount == BackwardReadEnd.holesMax { return .holes(downTo: entry.offset) }
                 continue

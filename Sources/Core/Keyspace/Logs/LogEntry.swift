@@ -45,6 +45,7 @@ import Safety
         static var label: UInt8 { 16 }
         /// Two bits with an `EntryState`.
         static var state: UInt8 { 96 }
+        static var muted: UInt8 { 128 }
 
         static func bits(of state: EntryState) -> UInt8 { state.rawValue << 5 }
     }
@@ -55,7 +56,13 @@ import Safety
     static var overheadBytesMax: Int { labelAt + 5 + 10 + 10 + 5 + 5 }
 
     public var kind: Kind { flags & Flag.fields == 0 ? .data : .fields }
-    public var timeMs: Int64 { offset.stamp.milliseconds }
+    /// No hook sends it.
+    public var isMuted: Bool { flags & Flag.muted != 0 }
+    /// Whether it has a time from before its append. That time is in its id, so it needs no space of
+    /// its own. The automatic id of any other muted entry is never older than its stamp.
+    var isImported: Bool { isMuted && id.ms < offset.stamp.milliseconds }
+    /// When it was appended, or the time that its import gave it.
+    public var timeMs: Int64 { isImported ? Int64(id.ms) : offset.stamp.milliseconds }
     var isHole: Bool { flags & Flag.hole != 0 }
     public var state: EntryState { EntryState(rawValue: (flags & Flag.state) >> 5) ?? .unread }
 
@@ -186,8 +193,9 @@ import Safety
             } while rest > 0
         }
         var flags = entry.kind.rawValue
+        if entry.isMuted { flags |= Flag.muted }
         if let label = copy label {
-            flags |= Flag.label | Flag.bits(of: label.state)
+            flags |= label.flags
             unsafe (start + position).copyMemory(from: label.bytes, byteCount: label.bytes.count)
             position += label.bytes.count
         }
@@ -217,25 +225,41 @@ import Safety
     }
 }
 
-/// What a new entry with a name has besides its value.
+/// What a new entry of an inbox has besides its value.
 struct EntryLabel {
     static var bytesMax: Int { 2 + EntryName.bytesMax + 2 * LogOffset.packedBytes }
 
     let state: EntryState
-    /// The label, after its length.
+    /// The state's bits, and those that say whether the entry has a label and is muted.
+    let flags: UInt8
+    /// The label, after its length. Empty: the entry has no name.
     let bytes: [UInt8]
 
-    init(name: [UInt8], replacing older: LogEntry?, isQuiet: Bool) {
+    init(state: EntryState) {
+        self.state = state
+        flags = LogEntry.Flag.bits(of: state)
+        bytes = []
+    }
+
+    /// A quiet entry takes the state of the older one, and is muted if that one was.
+    init(name: [UInt8], state: EntryState, replacing older: LogEntry?, isQuiet: Bool) {
         var packer = Packer(capacity: Self.bytesMax)
         packer.put(UInt16(name.count) << 8)
         packer.bytes += name
+        var state = state
+        var flags = LogEntry.Flag.label
         if let older {
             older.offset.pack(into: &packer)
-            if isQuiet { (older.quietSince ?? older.offset).pack(into: &packer) }
+            if isQuiet {
+                (older.quietSince ?? older.offset).pack(into: &packer)
+                state = older.state
+                if older.isMuted { flags |= LogEntry.Flag.muted }
+            }
         }
         packer.bytes[0] = UInt8(packer.bytes.count - 1)
         bytes = packer.bytes
-        state = isQuiet ? older?.state ?? .unread : .unread
+        self.state = state
+        self.flags = flags | LogEntry.Flag.bits(of: state)
     }
 }
 
@@ -249,10 +273,14 @@ struct EntryLabel {
         /// The next id with these milliseconds.
         case within(ms: UInt64)
         case exactly(LogID)
+        /// The entry has this time in place of that of its append.
+        case imported(ms: Int64)
     }
 
     public var bytes: UnsafeRawBufferPointer
     public var kind: LogEntry.Kind
+    /// No hook sends the entry. An imported one must be muted.
+    public var isMuted = false
     public var id: ID
 
     public init(_ bytes: UnsafeRawBufferPointer, kind: LogEntry.Kind = .data, id: ID = .automatic) {
@@ -261,6 +289,9 @@ struct EntryLabel {
         self.id = id
     }
 
+    /// The time of an imported entry.
+    public var importedMs: Int64? { if case .imported(let ms) = id { ms } else { nil } }
+
     /// The entry's id in a log whose last id is `last`; nil if it would not be greater.
     func id(after last: LogID, atMs now: UInt64) -> LogID? {
         switch id {
@@ -268,6 +299,7 @@ struct EntryLabel {
         case .within(let ms):
             ms > last.ms ? LogID(ms, 0) : last.next.flatMap { $0.ms == ms ? $0 : nil }
         case .exactly(let id): id > last ? id : nil
+        case .imported(let ms): ms > last.ms ? LogID(UInt64(ms), 0) : nil
         }
     }
 }

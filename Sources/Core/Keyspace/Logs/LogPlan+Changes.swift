@@ -93,11 +93,12 @@ extension Keyspace {
             case .none:
                 if let id = write.deleted { found = try unsafe findEntry(id, in: planned.log) }
             case .remove(let name): found = try unsafe findEntry(named: name.bytes, in: planned.log)
-            case .replace(nil, _): break
-            case .replace(let name?, let isQuiet):
+            case .replace(nil, _, let state): label = EntryLabel(state: state)
+            case .replace(let name?, let isQuiet, let state):
                 let bytes = name.bytes
                 found = try unsafe findEntry(named: bytes, in: planned.log)
-                label = EntryLabel(name: bytes, replacing: found?.entry, isQuiet: isQuiet)
+                label = EntryLabel(
+                    name: bytes, state: state, replacing: found?.entry, isQuiet: isQuiet)
             case .mark(let mark):
                 guard try unsafe planMark(mark, in: &planned, plan: &plan) else {
                     return .refused(.tooLarge)
@@ -111,7 +112,9 @@ extension Keyspace {
         }
         if let label {
             planned.state.countState(label.state, sign: 1)
-            if planned.isByNonOwner { planned.state.recordUncountedBytesOfNonOwner() }
+            if planned.isByNonOwner, !label.bytes.isEmpty {
+                planned.state.recordUncountedBytesOfNonOwner()
+            }
         }
         return unsafe planAppend(
             copied: write.copied, entries: entries, label: label, to: &planned, plan: &plan, at: now
@@ -176,6 +179,7 @@ extension Keyspace {
         let (entry, page, position) = found
         unsafe planned.adjustCounts(for: entry, sign: -1)
         planned.state.deletedIDMax = max(entry.id, planned.state.deletedIDMax)
+        if entry.isImported { planned.state.recordRemovedImport() }
         planned.state.changeCount &+= 1
         planned.reply.hasDeleted = true
         if planned.isByNonOwner { planned.state.recordUncountedBytesOfNonOwner() }

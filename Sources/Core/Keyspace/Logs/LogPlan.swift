@@ -392,6 +392,7 @@ extension Keyspace {
             unsafe planned.adjustCounts(for: entry, sign: 1)
             planned.state.end = entry.offset
             planned.state.lastID = entry.id
+            planned.state.endsWithImport = entry.isImported
             planned.state.addedCount &+= 1
             position += entry.size
         }
@@ -402,6 +403,14 @@ extension Keyspace {
             let entry = unsafe entries[index]
             let count = unsafe entry.bytes.count
             guard count < writtenBytesMax else { return .refused(.tooLarge) }
+            if let timeMs = entry.importedMs {
+                invariant(entry.isMuted, "an imported entry is not muted, and would lose its time")
+                if timeMs > now { return .timeInFuture }
+                // XADD may have given the log an id that lies ahead of its time.
+                if timeMs <= planned.state.lastTimeMs || timeMs <= planned.state.lastID.ms {
+                    return .timeTooEarly
+                }
+            }
             guard
                 let id = entry.id(
                     after: planned.state.lastID, atMs: UInt64(offset.stamp.milliseconds))
@@ -415,6 +424,7 @@ extension Keyspace {
             planned.state.addedCount &+= 1
             planned.state.end = offset
             planned.state.lastID = id
+            planned.state.endsWithImport = entry.importedMs != nil
             offset.ordinal += 1
         }
         unsafe planned.appended = UnsafeRawBufferPointer(

@@ -104,6 +104,9 @@ public enum LogRewriting: Sendable {
         /// An id is not greater than the last one, or a copied entry is not beyond the end.
         case idTooSmall
         case idsExhausted
+        /// The log has had an entry that is as new as the imported one, or newer.
+        case timeTooEarly
+        case timeInFuture
         /// A user has tried to loosen the retention of another's log.
         case notOwnRetention
         /// A page has not reached this node.

@@ -24,8 +24,9 @@ public struct LogExpectation: Sendable {
     fileprivate let end: LogOffset
     fileprivate let count: Int
     fileprivate let bytes: Int
-    /// The time of the oldest entry.
+    /// The times of the oldest entry and of the last one.
     fileprivate let oldestMs: Int64
+    fileprivate let lastTimeMs: Int64
 }
 
 extension LogExpectation {
@@ -38,6 +39,7 @@ extension LogExpectation {
         count = unpacker.read(Int.self)
         bytes = unpacker.read(Int.self)
         oldestMs = unpacker.read(Int64.self)
+        lastTimeMs = unpacker.read(Int64.self)
     }
 
     public func pack(into packer: inout Packer) {
@@ -49,12 +51,13 @@ extension LogExpectation {
         packer.put(count)
         packer.put(bytes)
         packer.put(oldestMs)
+        packer.put(lastTimeMs)
     }
 
     /// Whether the log may have expired, or have been deleted by its table's `keep_for`.
     fileprivate func mayHaveEnded(tableRetention: LogRetention, at now: Int64) -> Bool {
         if expiresAtMs != 0, expiresAtMs <= now { return true }
-        return tableRetention.ageMs > 0 && end.stamp.milliseconds <= now - tableRetention.ageMs
+        return tableRetention.ageMs > 0 && lastTimeMs <= now - tableRetention.ageMs
     }
 
     /// Whether retention explains that the log has lost its oldest entries.
@@ -80,11 +83,11 @@ extension Keyspace {
         if !hasAllPages(old) { _ = unsafe skipMissingPages(of: log, in: &state) }
         let head = unsafe log.copyOfHead { $0 = state }
         var cursor = unsafe seek(Log(head.bytes.unsafeBuffer), to: .start)
-        let oldestMs = unsafe stepForward(&cursor)?.timeMs ?? state.end.stamp.milliseconds
+        let oldestMs = unsafe stepForward(&cursor)?.timeMs ?? state.lastTimeMs
         let expectation = unsafe LogExpectation(
             key: Array(record.key), created: record.created, expiresAtMs: record.expiresAt,
             start: state.start, end: state.end, count: state.count, bytes: state.bytes,
-            oldestMs: oldestMs)
+            oldestMs: oldestMs, lastTimeMs: state.lastTimeMs)
         let placeholder = unsafe log.placeholder(for: state, status: placeholderStatus)
         return RestoredLog(
             head: head, edit: Self.edit(from: old, to: state), placeholder: placeholder,

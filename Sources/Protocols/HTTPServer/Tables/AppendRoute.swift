@@ -24,9 +24,9 @@ enum AppendRoute {
             options.idempotencyKey = shard.store.digest(
                 ofIdempotencyKey: field, for: path.key, by: caller.principal)
         }
-        var replacement: Replacement?
+        var entryOptions: EntryOptions?
         if !request.queryItems.isEmpty {
-            replacement = try Replacement.parse(request.queryItems, in: request.span)
+            entryOptions = try EntryOptions.parse(request.queryItems, in: request.span)
         }
         guard let table = shard.store.resolveTable(path.table, for: work.caller, writes: true)
         else {
@@ -34,7 +34,7 @@ enum AppendRoute {
                 format, shard.tableCreationRefusal(Array(path.table), work: work), on: &shard)
         }
         unsafe KeyRoute.bind(&work, to: table, for: connection, request: request, on: &shard)
-        let submitted = unsafe work.with(options, replacement) { work in
+        let submitted = unsafe work.with(options, entryOptions) { work in
             unsafe shard.submitWork(work, from: connection) {
                 $0.enqueuePendingReply(connection, format: format, in: $1)
             }

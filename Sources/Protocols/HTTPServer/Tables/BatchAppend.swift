@@ -11,18 +11,18 @@ import ShardRuntime
 import Storage
 import Wire
 
-/// `POST /{t}/append`: one entry for many logs.
+/// `POST /{t}/append`: entries for many logs.
 ///
-/// It reads the keys, asks whether the client may write each, and then submits an ordinary append
-/// for each. So every log has the guarantees of a single append, wherever it lives. All of this runs
+/// It reads the entries, asks whether the client may write each key, and then submits an ordinary
+/// append for each entry. So every log has the guarantees of a single append, wherever it lives. All of this runs
 /// in short steps, in the turn of the client's tenant. If the client leaves, the batch stops.
 final class BatchAppend {
-    private enum Phase { case readingKeys, checkingRights, appending }
+    private enum Phase { case checkingRights, appending }
 
     /// A step ends by what its appends have cost on this shard. Those that it sends to other shards
     /// cost nearly nothing here, so their number and their bytes are limited too.
     private static var stepNs: UInt64 { Scheduler.quantumNs }
-    private static var keysPerStep: Int { 64 }
+    private static var entriesPerStep: Int { 64 }
     private static var valueBytesPerStep: Int { 256 << 10 }
     /// The appends in flight share syncs and rounds of consensus. Each holds a reply slot.
     private static var inFlightMax: Int { 512 }
@@ -39,27 +39,28 @@ final class BatchAppend {
     private let table: TableNumber
     private let caller: Caller
     private let parameters: Parameters
-    private let body: BatchBody
-    private let items: ManyKeysItems
-    /// Whose rate the keys count against; nil if none applies.
+    /// Whose rate the entries count against; nil if none applies.
     private let rateSubject: RateSubject?
-    /// Counts the body, the check of the keys and the reply.
+    /// Counts the body, its entries and the reply.
     private let held: HeldBytes
     private let ticket: UInt64
     /// Later requests wait until the batch ends, but earlier ones may still be under way.
     private let isOnlyPendingRequest: Bool
 
-    private var phase = Phase.readingKeys
+    /// nil once it is read. `progress` then has it.
+    private var body: BatchBody?
+    private var progress: BatchProgress!
+    private var phase = Phase.checkingRights
     private var inFlight = 0
+    private var inFlightBytes = 0
     /// A step is running or due, so a result need not schedule one.
     private var isStepScheduled = true
     /// When a key first got 503.
     private var unavailableSinceMs: UInt64?
     /// Since when the shard has had no capacity for the next key.
     private var busySinceMs: UInt64?
-    /// The appends since the batch has last looked at the link.
-    private var unpacedCount = 0
-    private var reply = BatchReply()
+    /// About what its events have taken since the batch has last looked at the link.
+    private var unpacedBytes = 0
     /// Ends the batch before anything is stored.
     private var refusal: RequestRefusal?
     private var retryAfterS: UInt32 = 0
@@ -67,7 +68,6 @@ final class BatchAppend {
     /// What the query and the header fields ask of each append.
     private struct Parameters {
         let options: AppendOptions
-        let replacement: Replacement?
         let idempotencyKey: [UInt8]?
         let consistency: TableConsistency
         let ttlMs: Int64
@@ -81,7 +81,6 @@ final class BatchAppend {
             consistency = try request.requireConsistency()
             ttlMs = try request.ttlMs()
             options = try AppendOptions(request)
-            replacement = try Replacement.parse(request.queryItems, in: request.span)
             if let key = try request.idempotencyKey() {
                 idempotencyKey = Array(key)
             } else {
@@ -97,9 +96,10 @@ final class BatchAppend {
     ) throws(RequestRefusal) {
         var caller = try Authorization.requireCaller(of: request, on: &shard)
         let parameters = try Parameters(request)
-        let body = try BatchBody(request.bodySpan)
+        let entryOptions = try EntryOptions.parse(request.queryItems, in: request.span)
+        let body = try BatchBody(request.bodySpan, options: entryOptions)
         try RequestRefusal.checkValue(
-            count: body.value.count, max: shard.store.limits.valueBytesMax)
+            count: body.valueBytesMax, max: shard.store.limits.valueBytesMax)
         guard let table = shard.store.resolveTable(name, for: caller, writes: true) else {
             let outcome = shard.store.tableCreationRefusal(name, caller: caller)
             let topic = TopicText.make(table: Array(name), key: [], isKey: false)
@@ -123,7 +123,6 @@ final class BatchAppend {
         self.parameters = parameters
         self.body = body
         self.held = held
-        items = ManyKeysItems(body.keys, copying: request.bodySpan)
         rateSubject =
             shard.accounts.rates.countsAll
             ? RateLimits.rateSubject(of: request, from: connection, on: &shard) : nil
@@ -141,9 +140,9 @@ final class BatchAppend {
         }
         let start = Clock.cycleCount()
         defer { chargeTimeIfLong(since: start, on: &shard) }
-        guard phase == .readingKeys else { return submitKeys(from: connection, on: &shard) }
+        guard body != nil else { return submitEntries(from: connection, on: &shard) }
         do {
-            try continueValidatingKeys(on: &shard)
+            try continueReading(on: &shard)
         } catch {
             refusal = error
         }
@@ -162,94 +161,109 @@ final class BatchAppend {
         if let pauseMs = takeLinkPauseMs(on: &shard) {
             return shard.after(ms: pauseMs, scheduleStep)
         }
-        items.beginStep()
         shard.scheduleWork(.job(step), as: .bulk, for: held.tenant)
     }
 
     /// Each append may become a short send to a subscriber. If those queued for the link, all other
     /// pushes and replies would wait behind them. The pause is bounded, because others may fill it too.
     private func takeLinkPauseMs(on shard: inout Shard) -> UInt64? {
-        let count = exchange(&unpacedCount, with: 0)
-        guard count > 0, shard.transport.isPaced else { return nil }
+        let bytes = exchange(&unpacedBytes, with: 0)
+        guard bytes > 0, shard.transport.isPaced else { return nil }
         let bandwidth = shard.transport.pacer.bandwidth
         if bandwidth.admitsShortSend(atNs: shard.turn.startNs) { return nil }
-        let eventBytes = min(body.value.count + Self.eventOverheadBytes, Bandwidth.shortBytesMax)
-        return 1 + bandwidth.transmitNs(bytes: count * eventBytes) / 1_000_000
+        return 1 + bandwidth.transmitNs(bytes: bytes) / 1_000_000
     }
 
-    private func continueValidatingKeys(on shard: inout Shard) throws(RequestRefusal) {
-        let fault = items.continueValidation(
-            hashing: shard.store.keyspace.hasher, scratch: shard.requestScratch)
-        if let fault {
-            let text = items.body
-            throw .badRequest(fault.errorText(in: text.bytes))
+    private func continueReading(on shard: inout Shard) throws(RequestRefusal) {
+        // While it is taken out, its arrays have one owner and are not copied.
+        guard var body = self.body.take() else { return }
+        let isRead = try body.continueReading(hashing: shard.store.keyspace.hasher)
+        // This covers the reply too, which can't be refused once the entries are stored.
+        try held.grow(to: body.memoryBytes, in: &shard.store)
+        guard isRead else {
+            self.body = body
+            return
         }
-        try body.checkSize(keyCount: items.count)
-        try held.grow(to: items.body.count + items.checkBytes, in: &shard.store)
-        guard items.isChecked else { return }
-        if items.hasRepeatedKey { throw .badRequest("A key is named more than once") }
-        // The reply repeats each key, and can't be refused once the entries are stored.
-        let keyBytes = items.body.count - body.value.count
-        let replyBytes = keyBytes + items.count * LogOffset.quotedBytes
-        try held.grow(to: items.body.count + replyBytes, in: &shard.store)
+        try RequestRefusal.checkValue(
+            count: body.valueBytesMax, max: shard.store.limits.valueBytesMax)
+        progress = BatchProgress(body)
         try countAgainstRate(
             shard.accounts.rates.buckets, in: &shard.store, atNs: shard.turn.startNs)
-        phase = .checkingRights
     }
 
     private func countAgainstRate(_ rates: RequestRates, in store: inout Store, atNs nowNs: UInt64)
         throws(RequestRefusal)
     {
-        guard let rateSubject, items.count > 1 else { return }
+        let count = progress.body.entries.count
+        guard let rateSubject, count > 1 else { return }
         let burst = Int(rates.limit.burst)
-        guard items.count <= burst else {
+        guard count <= burst else {
             throw RequestRefusal(
                 status: .contentTooLarge,
-                message: "Each key counts against --rate: send at most \(burst) keys at a time")
+                message:
+                    "Each append counts against --rate: send at most \(burst) \(progress.body.itemsName) at a time"
+            )
         }
         // The request itself has counted as the first append.
         guard
             let waitS = rates.acquireOrRetryAfterS(
-                exactly: items.count - 1, for: rateSubject, nowNs: nowNs)
+                exactly: count - 1, for: rateSubject, nowNs: nowNs)
         else { return }
         RateLimits.countRefusal(of: rateSubject, in: &store)
         retryAfterS = UInt32(clamping: waitS)
         throw RequestRefusal(status: .tooManyRequests, message: .overRate)
     }
 
-    /// Submits the next keys. What follows is another step, or the wait for a result.
-    private func submitKeys(from connection: Connection, on shard: inout Shard) {
+    /// Submits the next entries. What follows is another step, or the wait for a result.
+    private func submitEntries(from connection: Connection, on shard: inout Shard) {
         // Like deep pipelines, batches leave half of the reply slots to other requests.
         let inFlightLimit =
             shard.replySlots.isUnderHalfFull ? usefulInFlight(in: &shard.store) : Self.inFlightMin
-        let valueBytes = phase == .appending ? body.value.count : 1
-        let windowSize = max(1, min(inFlightLimit, Self.inFlightBytesMax / valueBytes))
-        var keysLeft = max(1, min(Self.keysPerStep, Self.valueBytesPerStep / valueBytes))
         let budget = shard.makeStepBudget(ns: Self.stepNs)
-        while keysLeft > 0, inFlight < windowSize, refusal == nil, let item = items.next() {
+        var entriesLeft = Self.entriesPerStep
+        var bytesLeft = Self.valueBytesPerStep
+        while entriesLeft > 0, bytesLeft > 0, let position = nextEntry(inFlightLimit: inFlightLimit)
+        {
             let isSubmitted =
                 phase == .appending
-                ? submitAppend(to: item.key, from: connection, on: &shard)
-                : submitAccessCheck(to: item.key, from: connection, on: &shard)
+                ? submitAppend(at: position, from: connection, on: &shard)
+                : submitAccessCheck(at: position, from: connection, on: &shard)
             guard isSubmitted else {
-                items.putBack(item)
                 busySinceMs = busySinceMs ?? shard.turn.nowMs
                 return shard.scheduleRetry(scheduleStep)
             }
-            keysLeft -= 1
-            if phase == .appending { unpacedCount += 1 }
+            progress.didTakeNext()
+            let bytes = sentBytes(at: position)
+            entriesLeft -= 1
+            bytesLeft -= bytes
+            if phase == .appending {
+                unpacedBytes += min(bytes + Self.eventOverheadBytes, Bandwidth.shortBytesMax)
+            }
             if shard.hasUsedUp(budget) { break }
         }
-        if inFlight >= windowSize || items.isAtEnd && inFlight > 0 {
+        if inFlight > 0, nextEntry(inFlightLimit: inFlightLimit) == nil {
             isStepScheduled = false
             return
         }
-        if items.isAtEnd {
+        if progress.next == nil, refusal == nil {
             guard phase == .checkingRights else { return finish(on: &shard) }
             phase = .appending
-            items.restart()
+            progress.restart()
         }
         scheduleStep(on: &shard)
+    }
+
+    /// The position of the next entry, if the batch may have it in flight beside the others.
+    private func nextEntry(inFlightLimit: Int) -> Int? {
+        guard refusal == nil, let position = progress.next else { return nil }
+        let bytes = inFlightBytes + sentBytes(at: position)
+        let fits = inFlight < inFlightLimit && bytes <= Self.inFlightBytesMax
+        return fits || inFlight == 0 ? position : nil
+    }
+
+    /// A check of rights carries no value.
+    private func sentBytes(at position: Int) -> Int {
+        phase == .appending ? progress.body.entries[position].value.count : 0
     }
 
     private func usefulInFlight(in store: inout Store) -> Int {
@@ -258,98 +272,109 @@ final class BatchAppend {
             || parameters.consistency == .strong || store.consistency(of: table) == .strong
         // Otherwise more would only queue on the other shards, ahead of the tenant's other
         // requests.
-        return repliesAreDelayed ? Self.inFlightMax : Self.keysPerStep
+        return repliesAreDelayed ? Self.inFlightMax : Self.entriesPerStep
     }
 
     /// False: the shard has no capacity for the work now.
     private func submitAccessCheck(
-        to key: [UInt8], from connection: Connection, on shard: inout Shard
-    )
-        -> Bool
-    {
+        at position: Int, from connection: Connection, on shard: inout Shard
+    ) -> Bool {
+        let key = progress.body.entries[position].key
         if shard.store.mayWriteAnyRecord(at: key.bytes, in: table, as: caller) { return true }
         return unsafe shard.withWork(.check, as: caller, in: table, key: key) { shard, work in
-            unsafe submit(work, for: key, from: connection, on: &shard)
+            unsafe submit(work, at: position, from: connection, on: &shard)
         }
     }
 
     /// False: the shard has no capacity for the work now.
-    private func submitAppend(to key: [UInt8], from connection: Connection, on shard: inout Shard)
+    private func submitAppend(at position: Int, from connection: Connection, on shard: inout Shard)
         -> Bool
     {
+        let entry = progress.body.entries[position]
+        let key = entry.key
         var options = parameters.options
         if let field = parameters.idempotencyKey {
             options.idempotencyKey = shard.store.digest(
-                ofIdempotencyKey: field.bytes, for: key.bytes, by: caller.principal)
+                ofIdempotencyKey: field.bytes, for: key.bytes, number: entry.number,
+                by: caller.principal)
         }
-        let text = items.body
-        let value = text.bytes.extracting(body.value)
+        let entryOptions = progress.body.options(at: position)
+        let text = progress.body.text
+        let value = text.bytes.extracting(entry.value)
         return unsafe shard.withWork(.append, as: caller, in: table, key: key, value: value) {
             shard, work in
             work.consistency = parameters.consistency
             work.needsSync = parameters.consistency == .strong
             work.ttlMs = parameters.ttlMs
             work.isPartOfBatch = isOnlyPendingRequest
-            return unsafe work.with(options, parameters.replacement) {
-                unsafe submit($0, for: key, from: connection, on: &shard)
+            return unsafe work.with(options, entryOptions) {
+                unsafe submit($0, at: position, from: connection, on: &shard)
             }
         }
     }
 
     private func submit(
-        _ work: TableWork, for key: [UInt8], from connection: Connection, on shard: inout Shard
+        _ work: TableWork, at position: Int, from connection: Connection, on shard: inout Shard
     ) -> Bool {
         let sinceMs = unavailableSinceMs ?? busySinceMs ?? shard.turn.nowMs
         if shard.turn.nowMs - sinceMs >= Self.unavailableTimeoutMs {
             let error: ErrorText = "The batch has waited too long, and left this log out: try again"
             let result = WorkResult(status: .serviceUnavailable, error: error, body: [])
-            record(result, for: key, in: &shard.store, atMs: shard.turn.nowMs)
+            record(result, at: position, in: &shard.store, atMs: shard.turn.nowMs)
             return true
         }
+        let bytes = sentBytes(at: position)
         inFlight += 1
+        inFlightBytes += bytes
         let isSubmitted = unsafe shard.submitWork(part: work, from: connection) { shard, result in
-            self.receive(result, for: key, on: &shard)
+            self.receive(result, at: position, on: &shard)
         }
         if isSubmitted {
             busySinceMs = nil
         } else {
             inFlight -= 1
+            inFlightBytes -= bytes
         }
         return isSubmitted
     }
 
     // MARK: Results
 
-    private func receive(_ result: WorkResult, for key: [UInt8], on shard: inout Shard) {
+    private func receive(_ result: WorkResult, at position: Int, on shard: inout Shard) {
         inFlight -= 1
-        record(result, for: key, in: &shard.store, atMs: shard.turn.nowMs)
+        inFlightBytes -= sentBytes(at: position)
+        record(result, at: position, in: &shard.store, atMs: shard.turn.nowMs)
         if !isStepScheduled { scheduleStep(on: &shard) }
     }
 
     private func record(
-        _ result: WorkResult, for key: [UInt8], in store: inout Store, atMs nowMs: UInt64
+        _ result: WorkResult, at position: Int, in store: inout Store, atMs nowMs: UInt64
     ) {
-        if phase == .appending { return addToReply(result, for: key, atMs: nowMs) }
+        if phase == .appending { return addToReply(result, at: position, atMs: nowMs) }
         guard result.status != .ok, refusal == nil else { return }
         var message = result.error ?? ""
         // A 403 has named its key already.
         if result.status != .forbidden {
+            let key = progress.body.entries[position].key
             message = message.addingTopic(store.displayText(in: table, key: key, isKey: true))
         }
         refusal = RequestRefusal(status: result.status, message: message)
     }
 
-    private func addToReply(_ result: WorkResult, for key: [UInt8], atMs nowMs: UInt64) {
-        if result.status == .created {
-            reply.add(key, singleReply: result.body)
-        } else {
-            // A single 412 has the record in place of an error.
-            reply.add(key, status: result.status, error: result.error ?? "The key exists already")
+    private func addToReply(_ result: WorkResult, at position: Int, atMs nowMs: UInt64) {
+        var status = result.status
+        if status == .created {
+            if let offset = LogOffset(inReplyToAppend: result.body) {
+                return progress.didStore(at: position, offset: offset)
+            }
+            status = .serviceUnavailable
         }
-        if result.status == .serviceUnavailable, unavailableSinceMs == nil {
-            unavailableSinceMs = nowMs
-        }
-        let missingBytes = items.body.count + reply.memoryBytes - held.count
+        // A single 412 has the record in place of an error.
+        let fallback: ErrorText =
+            status == .preconditionFailed ? "The key exists already" : "The outcome is unknown"
+        progress.didFail(at: position, status: status, error: result.error ?? fallback)
+        if status == .serviceUnavailable, unavailableSinceMs == nil { unavailableSinceMs = nowMs }
+        let missingBytes = progress.memoryBytes - held.count
         if missingBytes > 0 { _ = held.tryGrow(by: missingBytes, isNeeded: true) }
     }
 
@@ -361,7 +386,7 @@ final class BatchAppend {
         shard.deliverReplyInOrder(ticket) { shard, connection, format in
             guard let refusal else {
                 return connection.replyBody(
-                    format, status: .ok, extras: .none, body: .json(reply.text), on: &shard)
+                    format, status: .ok, extras: .none, body: .json(progress.reply), on: &shard)
             }
             let topic = shard.store.displayText(in: table, key: [], isKey: false)
             shard.describePendingRefusal(of: caller, topic: topic, on: connection)
@@ -372,6 +397,15 @@ final class BatchAppend {
         }
     }
 
+}
+
+extension LogOffset {
+    /// The offset in `{"offset":"…"}`. nil: another node has sent something else.
+    fileprivate init?(inReplyToAppend body: [UInt8]) {
+        let start = #"{"offset":""#.utf8.count
+        guard body.count >= start + Self.textBytes else { return nil }
+        self.init(body.bytes.extracting(start..<start + Self.textBytes))
+    }
 }
 
 extension HeldBytes {

@@ -31,12 +31,6 @@ final class ManyKeysItems {
 
     var isChecked: Bool { check == nil }
 
-    /// How many items the check has read, repeated ones included.
-    var count: Int { check?.parser.count ?? isOverridden.count }
-
-    /// Known once the body is checked.
-    var hasRepeatedKey: Bool { isOverridden.contains(true) }
-
     /// The memory of an unfinished check.
     var checkBytes: Int { check?.memoryBytes ?? 0 }
 

@@ -150,14 +150,17 @@ struct PageJob: GatherJob {
     ) -> Bool {
         let keyCount = unsafe LossyJSONString.encodedCount(record.key.bytes)
         let owner = unsafe store.owners.name(of: record.owner.rawValue)
+        let isInbox = unsafe store.isInbox(record, in: table)
         var detail = RecordText.Detail.whole
         var textCount = keyCount + (withRecords ? 1 : 0)
         var long: SharedBytes? = nil
         if withRecords {
             switch unsafe store.render(
                 .record, record: record, of: table, as: .text(for: tenant), mayWait: true,
-                measure: { unsafe RecordText.byteCount(record, owner: owner) },
-                write: { unsafe RecordText.write(record, owner: owner, into: &$0) })
+                measure: { unsafe RecordText.byteCount(record, owner: owner, isInbox: isInbox) },
+                write: {
+                    unsafe RecordText.write(record, owner: owner, isInbox: isInbox, into: &$0)
+                })
             {
             case .later: return false
             case .text(let text): long = text
@@ -173,7 +176,8 @@ struct PageJob: GatherJob {
             guard withRecords else { return }
             writer.write(byte: UInt8(ascii: ":"))
             if long == nil {
-                unsafe RecordText.write(record, owner: owner, detail, into: &writer)
+                unsafe RecordText.write(
+                    record, owner: owner, detail, isInbox: isInbox, into: &writer)
             }
         }
         return true

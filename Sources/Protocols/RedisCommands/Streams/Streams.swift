@@ -145,7 +145,7 @@ extension Call {
             text = "TRYAGAIN the stream must first free its deleted entries: repeat this command"
         case .closed: text = "ERR the stream is closed"
         case .missingPage: text = Self.missingPage
-        case .idTooSmall:
+        case .idTooSmall, .timeTooEarly, .timeInFuture:
             text =
                 "ERR The ID specified in XADD is equal or smaller than the target stream top item"
         case .notOwnRetention: text = "NOPERM only the stream's owner may loosen its retention"

@@ -47,7 +47,7 @@ struct ForwardedWork {
     var ifNoneMatch: [UInt8]?
     var from: [UInt8]?
     var appendOptions: AppendOptions?
-    var replacement: Replacement?
+    var entryOptions: EntryOptions?
     var entryQuery: EntryQuery?
     var subscribersCounted: Int?
 
@@ -70,7 +70,7 @@ struct ForwardedWork {
                     unsafe work.ifNoneMatch = .init(rebasing: fields.suffix(ifNoneMatch.count))
                 }
                 if let from { unsafe work.from = .init(rebasing: fields.suffix(from.count)) }
-                if let appendOptions { return unsafe work.with(appendOptions, replacement, body) }
+                if let appendOptions { return unsafe work.with(appendOptions, entryOptions, body) }
                 if let entryQuery { return unsafe work.with(entryQuery, body) }
                 guard let subscribersCounted else { return unsafe body(work) }
                 return unsafe work.with(subscribersCounted: subscribersCounted, body)
@@ -170,9 +170,7 @@ extension Shard {
         packer.put(Int64(options.bytes ?? -1))
         packer.put(options.ageMs ?? -1)
         packer.put(options.isOnlyIfAbsent)
-        let replacement = unsafe work.replacement
-        packer.put(replacement?.name?.bytes ?? [])
-        packer.put(replacement?.isQuiet ?? false)
+        unsafe work.entryOptions.pack(into: &packer)
         if let digest = options.idempotencyKey {
             packer.put(digest.high)
             packer.put(digest.low)
@@ -205,10 +203,7 @@ extension Shard {
             options.bytes = limits[1].map { Int($0) }
             options.ageMs = limits[2]
             options.isOnlyIfAbsent = unpacker.readFlag()
-            let (name, isQuiet) = (unpacker.readEntryName(), unpacker.readFlag())
-            if name != nil || isQuiet {
-                work.replacement = Replacement(name: name, isQuiet: isQuiet)
-            }
+            work.entryOptions = EntryOptions(from: &unpacker).unlessPlain
             if unpacker.remainingBytes > 0 {
                 options.idempotencyKey = Identifier(
                     high: unpacker.read(UInt64.self), low: unpacker.read(UInt64.self))

@@ -17,7 +17,7 @@ enum EntryWork {
         guard unsafe log.durableStatus != .unfinished else { return Shard.incompleteLog }
         let query = unsafe work.entryQuery
         let isInbox = unsafe shard.store.isInbox(log, in: work.table)
-        guard isInbox || query.states == nil else {
+        guard isInbox || query.states == nil && query.name == nil else {
             let isAllowed = shard.store.allowsInboxes(in: work.table)
             return .error(.conflict, isAllowed ? Shard.notAnInbox : Shard.inboxInDatabase)
         }
@@ -25,12 +25,13 @@ enum EntryWork {
         do {
             try unsafe page.unsafeValue.load(
                 from: log, isInbox: isInbox, before: query.offset, states: query.states ?? .all,
-                limit: query.limit, mayWait: !work.isDraft, for: tenant,
+                name: query.name, limit: query.limit, mayWait: !work.isDraft, for: tenant,
                 in: &shard.store)
         } catch {
             return outcome(of: error, on: &shard)
         }
-        var found = Outcome(status: .ok, body: .entries(page))
+        var found = unsafe Outcome(
+            status: .ok, body: .entries(page), tag: (head.version, head.stamp))
         if unsafe shard.store.commitPoint.mustDelayReply(revealing: head) {
             found.position = shard.store.keyspace.position
         }

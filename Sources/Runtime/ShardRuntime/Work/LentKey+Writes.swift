@@ -35,7 +35,11 @@ extension LentKey {
         if let long = ranges.first(where: { $0.count > limit }) {
             throw .error(.contentTooLarge, .valueTooLong(long.count, max: limit))
         }
-        let entries = ranges.map { unsafe UnwrittenLogEntry(body.extracting($0).unsafeBuffer) }
+        let entries = ranges.map {
+            var entry = unsafe UnwrittenLogEntry(body.extracting($0).unsafeBuffer)
+            entry.isMuted = update.isMuted
+            return entry
+        }
         return try record(update.isTrial ? [] : update.markers, of: write, on: &shard) {
             shard, write in
             unsafe shard.store.writeLog(write, entries, change: update.change)
@@ -137,7 +141,7 @@ extension LentKey {
         -> LogOffset
     {
         switch reply.status {
-        case .wrongKind, .closed, .idTooSmall, .idsExhausted:
+        case .wrongKind, .closed, .idTooSmall, .idsExhausted, .timeTooEarly, .timeInFuture:
             throw .error(.conflict, "The log takes no more entries")
         default:
             guard let refusal = shard.refusal(ofLogWrite: reply.status) else { return reply.end }

@@ -74,6 +74,8 @@ public import Wire
     /// The outcome is sent only when the write is on disk, whatever `--fsync` says: for the node's
     /// own records.
     var needsSync = false
+    /// The record is an inbox, so its summary has the unread count.
+    var isInbox = false
     /// The length of a long record's text, once it is measured; else 0.
     var knownCount: UInt32 = 0
 
@@ -163,9 +165,8 @@ public import Wire
         case .withoutValue(let record):
             unsafe RecordText.byteCount(
                 record, owner: owners.name(of: record.owner.rawValue), .tooLong)
-        case .record(let record):
-            unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
-        case .value(let record): unsafe RecordText.byteCount(valueOf: record)
+        case .record(let record): unsafe byteCount(of: record, owners)
+        case .value(let record): unsafe RecordText.byteCount(valueOf: record, isInbox: isInbox)
         case .stored(let text): unsafe text.byteCount
         case .json(let text): text.count
         case .text(let text): text.utf8CodeUnitCount
@@ -175,10 +176,10 @@ public import Wire
             #"{"unread":}"#.utf8.count + ByteWriter.decimalDigitCount(of: UInt64(count))
         case .offset: #"{"offset":}"#.utf8.count + LogOffset.quotedBytes
         case .logWithOffset(let record, _):
-            unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
+            unsafe byteCount(of: record, owners)
                 + #","offset":"#.utf8.count + LogOffset.quotedBytes
         case .logWithCount(let record, let count):
-            unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
+            unsafe byteCount(of: record, owners)
                 + #","after":"#.utf8.count + ByteWriter.decimalDigitCount(of: UInt64(count))
         case .entries(let page): page.value.byteCount
         case .error(let message): ErrorText.bodyByteCount(message)
@@ -199,9 +200,9 @@ public import Wire
             unsafe RecordText.write(
                 record, owner: owners.name(of: record.owner.rawValue), .tooLong, into: &writer)
         case .record(let record):
-            unsafe RecordText.write(
-                record, owner: owners.name(of: record.owner.rawValue), into: &writer)
-        case .value(let record): unsafe RecordText.write(valueOf: record, into: &writer)
+            unsafe write(record, owners, into: &writer)
+        case .value(let record):
+            unsafe RecordText.write(valueOf: record, isInbox: isInbox, into: &writer)
         case .stored(let text): unsafe text.write(into: &writer)
         case .json(let text): unsafe writer.write(text)
         case .text(let text): writer.write(text)
@@ -218,15 +219,13 @@ public import Wire
             offset.writeQuoted(into: &writer)
             writer.write("}")
         case .logWithOffset(let record, let offset):
-            unsafe RecordText.write(
-                record, owner: owners.name(of: record.owner.rawValue), into: &writer)
+            unsafe write(record, owners, into: &writer)
             writer.rewind(to: writer.count - 1)
             writer.write(",\"offset\":")
             offset.writeQuoted(into: &writer)
             writer.write("}")
         case .logWithCount(let record, let count):
-            unsafe RecordText.write(
-                record, owner: owners.name(of: record.owner.rawValue), into: &writer)
+            unsafe write(record, owners, into: &writer)
             writer.rewind(to: writer.count - 1)
             writer.write(",\"after\":")
             writer.write(decimal: count)
@@ -236,6 +235,18 @@ public import Wire
         case .message(let message): unsafe ErrorText.write(message.bytes, into: &writer)
         case .moved, .overQuota, .notJSON: unsafe error?.write(into: &writer)
         }
+    }
+
+    @unsafe @inline(always)
+    private func byteCount(of record: Record, _ owners: OwnerNumbers) -> Int {
+        unsafe RecordText.byteCount(
+            record, owner: owners.name(of: record.owner.rawValue), isInbox: isInbox)
+    }
+
+    @unsafe @inline(always)
+    private func write(_ record: Record, _ owners: OwnerNumbers, into writer: inout ByteWriter) {
+        unsafe RecordText.write(
+            record, owner: owners.name(of: record.owner.rawValue), isInbox: isInbox, into: &writer)
     }
 }
 

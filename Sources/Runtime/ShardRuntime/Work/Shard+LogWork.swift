@@ -30,12 +30,12 @@ extension Shard {
             start: type.utf8Start, count: type.utf8CodeUnitCount)
         write.retention = options.retention(replacing: retention)
         if work.ttlMs > 0 { write.expiry = command.expiry }
-        let entry = unsafe UnwrittenLogEntry(work.value)
+        let digest = options.idempotencyKey
         // A plain append releases nothing, not even an empty change.
         let reply =
-            unsafe work.isReplacing
-            ? append(entry, write, change: work.entryChange, digest: options.idempotencyKey)
-            : append(entry, write, change: .none, digest: options.idempotencyKey)
+            unsafe work.hasEntryOptions
+            ? append(work.entry, write, change: work.entryOptions.change, digest: digest)
+            : append(UnwrittenLogEntry(work.value), write, change: .none, digest: digest)
         return refusal(ofLogWrite: reply.status)
             ?? Outcome(status: .created, body: .offset(reply.end), position: reply.position)
     }
@@ -57,6 +57,13 @@ extension Shard {
         case .closed: .error(.conflict, "The log is closed: it takes no more entries")
         case .idTooSmall, .idsExhausted:
             .error(.conflict, "The log has used the last possible Redis stream ID")
+        case .timeTooEarly:
+            .error(
+                .conflict,
+                "time must be later than that of every entry that the log has had: import the oldest entries first, and before any new one"
+            )
+        case .timeInFuture:
+            .error(.conflict, "time lies in the future: give Unix milliseconds, or leave it out")
         case .notOwnRetention: Self.notOwnRetention
         case .missingPage: Self.incompleteLog
         case .notAnInbox: .error(.conflict, Self.notAnInbox)
@@ -74,10 +81,10 @@ extension Shard {
         guard let digest = unsafe work.appendOptions.idempotencyKey,
             let first = unsafe store.rememberedAppend(digest, to: key)
         else { return nil }
-        let change = unsafe work.entryChange
-        guard unsafe first.matches(UnwrittenLogEntry(work.value), change: change) else {
+        guard unsafe first.matches(work.entry, change: work.entryOptions.change) else {
             return .error(
-                .conflict, "This Idempotency-Key was used with another value, id or quiet")
+                .conflict,
+                "This Idempotency-Key was used with another value, id, quiet, hooks, state or time")
         }
         // The first append may not be on the disk yet.
         var outcome = Outcome(
@@ -94,6 +101,7 @@ extension Shard {
         if let refusal = unsafe readRefusal(work, record: stored) { return refusal }
         guard let record = unsafe stored else { return .keyNotFound }
         var found = unsafe Outcome.record(.ok, record)
+        found.isInbox = unsafe store.isInbox(record, in: work.table)
         if unsafe store.commitPoint.mustDelayReply(revealing: record) {
             found.position = store.keyspace.position
         }

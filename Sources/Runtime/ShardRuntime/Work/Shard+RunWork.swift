@@ -174,6 +174,7 @@ extension Shard {
             }
         }
         var found = unsafe Outcome.record(.ok, record)
+        found.isInbox = unsafe store.isInbox(record, in: work.table)
         found.extras.isCompressible = isCompressible
         if unsafe store.commitPoint.mustDelayReply(revealing: record) {
             found.position = store.keyspace.position
@@ -296,7 +297,9 @@ extension Shard {
         guard unsafe store.isVisible(record, to: work.caller) else {
             return .error(.preconditionFailed, "The record does not meet the precondition")
         }
-        return unsafe .record(.preconditionFailed, record)
+        var outcome = unsafe Outcome.record(.preconditionFailed, record)
+        outcome.isInbox = unsafe store.isInbox(record, in: work.table)
+        return outcome
     }
 
     private mutating func patchRecord(

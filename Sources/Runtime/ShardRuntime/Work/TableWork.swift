@@ -61,7 +61,7 @@ public import Storage
     @safe struct Argument {
         enum Kind: UInt8 {
             case none, ifNoneMatch, from, appendOptions, logStep, subscribers, entryQuery
-            case replacingAppend
+            case appendWithEntryOptions
         }
 
         var bytes = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
@@ -209,26 +209,34 @@ extension TableWork {
     }
 
     /// A plain append does not carry the space for a name. Its options come first here too.
-    private struct ReplacingAppend: BitwiseCopyable {
+    private struct AppendWithEntryOptions: BitwiseCopyable {
         let options: AppendOptions
-        let replacement: Replacement
+        let entry: EntryOptions
     }
 
     var appendOptions: AppendOptions {
         @inline(always) get {
-            let kind: Argument.Kind = unsafe isReplacing ? .replacingAppend : .appendOptions
+            let kind: Argument.Kind =
+                unsafe hasEntryOptions ? .appendWithEntryOptions : .appendOptions
             return unsafe loadArgument(kind) ?? AppendOptions()
         }
     }
 
-    var replacement: Replacement? {
-        unsafe (loadArgument(.replacingAppend) as ReplacingAppend?)?.replacement
+    var hasEntryOptions: Bool { unsafe argument.kind == .appendWithEntryOptions }
+
+    var entryOptions: EntryOptions {
+        let append: AppendWithEntryOptions? = unsafe loadArgument(.appendWithEntryOptions)
+        return append?.entry ?? EntryOptions()
     }
 
-    /// What an append does to the entries that its log has.
-    var entryChange: EntryChange { unsafe replacement?.change ?? .none }
-
-    var isReplacing: Bool { unsafe argument.kind == .replacingAppend }
+    /// The entry that an append adds.
+    var entry: UnwrittenLogEntry {
+        let options = unsafe entryOptions
+        var entry = unsafe UnwrittenLogEntry(value)
+        entry.isMuted = options.isMuted || options.timeMs != nil
+        if let timeMs = options.timeMs { entry.id = .imported(ms: timeMs) }
+        return entry
+    }
 
     var entryQuery: EntryQuery { unsafe loadArgument(.entryQuery) ?? EntryQuery() }
 
@@ -245,14 +253,13 @@ extension TableWork {
         unsafe withArgument(options, as: .appendOptions, body)
     }
 
-    /// The same for an append that may have `id` or `quiet`.
+    /// The same for an append whose entry may have options of its own.
     package func with<Value>(
-        _ options: AppendOptions, _ replacement: borrowing Replacement?,
-        _ body: (TableWork) -> Value
+        _ options: AppendOptions, _ entry: borrowing EntryOptions?, _ body: (TableWork) -> Value
     ) -> Value {
-        guard let replacement = copy replacement else { return unsafe with(options, body) }
-        let append = ReplacingAppend(options: options, replacement: replacement)
-        return unsafe withArgument(append, as: .replacingAppend, body)
+        guard let entry = copy entry else { return unsafe with(options, body) }
+        let append = AppendWithEntryOptions(options: options, entry: entry)
+        return unsafe withArgument(append, as: .appendWithEntryOptions, body)
     }
 
     package func with<Value>(_ query: EntryQuery, _ body: (TableWork) -> Value) -> Value {

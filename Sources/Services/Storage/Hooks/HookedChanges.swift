@@ -9,6 +9,7 @@ public struct HookedChange {
     public struct Entries {
         public var after: LogOffset
         public var end: LogOffset
+        /// Muted entries don't count.
         public var count: Int
         public var closes: Bool
         /// When the first of them was written.
@@ -211,6 +212,7 @@ extension Store {
                 break
             }
             if let since = entry.quietSince, !isNew(since) { found.after = max(found.after, since) }
+            if entry.isMuted { continue }
             found.count += 1
             found.firstMs = entry.offset.stamp.milliseconds
         }

@@ -4,7 +4,7 @@ public import Pools
 public import Wire
 
 /// The reply of `GET /{t}/entries/{k}`: `{"entries":[{"offset":"…","value":V},…],"more":true}`. In an
-/// inbox each entry also has `id` and `state`, and the page has `unread` and `revision`.
+/// inbox each entry also has `id`, `state` and `time`, and the page has `unread` and `revision`.
 ///
 /// It refers to the entries where they lie, so it is valid only until the keyspace changes.
 public struct EntryPage {
@@ -39,15 +39,15 @@ public struct EntryPage {
 
     /// Makes this the page of the newest entries before an offset.
     public mutating func load(
-        from log: Log, isInbox: Bool, before offset: LogOffset, states: EntryStates, limit: Int,
-        mayWait: Bool, for tenant: Tenant, in store: inout Store
+        from log: Log, isInbox: Bool, before offset: LogOffset, states: EntryStates,
+        name: EntryName?, limit: Int, mayWait: Bool, for tenant: Tenant, in store: inout Store
     ) throws(Refusal) {
         entries.removeAll(keepingCapacity: true)
         isJSON = unsafe log.holdsJSON
         summary = unsafe isInbox ? log.summary : nil
         let end = unsafe store.keyspace.readBackward(
-            log, before: offset, states: states, limit: limit, bytesMax: Self.bytesMax,
-            into: &entries)
+            log, before: offset, states: states, name: name?.bytes, limit: limit,
+            bytesMax: Self.bytesMax, into: &entries)
         if entries.isEmpty {
             if end == .missingPage { throw .missingPage }
             if case .holes(let oldest) = end { throw .onlyDeleted(downTo: oldest) }
@@ -77,7 +77,7 @@ public struct EntryPage {
             entry.offset.writeQuoted(into: &writer)
             if summary != nil {
                 unsafe entry.writeIDField(into: &writer)
-                InboxFields(state: entry.state).write(into: &writer)
+                InboxFields(of: entry).write(into: &writer)
             }
             writer.write(Self.valueName)
             unsafe entry.writeJSON(inJSONLog: isJSON, into: &writer)
@@ -114,7 +114,7 @@ public struct EntryPage {
             let commaBytes = fitting == 0 ? 0 : 1
             var entryBytes = unsafe commaBytes + frameBytes + entry.jsonByteCount(inJSONLog: isJSON)
             if summary != nil {
-                entryBytes += unsafe entry.idFieldBytes + InboxFields(state: entry.state).byteCount
+                entryBytes += unsafe entry.idFieldBytes + InboxFields(of: entry).byteCount
             }
             if fitting > 0, bytes + entryBytes > Self.bytesMax { break }
             bytes += entryBytes

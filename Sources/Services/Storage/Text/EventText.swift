@@ -30,6 +30,8 @@ public import Wire
     var editedKind = ValueKind.hash
     /// The record's value is too long to be shown.
     public var isTooLong = false
+    /// The record is a log whose summary has its unread count.
+    public var isInbox = false
 
     public init(
         _ kind: Change.Kind, table: UnsafeRawBufferPointer, record: Record,
@@ -89,7 +91,7 @@ public import Wire
         if let record = unsafe record {
             unsafe count +=
                 Self.valueName.utf8CodeUnitCount
-                + RecordText.byteCount(record, owner: owner.bytes, detail)
+                + RecordText.byteCount(record, owner: owner.bytes, detail, isInbox: isInbox)
         } else {
             count += Self.versionName.utf8CodeUnitCount + ByteWriter.decimalDigitCount(of: version)
         }
@@ -113,7 +115,8 @@ public import Wire
         }
         if let record = unsafe record {
             writer.write(Self.valueName)
-            unsafe RecordText.write(record, owner: owner.bytes, detail, into: &writer)
+            unsafe RecordText.write(
+                record, owner: owner.bytes, detail, isInbox: isInbox, into: &writer)
         } else {
             writer.write(Self.versionName)
             writer.write(decimal: version)

@@ -51,22 +51,33 @@ public struct LogEventHead: BitwiseCopyable {
 /// What an event of an inbox adds for a subscriber that wants states, with a comma in front.
 public struct InboxFields: Hashable {
     private static let stateName: StaticString = ",\"state\":\""
+    private static let timeName: StaticString = ",\"time\":"
     private static let unreadName: StaticString = ",\"unread\":"
     private static let firstName: StaticString = ",\"first\":"
     private static let revisionName: StaticString = ",\"revision\":"
 
     private let state: EntryState?
+    private let timeMs: Int64?
     private let summary: InboxSummary?
 
-    public init(state: EntryState? = nil, summary: InboxSummary? = nil) {
+    public init(state: EntryState? = nil, timeMs: Int64? = nil, summary: InboxSummary? = nil) {
         self.state = state
+        self.timeMs = timeMs
         self.summary = summary
+    }
+
+    /// An entry's state and time.
+    public init(of entry: LogEntry, summary: InboxSummary? = nil) {
+        self.init(state: entry.state, timeMs: entry.timeMs, summary: summary)
     }
 
     var byteCount: Int {
         var count = 0
         if let state {
             count += Self.stateName.utf8CodeUnitCount + state.name.utf8CodeUnitCount + 1
+        }
+        if let timeMs {
+            count += Self.timeName.utf8CodeUnitCount + RecordText.decimalByteCount(of: timeMs)
         }
         guard let summary else { return count }
         return count + Self.unreadName.utf8CodeUnitCount + Self.firstName.utf8CodeUnitCount
@@ -80,6 +91,10 @@ public struct InboxFields: Hashable {
             writer.write(Self.stateName)
             writer.write(state.name)
             writer.write("\"")
+        }
+        if let timeMs {
+            writer.write(Self.timeName)
+            writer.write(decimal: Int(timeMs))
         }
         guard let summary else { return }
         writer.write(Self.unreadName)

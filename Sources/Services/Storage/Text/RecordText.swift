@@ -39,13 +39,14 @@ public enum RecordText {
     }
 
     /// Exactly how many bytes `write` writes. `owner` is the name of the record's owner, or empty
-    /// if it has none.
+    /// if it has none. The summary of a log that `isInbox` has its unread count.
     public static func byteCount(
-        _ record: Record, owner: RawSpan, _ detail: Detail = .whole
+        _ record: Record, owner: RawSpan, _ detail: Detail = .whole, isInbox: Bool = false
     ) -> Int {
         var count =
             unsafe detail == .whole
-            ? frameCount + valueByteCount(record) : frameCount - valueName.utf8CodeUnitCount
+            ? frameCount + valueByteCount(record, isInbox: isInbox)
+            : frameCount - valueName.utf8CodeUnitCount
         if detail == .tooLong { count += tooLong.utf8CodeUnitCount }
         unsafe count +=
             ByteWriter.decimalDigitCount(of: record.version)
@@ -59,7 +60,8 @@ public enum RecordText {
     }
 
     public static func write(
-        _ record: Record, owner: RawSpan, _ detail: Detail = .whole, into writer: inout ByteWriter
+        _ record: Record, owner: RawSpan, _ detail: Detail = .whole, isInbox: Bool = false,
+        into writer: inout ByteWriter
     ) {
         var hasLabel = false
         if detail != .whole {
@@ -70,7 +72,7 @@ public enum RecordText {
             writer.write(versionNameAlone)
         } else {
             writer.write(valueName)
-            hasLabel = unsafe writeValue(record, into: &writer)
+            hasLabel = unsafe writeValue(record, isInbox: isInbox, into: &writer)
             writer.write(versionName)
         }
         unsafe writer.write(decimal: record.version)
@@ -149,15 +151,15 @@ public enum RecordText {
     // MARK: The value
 
     /// The size of the value by itself: bytes and JSON as they were sent, all else as JSON.
-    public static func byteCount(valueOf record: Record) -> Int {
-        unsafe record.kind.isString ? record.valueCount : valueByteCount(record)
+    public static func byteCount(valueOf record: Record, isInbox: Bool) -> Int {
+        unsafe record.kind.isString ? record.valueCount : valueByteCount(record, isInbox: isInbox)
     }
 
-    public static func write(valueOf record: Record, into writer: inout ByteWriter) {
+    public static func write(valueOf record: Record, isInbox: Bool, into writer: inout ByteWriter) {
         if unsafe record.kind.isString { return unsafe writer.write(record.value) }
         // The size of the value includes its label, which is not written here.
         // Spaces fill the gap.
-        guard unsafe writeValue(record, into: &writer) else { return }
+        guard unsafe writeValue(record, isInbox: isInbox, into: &writer) else { return }
         for _ in unsafe 0..<encodingField(of: record).utf8CodeUnitCount { writer.write(byte: 0x20) }
     }
 
@@ -168,13 +170,14 @@ public enum RecordText {
 
     /// The size of the value, with its label if it needs one.
     @inline(__always)
-    private static func valueByteCount(_ record: Record) -> Int {
+    private static func valueByteCount(_ record: Record, isInbox: Bool) -> Int {
         switch unsafe record.kind {
         case .json: unsafe record.valueCount
         case .bytes: unsafe encodedByteCount(record.value.bytes)
         case .list: unsafe listByteCount(record.value.bytes)
         case .hash, .set, .sortedSet: unsafe membersByteCount(record.value.bytes)
-        case .log: unsafe logSummaryJSON(record).utf8.count + logType.utf8CodeUnitCount
+        case .log:
+            unsafe logSummaryJSON(record, isInbox: isInbox).utf8.count + logType.utf8CodeUnitCount
         }
     }
 
@@ -195,7 +198,9 @@ public enum RecordText {
 
     /// Returns whether the value needs its label.
     @inline(__always)
-    private static func writeValue(_ record: Record, into writer: inout ByteWriter) -> Bool {
+    private static func writeValue(_ record: Record, isInbox: Bool, into writer: inout ByteWriter)
+        -> Bool
+    {
         switch unsafe record.kind {
         case .json: unsafe writer.write(record.value)
         case .bytes: return unsafe writeAsTextOrBase64(record.value.bytes, into: &writer)
@@ -203,7 +208,7 @@ public enum RecordText {
         case .hash, .set, .sortedSet:
             return unsafe MembersText.write(record.value.bytes, into: &writer)
         case .log:
-            unsafe writeLogSummary(record, into: &writer)
+            unsafe writeLogSummary(record, isInbox: isInbox, into: &writer)
             return true
         }
         return false
@@ -219,19 +224,24 @@ public enum RecordText {
     // MARK: Logs
 
     @inline(never)
-    private static func logSummaryJSON(_ record: Record) -> String {
+    private static func logSummaryJSON(_ record: Record, isInbox: Bool) -> String {
         let log = unsafe Log(record)
         let limits = unsafe [
             ("keep", log.retention.count), ("keep_bytes", log.retention.bytes),
             ("keep_for_ms", Int(log.retention.ageMs)),
         ].filter { $1 > 0 }.map { #","\#($0)":\#($1)"# }
+        let unread = unsafe isInbox ? #","unread":\#(log.summary.unread)"# : ""
         return unsafe #"{"count":\#(log.count),"bytes":\#(log.bytes),"first":"\#(log.start.text)","#
-            + #""last":"\#(log.end.text)","closed":\#(log.isClosed)\#(limits.joined())}"#
+            + #""last":"\#(log.end.text)","closed":\#(log.isClosed)\#(limits.joined())\#(unread)}"#
     }
 
     @inline(never)
-    private static func writeLogSummary(_ record: Record, into writer: inout ByteWriter) {
-        for byte in unsafe logSummaryJSON(record).utf8 { writer.write(byte: byte) }
+    private static func writeLogSummary(
+        _ record: Record, isInbox: Bool, into writer: inout ByteWriter
+    ) {
+        for byte in unsafe logSummaryJSON(record, isInbox: isInbox).utf8 {
+            writer.write(byte: byte)
+        }
     }
 
     // MARK: Lists
