@@ -86,7 +86,8 @@ struct LogCalls {
         creation.contentType = Array("application/json".utf8)
         var update = creation
         update.retention = options.retention(replacing: log?.retention ?? LogRetention())
-        if !first.isPlainAppend {
+        update.isMuted = first.isMuted
+        if first.isReplacing {
             update.change = .replace(EntryName(first.id.bytes), isQuiet: first.isQuiet)
         }
         if isTrial || log == nil {

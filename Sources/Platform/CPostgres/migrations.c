@@ -23,8 +23,13 @@ static const unsigned char entry_ids[] = {
 #embed "../../../deploy/migrations/outbox/0004-entry-ids.sql"
     , 0};
 
+static const unsigned char muted_entries[] = {
+#embed "../../../deploy/migrations/outbox/0005-muted-entries.sql"
+    , 0};
+
 // A null pointer ends each series.
-static const unsigned char *const migrations[][5] = {{accounts}, {outbox, mirror_guards, one_cluster, entry_ids}};
+static const unsigned char *const migrations[][6] = {
+    {accounts}, {outbox, mirror_guards, one_cluster, entry_ids, muted_entries}};
 
 int postgres_series_length(int series) {
     int count = 0;

@@ -15,6 +15,7 @@ struct OutboxRow {
     var keep: Int?
     var id: [UInt8] = []
     var isQuiet = false
+    var isMuted = false
 
     var isWithdrawal: Bool { verb == "withdraw" }
 
@@ -107,7 +108,7 @@ struct Batch {
             for row in queue.prefix(while: { $0.joinsRun(of: first) }) {
                 run.add(
                     number: row.number, value: row.isWithdrawal ? [] : row.value, ttlMs: row.ttlMs,
-                    id: row.id, isQuiet: row.isQuiet)
+                    id: row.id, isQuiet: row.isQuiet, isMuted: row.isMuted)
             }
             return run
         }

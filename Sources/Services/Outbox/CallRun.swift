@@ -15,9 +15,14 @@ public struct CallRun: Sendable {
         /// The entry that it replaces or withdraws. Empty: it names none.
         public let id: [UInt8]
         public let isQuiet: Bool
+        /// `hooks => false`
+        public let isMuted: Bool
+
+        /// Among appends: it has an `id` or `quiet`, and so needs an inbox.
+        public var isReplacing: Bool { !id.isEmpty || isQuiet }
 
         /// Among entries: it may be written together with its neighbours.
-        public var isPlainAppend: Bool { !valueRange.isEmpty && id.isEmpty && !isQuiet }
+        public var isPlainAppend: Bool { !valueRange.isEmpty && !isReplacing && !isMuted }
     }
 
     public let table: [UInt8]
@@ -32,14 +37,15 @@ public struct CallRun: Sendable {
     public var hasAppends: Bool { kind == .entries && !values.isEmpty }
 
     mutating func add(
-        number: UInt64, value: some Sequence<UInt8>, ttlMs: Int64, id: [UInt8], isQuiet: Bool
+        number: UInt64, value: some Sequence<UInt8>, ttlMs: Int64, id: [UInt8], isQuiet: Bool,
+        isMuted: Bool
     ) {
         let start = values.count
         values += value
         calls.append(
             Call(
                 number: number, valueRange: start..<values.count, ttlMs: ttlMs, id: id,
-                isQuiet: isQuiet))
+                isQuiet: isQuiet, isMuted: isMuted))
     }
 }
 
@@ -56,6 +62,9 @@ public struct RunResult: Sendable {
 }
 
 extension CallRun {
+    private static var quietFlag: UInt8 { 1 }
+    private static var mutedFlag: UInt8 { 2 }
+
     /// `untilMs` is the deadline on the cluster's clock.
     public static func pack(_ runs: [CallRun], untilMs: Int64) -> [UInt8] {
         var packer = Packer()
@@ -72,7 +81,7 @@ extension CallRun {
                 packer.put(Array(run.values[call.valueRange]))
                 packer.put(call.ttlMs)
                 packer.put(call.id)
-                packer.put(call.isQuiet)
+                packer.put((call.isQuiet ? quietFlag : 0) | (call.isMuted ? mutedFlag : 0))
             }
         }
         return packer.bytes
@@ -89,9 +98,14 @@ extension CallRun {
             let keep = Int(from.read(Int32.self))
             var run = CallRun(table: table, key: key, kind: kind, keep: keep < 0 ? nil : keep)
             for _ in 0..<from.readCount(bytesMin: 25) {
+                let number = from.read(UInt64.self)
+                let value = from.readBytes()
+                let ttlMs = from.read(Int64.self)
+                let id = from.readBytes()
+                let flags = from.read(UInt8.self)
                 run.add(
-                    number: from.read(UInt64.self), value: from.readBytes(),
-                    ttlMs: from.read(Int64.self), id: from.readBytes(), isQuiet: from.readFlag())
+                    number: number, value: value, ttlMs: ttlMs, id: id,
+                    isQuiet: flags & quietFlag != 0, isMuted: flags & mutedFlag != 0)
             }
             runs.append(run)
         }

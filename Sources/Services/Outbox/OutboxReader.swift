@@ -192,13 +192,13 @@ public final class OutboxReader: @unchecked Sendable {
             "SELECT * FROM needletail.outbox_read($1, $2, $3)",
             ["\(Self.callsMax)", "\(Self.bytesMax)", "\(valueBytesMax)"]
         ).map { row throws(Postgres.Failure) in
-            guard row.count == 8, let number = UInt64(row[0]) else {
+            guard row.count == 9, let number = UInt64(row[0]) else {
                 throw postgres.unexpectedReply
             }
             return OutboxRow(
                 number: number, verb: row[1], topic: Array(row[2].utf8), value: Array(row[3].utf8),
                 ttlMs: Int64(row[4]) ?? 0, keep: Int(row[5]), id: Array(row[6].utf8),
-                isQuiet: row[7] == "t")
+                isQuiet: row[7] == "t", isMuted: row[8] == "f")
         }
     }
 
