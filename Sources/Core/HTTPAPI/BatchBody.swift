@@ -37,8 +37,6 @@ public struct BatchBody {
     public let text: [UInt8]
     /// The entries that have been read so far.
     public private(set) var entries: [BatchEntry] = []
-    /// The length of the longest of their values.
-    public private(set) var valueBytesMax = 0
 
     /// Where the list of keys or of entries is in the text.
     private let list: Range<Int>
@@ -54,8 +52,10 @@ public struct BatchBody {
     private var keyBytes = 0
     private var storedBytes = 0
 
-    /// Checks that the body is JSON of one of the two forms, and copies it.
-    public init(_ body: RawSpan, options: EntryOptions?) throws(RequestRefusal) {
+    /// Checks that the body is JSON of one of the two forms, and copies it. `valueBytesMax` limits the
+    /// value of a list of keys, and the whole body of a list of entries.
+    public init(_ body: RawSpan, options: EntryOptions?, valueBytesMax: Int) throws(RequestRefusal)
+    {
         let (keys, value, entries) = try Self.findFields(in: body)
         let hasOneForm = entries == nil ? value != nil : keys == nil && value == nil
         guard hasOneForm, let list = entries ?? keys, JSONKind(of: body.extracting(list)) == .array
@@ -64,11 +64,19 @@ public struct BatchBody {
                 "The body needs a list of keys and a value, or a list of entries, as in \(Self.example)"
             )
         }
+        if let value {
+            try RequestRefusal.checkValue(count: value.count, max: valueBytesMax)
+        } else if body.count > valueBytesMax {
+            throw RequestRefusal(
+                status: .contentTooLarge,
+                message:
+                    "A list of entries may have \(valueBytesMax) bytes at most (--max-value): send several batches"
+            )
+        }
         text = Array(body)
         self.list = list
         sharedValue = value
         sharedOptions = options
-        valueBytesMax = value?.count ?? 0
     }
 
     /// Whether the reply names each entry by its key, and not by its position.
@@ -210,7 +218,6 @@ public struct BatchBody {
         }
         entries.append(BatchEntry(key: key, value: value, number: number))
         keyBytes += key.count
-        valueBytesMax = max(valueBytesMax, value.count)
     }
 
     /// Refuses the next entry if the batch is full.

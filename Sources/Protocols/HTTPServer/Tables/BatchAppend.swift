@@ -97,9 +97,9 @@ final class BatchAppend {
         var caller = try Authorization.requireCaller(of: request, on: &shard)
         let parameters = try Parameters(request)
         let entryOptions = try EntryOptions.parse(request.queryItems, in: request.span)
-        let body = try BatchBody(request.bodySpan, options: entryOptions)
-        try RequestRefusal.checkValue(
-            count: body.valueBytesMax, max: shard.store.limits.valueBytesMax)
+        let body = try BatchBody(
+            request.bodySpan, options: entryOptions, valueBytesMax: shard.store.limits.valueBytesMax
+        )
         guard let table = shard.store.resolveTable(name, for: caller, writes: true) else {
             let outcome = shard.store.tableCreationRefusal(name, caller: caller)
             let topic = TopicText.make(table: Array(name), key: [], isKey: false)
@@ -184,8 +184,6 @@ final class BatchAppend {
             self.body = body
             return
         }
-        try RequestRefusal.checkValue(
-            count: body.valueBytesMax, max: shard.store.limits.valueBytesMax)
         progress = BatchProgress(body)
         try countAgainstRate(
             shard.accounts.rates.buckets, in: &shard.store, atNs: shard.turn.startNs)
