@@ -19,9 +19,19 @@ private func refusal(_ body: () throws -> Void) -> HTTPStatus? {
 @Suite("Batches and pages of logs") struct InboxTests {
     private static let offset = "0001798320647123_0000256000000007"
 
-    private func batch(_ text: String) throws -> BatchBody {
+    private func batch(_ text: String, query: String = "", valueBytesMax: Int = .max) throws
+        -> BatchBody
+    {
         let body = bytes(text)
-        return try BatchBody(body.bytes)
+        var batch = try BatchBody(body.bytes, options: options(query), valueBytesMax: valueBytesMax)
+        while try !batch.continueReading(hashing: KeyHash(seed: 1)) {}
+        return batch
+    }
+
+    private func options(_ text: String) throws -> EntryOptions? {
+        let query = bytes(text)
+        let items = QueryItems(ByteRange(start: 0, count: UInt32(query.count)))
+        return try EntryOptions.parse(items, in: query.bytes)
     }
 
     private func query(_ text: String, deletes: Bool = false) throws -> EntryQuery {
@@ -33,14 +43,18 @@ private func refusal(_ body: () throws -> Void) -> HTTPStatus? {
     }
 
     @Test func `a batch has its keys and its value in any order`() throws {
-        #expect(try batch(#"{"keys":["a"],"value":[1]}"#).value == 22..<25)
-        #expect(try batch(#"{"value":null,"keys":[]}"#).value == 9..<13)
+        #expect(try batch(#"{"keys":["a"],"value":[1]}"#).entries.map(\.value) == [22..<25])
+        #expect(try batch(#"{"value":null,"keys":["a"]}"#).entries.map(\.value) == [9..<13])
     }
 
     @Test(arguments: [
         "", "[]", #"{"keys":["a"]}"#, #"{"value":1}"#, #"{"keys":"a","value":1}"#,
         #"{"keys":["a"],"value":1,"keep":5}"#, #"{"keys":["a"],"keys":["b"],"value":1}"#,
         #"{"keys":["a"],"value":1,"value":2}"#, #"{"keys":["a"],"value":1"#,
+        #"{"keys":["a","\u0061"],"value":1}"#, #"{"keys":[""],"value":1}"#,
+        #"{"keys":[1],"value":1}"#, #"{"entries":{}}"#, #"{"entries":[],"value":1}"#,
+        #"{"entries":[],"keys":[]}"#, #"{"entries":[],"entries":[]}"#, #"{"entries":[1]}"#,
+        #"{"entries":[{"key":"a"}]}"#, #"{"entries":[{"value":1}]}"#,
     ])
     func `another body is refused`(_ body: String) {
         #expect(refusal { _ = try batch(body) } == .badRequest)
@@ -48,21 +62,67 @@ private func refusal(_ body: () throws -> Void) -> HTTPStatus? {
 
     @Test(arguments: [(1, 10_000), (1677, 10_000), (1678, 9998), (1 << 20, 16)])
     func `a batch has 10,000 keys and 16 MiB at most`(_ valueBytes: Int, _ keysMax: Int) throws {
-        let body = try batch(#"{"keys":[],"value":\#(String(repeating: "1", count: valueBytes))}"#)
-        #expect(refusal { try body.checkSize(keyCount: keysMax) } == nil)
-        #expect(refusal { try body.checkSize(keyCount: keysMax + 1) } == .contentTooLarge)
+        func status(keyCount: Int) -> HTTPStatus? {
+            let keys = (0..<keyCount).map(String.init)
+            let value = String(repeating: "1", count: valueBytes)
+            return refusal { _ = try batch(#"{"keys":\#(keys),"value":\#(value)}"#) }
+        }
+        #expect(status(keyCount: keysMax) == nil)
+        #expect(status(keyCount: keysMax + 1) == .contentTooLarge)
     }
 
-    @Test func `the reply names each key once, as JSON`() {
-        var reply = BatchReply()
-        #expect(reply.text == bytes(#"{"offsets":{},"errors":{}}"#))
-        reply.add(bytes("a"), singleReply: bytes(#"{"offset":"1_2"}"#))
-        reply.add(bytes("b"), status: .conflict, error: "Not a \"log\"")
-        reply.add(bytes("c\""), singleReply: bytes(#"{"offset":"3_4"}"#))
-        #expect(
-            String(decoding: reply.text, as: UTF8.self)
-                == #"{"offsets":{"a":"1_2","c\"":"3_4"},"errors":{"b":{"status":409,"error":"Not a \"log\""}}}"#
-        )
+    @Test func `the limit on values holds for the whole body of a list of entries`() {
+        let entries = #"{"entries":[{"key":"a","value":1}]}"#
+        #expect(refusal { _ = try batch(entries, valueBytesMax: 35) } == nil)
+        #expect(refusal { _ = try batch(entries, valueBytesMax: 34) } == .contentTooLarge)
+        let keys = #"{"keys":["a"],"value":12}"#
+        #expect(refusal { _ = try batch(keys, valueBytesMax: 2) } == nil)
+        #expect(refusal { _ = try batch(keys, valueBytesMax: 1) } == .contentTooLarge)
+    }
+
+    @Test func `each entry knows its number among those of its key, and the next one`() throws {
+        let entries = ["a", "b", "a", #"\u0061"#].map { #"{"key":"\#($0)","value":1}"# }
+        let body = try batch(#"{"entries":[\#(entries.joined(separator: ","))]}"#)
+        #expect(body.entries.map(\.number) == [0, 0, 1, 2])
+        #expect(body.entries.map(\.next) == [2, nil, 3, nil])
+    }
+
+    @Test func `an entry's fields mean what the parameters do, and replace them`() throws {
+        let fields = #""id":"a b","hooks":false,"state":"read","time":17,"quiet":null"#
+        let body = try batch(
+            #"{"entries":[{"key":"a","value":1,\#(fields)},{"key":"b","value":1}]}"#,
+            query: "state=archived")
+        #expect(try body.options(at: 0) == options("id=a%20b&hooks=false&state=read&time=17"))
+        #expect(try body.options(at: 1) == options("state=archived"))
+        #expect(try options("keep=5&hooks=true&quiet=false") == nil)
+    }
+
+    @Test(arguments: [
+        #""id":7"#, #""id":"""#, #""quiet":1"#, #""hooks":"false""#, #""state":"seen""#,
+        #""time":0"#, #""time":-1"#, #""time":1.5"#, #""time":"17""#, #""keep":5"#, #""key":"b""#,
+        #""time":1,"time":2"#, #""quiet":true,"state":"unread""#,
+    ])
+    func `a bad field is refused with its entry's position`(_ field: String) {
+        let text = #"{"entries":[{"key":"a","value":1},{"key":"a","value":1,\#(field)}]}"#
+        let error = #expect(throws: RequestRefusal.self) { try batch(text) }
+        #expect(error?.status == .badRequest)
+        #expect(error?.message.string.hasPrefix("entries[1]: ") == true)
+    }
+
+    @Test(arguments: [
+        "hooks=0", "state=read,unread", "time=now", "time=1&time=2", "quiet=true&state=read", "id=",
+    ])
+    func `a bad parameter of an entry is refused`(_ text: String) {
+        #expect(refusal { _ = try options(text) } == .badRequest)
+    }
+
+    @Test(arguments: ["id=a&quiet=true", "hooks=false", "state=unread", "id=a&state=read&time=17"])
+    func `an entry's options reach another node as they are`(_ text: String) throws {
+        var packer = Packer()
+        try options(text)?.pack(into: &packer)
+        var unpacker = Unpacker(packer.bytes)
+        #expect(try EntryOptions(from: &unpacker) == options(text))
+        #expect(unpacker.isValid && unpacker.remainingBytes == 0)
     }
 
     @Test func `a page has the newest 20 entries unless the query says otherwise`() throws {
