@@ -21,6 +21,19 @@ extension Parameter {
             name: "quiet", location: .query,
             text: "`true` gives the entry the state of the one that it replaces.",
             schema: #"{"type":"boolean"}"#),
+        Parameter(
+            name: "state", location: .query,
+            text: "For an inbox: the entry's first state. It can't be given with `quiet`.",
+            schema: #"{"type":"string","pattern":"^(unread|read|archived)$"}"#),
+        Parameter(
+            name: "hooks", location: .query,
+            text: "`false` [mutes the entry](logs.md#mute-an-entry): no hook sends it.",
+            schema: #"{"type":"boolean"}"#),
+        Parameter(
+            name: "time", location: .query,
+            text:
+                "[Imports an old entry](logs.md#import-old-entries) with this time, in Unix milliseconds. No hook sends it.",
+            schema: #"{"type":"integer","minimum":1,"maximum":999999999999999}"#),
         .ttl, .limit("keep", "The maximum number of entries to keep."),
         .limit("keep_bytes", "The maximum number of bytes to keep."),
         Parameter(
@@ -73,7 +86,7 @@ extension Paths {
                     ), .badRequest, .noToken, .notFound,
                     .error(
                         409,
-                        "The key holds no log, a closed log, or a log that is not JSON. Or the `Idempotency-Key` had another value, `id` or `quiet`. Or `id` or `quiet` is given, and the log is no inbox. Or the table [refuses its first log](logs.md#ordered-tables)."
+                        "The key holds no log, a closed log, or a log that is not JSON. Or the `Idempotency-Key` had another entry. Or `id`, `quiet` or `state` is given, and the log is no inbox. Or `time` is too early, or in the future. Or the table [refuses its first log](logs.md#ordered-tables)."
                     ),
                     .changed,
                     .error(
@@ -93,23 +106,25 @@ extension Paths {
             Operation(
                 method: "POST", name: "appendToMany", title: "Append to many logs",
                 text: """
-                    Adds one entry to [each of many logs](logs.md#append-to-many-logs). If you may not write \
-                    one of the keys, nothing is stored. After that, each log succeeds or fails by itself.
+                    Adds one entry to [each of many logs](logs.md#append-to-many-logs), or [different \
+                    entries](logs.md#append-different-entries). If you may not write one of the keys, nothing \
+                    is stored. After that, each entry succeeds or fails by itself.
                     """,
                 access: .owner, parameters: [.table] + Parameter.ofAppend,
                 body: Body(
-                    text: "Up to 10,000 `keys`, each named once, and any JSON as `value`.",
+                    text:
+                        "Up to 10,000 `keys`, each named once, and any JSON as `value`. Or up to 10,000 `entries`, each with its `key` and `value`.",
                     schema: Schemas.reference("Batch")),
                 replies: [
                     Reply(
                         status: 200,
                         text:
-                            "Each key is in `offsets` or in `errors`. Repeat those with the status 503.",
+                            "Each entry has an offset or an error: by its key for `keys`, and by its position for `entries`. Repeat those with the status 503.",
                         schema: Schemas.reference("BatchResult")),
                     .badRequest, .noToken, .notFound,
                     .error(
                         413,
-                        "The keys times the value's size exceed 16 MiB, or there are too many keys: over 10,000, or over the burst of `--rate`."
+                        "The entries' values exceed 16 MiB together, or there are too many entries: over 10,000, or over the burst of `--rate`."
                     ),
                     .notJSON, .full,
                 ],
@@ -141,6 +156,9 @@ extension Paths {
                         text: "The maximum number of entries; 20 by default.",
                         schema: #"{"type":"integer","minimum":1,"maximum":1000}"#),
                     Parameter(
+                        name: "id", location: .query,
+                        text: "For an inbox: only the entry with this id.", schema: Schemas.entryID),
+                    Parameter(
                         name: "state", location: .query,
                         text: "For an inbox: only entries with these states, as in `unread,read`.",
                         schema:
@@ -149,7 +167,9 @@ extension Paths {
                 ],
                 replies: [
                     Reply(
-                        status: 200, text: "A page. It ends early at about 1 MiB.",
+                        status: 200,
+                        text:
+                            "A page. It ends early at about 1 MiB. An append's `If-Match` takes its `ETag`.",
                         schema: Schemas.reference("EntryPage")),
                     .badRequest, .notReadable, .error(404, "There is no such log."), .notAnInbox,
                     .error(
@@ -160,7 +180,7 @@ extension Paths {
                 sample: Sample(
                     "/inbox/entries/alice?limit=1",
                     reply:
-                        #"{"entries":[{"offset":"0001798320647124_…","state":"unread","value":"The gate has changed"}],"more":true,"unread":2,"revision":905678114357248}"#
+                        #"{"entries":[{"offset":"0001798320647124_…","state":"unread","time":1798320647124,"value":"The gate has changed"}],"more":true,"unread":2,"revision":905678114357248}"#
                 )),
             Operation(
                 method: "DELETE", name: "deleteEntry", title: "Delete an entry of a log",

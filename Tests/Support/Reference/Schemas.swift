@@ -38,11 +38,23 @@ enum Schemas {
         ),
         (
             "Batch",
+            ##"{"oneOf":[{"$ref":"#/components/schemas/BatchOfKeys"},{"$ref":"#/components/schemas/BatchOfEntries"}]}"##
+        ),
+        (
+            "BatchOfKeys",
             #"{"type":"object","required":["keys","value"],"properties":{"keys":{"type":"array","maxItems":10000,"uniqueItems":true,"items":{"type":"string","minLength":1,"maxLength":1024}},"value":{}},"additionalProperties":false}"#
         ),
         (
+            "BatchOfEntries",
+            ##"{"type":"object","required":["entries"],"properties":{"entries":{"type":"array","maxItems":10000,"items":{"$ref":"#/components/schemas/NewEntry"}}},"additionalProperties":false}"##
+        ),
+        (
+            "NewEntry",
+            #"{"type":"object","required":["key","value"],"properties":{"key":{"type":"string","minLength":1,"maxLength":1024},"value":{},"id":\#(entryID),"quiet":{"type":"boolean"},"hooks":{"type":"boolean"},"state":{"enum":["unread","read","archived"]},"time":{"type":"integer","minimum":1,"maximum":999999999999999}},"additionalProperties":false}"#
+        ),
+        (
             "BatchResult",
-            ##"{"type":"object","required":["offsets","errors"],"properties":{"offsets":{"type":"object","additionalProperties":{"type":"string"}},"errors":{"type":"object","additionalProperties":{"$ref":"#/components/schemas/BatchError"}}}}"##
+            ##"{"type":"object","required":["offsets","errors"],"properties":{"offsets":{"oneOf":[{"type":"object","additionalProperties":{"type":"string"}},{"type":"array","items":{"type":["string","null"]}}]},"errors":{"type":"object","additionalProperties":{"$ref":"#/components/schemas/BatchError"}}}}"##
         ),
         (
             "BatchError",
@@ -54,7 +66,7 @@ enum Schemas {
         ),
         (
             "Entry",
-            #"{"type":"object","required":["offset","value"],"properties":{"offset":{"type":"string"},"id":{"type":"string"},"state":{"enum":["unread","read","archived"]},"value":{},"encoding":{"type":"string","description":"`base64` for bytes that are not text."}}}"#
+            #"{"type":"object","required":["offset","value"],"properties":{"offset":{"type":"string"},"id":{"type":"string"},"state":{"enum":["unread","read","archived"]},"time":{"type":"integer","description":"For an inbox: the entry's time, in Unix milliseconds."},"value":{},"encoding":{"type":"string","description":"`base64` for bytes that are not text."}}}"#
         ),
         (
             "Mark",
