@@ -5,12 +5,14 @@ test_own_clients.py has the tests with restarts and a broken network.
 
 import asyncio
 import contextlib
+import itertools
 import json
 import pathlib
 import ssl
 import subprocess
 import sys
 import time
+from datetime import UTC, datetime, timedelta, timezone
 from functools import partial
 from unittest import mock
 
@@ -137,15 +139,16 @@ def test_repeats_an_append_with_the_same_key_on_new_connections(kind):
 def test_pages_through_a_log_and_deletes_an_entry(kind):
     with Node("--shards", "1", JWT_SECRET=SECRET) as node:
         client = kind(address(node), sign(17))
-        assert client.entries("t", "a/é?") == {"entries": [], "more": False, "unread": 0, "revision": 0}
+        assert client.entries("t", "a/é?") == {"entries": [], "more": False, "version": 0, "unread": 0, "revision": 0}
         entries = [{"offset": client.append("t", "a/é?", number), "value": number} for number in range(23)]
         entries.reverse()
-        assert client.entries("t", "a/é?") == {"entries": entries[:20], "more": True}
+        assert client.entries("t", "a/é?") == {"entries": entries[:20], "more": True, "version": 23}
         assert client.delete_entry("t", "a/é?", entries[21]["offset"]) is True
         assert client.delete_entry("t", "a/é?", entries[21]["offset"]) is False
         assert client.entries("t", "a/é?", before=entries[19]["offset"], limit=2) == {
             "entries": [entries[20], entries[22]],
             "more": False,
+            "version": client.get("t", "a/é?")["version"],
         }
         assert refusal(kind(address(node)).delete_entry, "t", "a/é?", entries[0]["offset"]).status == 401
 
@@ -162,7 +165,7 @@ def test_replaces_and_withdraws_an_entry_by_its_id(kind):
         first = client.append("t", "k", 1, id=like, keep=50)
         events = client.follow("t", "k", "start")
         assert next(events)["id"] == like
-        client.request("POST", "/t/mark/k", {"up_to": first, "state": "read"})
+        client.mark("t", "k", up_to=first)
         client.append("t", "k", 2, id=like, quiet=True)
         replacement = next(events)
         assert (replacement["id"], replacement["replaces"], replacement["value"]) == (like, first, 2)
@@ -177,7 +180,7 @@ def test_replaces_an_entry_in_many_inboxes(kind):
     with Node("--shards", "2", JWT_SECRET=SECRET) as node:
         client = kind(address(node), sign(17))
         announce = partial(client.append_many, "t", ["a", "b"], id="news", keep=50)
-        client.request("POST", "/t/mark/a", {"up_to": announce("tpyo")["offsets"]["a"], "state": "read"})
+        client.mark("t", "a", up_to=announce("tpyo")["offsets"]["a"])
         assert announce("typo", quiet=True)["errors"] == {}
         assert rows(client.entries("t", "a")) == [("news", "read", "typo")]
         assert rows(client.entries("t", "b")) == [("news", "unread", "typo")]
@@ -190,11 +193,70 @@ def test_signs_a_token_that_only_marks_and_reads_pages_by_state(kind):
         user = kind(address(node), sign(17, read=["inbox/17"], mark=["inbox/17"]))
         for state in "unread", "read", "archived":
             offset = backend.append("inbox", "17", state, keep=50)
-            assert user.request("POST", "/inbox/mark/17", {"offsets": [offset], "state": state}) == {"unread": 1}
+            assert user.mark("inbox", "17", offset, state) == 1
         assert refusal(user.append, "inbox", "17", "forged").status == 403
         assert rows(user.entries("inbox", "17", state="archived")) == [(None, "archived", "archived")]
         page = user.entries("inbox", "17", state=["unread", "read"])
         assert (rows(page), page["unread"]) == ([(None, "read", "read"), (None, "unread", "unread")], 1)
+
+
+def test_marks_several_entries_or_all_up_to_one(kind):
+    with Node("--shards", "1", JWT_SECRET=SECRET) as node:
+        client = kind(address(node), sign(17))
+        offsets = [client.append("t", "k", number, keep=50) for number in range(5)]
+        assert client.mark("t", "k", iter(offsets[:2]), "archived") == 3
+        assert client.mark("t", "k", up_to=offsets[3]) == 1
+        assert [state for _, state, _ in rows(client.entries("t", "k"))] == ["unread"] + ["read"] * 2 + ["archived"] * 2
+        assert refusal(client.mark, "t", "k").status == 400
+        assert refusal(client.mark, "t", "absent", offsets).status == 404
+
+
+def test_reads_an_entry_by_its_id_and_appends_only_if_the_log_is_unchanged(kind):
+    with Node("--shards", "1", JWT_SECRET=SECRET) as node:
+        client = kind(address(node), sign(17))
+        append = partial(client.append, "t", "k", id="a&b", keep=50)
+        absent = client.entries("t", "k", id="a&b")
+        offset = append(1, if_version=absent["version"])
+        assert refusal(append, 2, if_version=absent["version"]).status == 412
+        client.append("t", "k", "another entry")
+        page = client.entries("t", "k", id="a&b")
+        assert (rows(page), rows(client.entries("t", "k", id="absent"))) == ([("a&b", "unread", 1)], [])
+        client.mark("t", "k", offset)
+        assert refusal(append, 2, if_version=page["version"]).status == 412
+        # After a lost reply, the repeat must not fail on the version that its first attempt has changed.
+        once = partial(append, 2, if_version=client.entries("t", "k")["version"], idempotency_key="second")
+        assert once() == once()
+
+
+def test_writes_and_reads_a_time_as_a_datetime(kind):
+    noon = datetime(2024, 2, 29, 12, 0, 0, 123_000, timezone(timedelta(hours=9)))
+    times = [noon + timedelta(milliseconds=number) for number in range(3)]
+    with Node("--shards", "1", JWT_SECRET=SECRET) as node:
+        client = kind(address(node), sign(17))
+        client.append("t", "k", 0, time=times[0], state="archived", keep=50)
+        client.append_many("t", ["k"], 1, time=times[1], state="read")
+        client.append_entries("t", [{"key": "k", "value": 2, "time": times[2]}])
+        expected = list(zip(times, ["archived", "read", "unread"]))
+        entries = client.entries("t", "k")["entries"][::-1]
+        assert [(entry["time"], entry["state"]) for entry in entries] == expected
+        assert entries[0]["time"].tzinfo == UTC
+        events = client.subscribe("/t/subscribe/k?from=start&states=true")
+        assert [next(events)["time"] for _ in times] == times
+        assert refusal(client.append, "t", "k", 3, time=noon).status == 409
+        with pytest.raises(ValueError, match="time zone"):
+            client.append("t", "k", 3, time=datetime(2025, 1, 1))
+
+
+def test_appends_without_hooks(kind):
+    with Node("--shards", "1", JWT_SECRET=SECRET) as node, Receiver() as receiver:
+        client = kind(address(node), sign("setup", role="admin"))
+        client.request("PUT", "/hooks/all", {"topics": ["t/*"], "url": receiver.url + "/hook"})
+        client.append("t", "k", "muted", hooks=False)
+        client.append_many("t", ["k"], "muted", hooks=False)
+        client.append_entries("t", [{"key": "k", "value": "muted", "hooks": False}, {"key": "k", "value": "sent"}])
+        # A log's entries arrive in order.
+        assert receiver.wait("/hook", 1)[0].json["value"] == "sent"
+        assert client.get("t", "k")["value"]["count"] == 4
 
 
 def test_appends_to_many_logs_and_names_those_that_refuse(kind):
@@ -208,7 +270,7 @@ def test_appends_to_many_logs_and_names_those_that_refuse(kind):
         assert {key: error["status"] for key, error in result["errors"].items()} == {"record": 409}
         for key in "7", 'é"/..':
             assert client.entries("t", key)["entries"] == [
-                {"offset": result["offsets"][key], "state": "unread", "value": None}
+                {"offset": result["offsets"][key], "state": "unread", "time": mock.ANY, "value": None}
             ]
         assert client.append_many("t", [], 1) == {"offsets": {}, "errors": {}}
         assert refusal(kind(address(node)).append_many, "t", ["7"], 1).status == 401
@@ -278,6 +340,139 @@ def test_a_string_is_not_taken_for_a_list_of_keys():
         Client(retry_for=0).append_many("inbox", "17", "for user 17, not for users 1 and 7")
 
 
+def stored(client, key):
+    """The offset and value of each entry of a log, oldest first."""
+    page = client.entries("t", key, limit=1000)
+    assert not page["more"]
+    return [(entry["offset"], entry["value"]) for entry in reversed(page["entries"])]
+
+
+def check_stored_once_and_in_order(client, entries, result):
+    logs = {}
+    for entry, offset in zip(entries, result["offsets"], strict=True):
+        if offset:
+            logs.setdefault(entry["key"], []).append((offset, entry["value"]))
+    assert {key: stored(client, key) for key in logs} == logs
+
+
+def test_appends_different_entries_and_names_the_positions_of_those_that_fail(kind):
+    with Node("--shards", "2", JWT_SECRET=SECRET) as node:
+        client = kind(address(node), sign(17))
+        client.put("t", "record", 1)
+        entries = [
+            {"key": 7, "value": None, "id": "first", "state": "read", "time": None},
+            {"key": "record", "value": 1},
+            {"key": 'é"/..', "value": 2},
+            {"key": "7", "value": 3},
+        ]
+        result = client.append_entries("t", iter(entries), keep=50)
+        assert [offset is None for offset in result["offsets"]] == [False, True, False, False]
+        assert {position: error["status"] for position, error in result["errors"].items()} == {1: 409}
+        assert rows(client.entries("t", "7")) == [(None, "unread", 3), ("first", "read", None)]
+        assert stored(client, 'é"/..') == [(result["offsets"][2], 2)]
+        assert client.append_entries("t", []) == {"offsets": [], "errors": {}}
+        # In the request, the malformed entry is the second one.
+        malformed = refusal(client.append_entries, "t", [*entries[:3], {"key": 7, "value": 1, "state": "lost"}])
+        assert (malformed.status, str(malformed).startswith("entries[3]")) == (400, True)
+
+
+def test_splits_entries_that_are_too_long_for_their_node_and_can_repeat_them(kind):
+    # Every second entry goes to one log, whose entries need several requests.
+    entries = [{"key": "long" if n % 2 else f"short {n % 100}", "value": f"{n:0800}"} for n in range(600)]
+    entries[301] = {"key": "long", "value": "x" * 100_000}
+    with Node("--shards", "2", "--max-value", "1KiB", JWT_SECRET=SECRET) as node:
+        client = kind(address(node), sign(17))
+        # The node takes no longer idempotency key.
+        send = partial(client.append_entries, "t", idempotency_key="k" * 255)
+        result = send(entries)
+        assert {position: error["status"] for position, error in result["errors"].items()} == {301: 413}
+        assert send(entries) == result
+        # Without the other logs the requests differ, but the node still knows each entry.
+        assert send(entries[1::2])["offsets"] == result["offsets"][1::2]
+        check_stored_once_and_in_order(client, entries, result)
+
+
+def entries_reply(post, failures=()):
+    """A stand-in's reply. An entry's offset is its value, and the entries whose values are in `failures` get 503."""
+    values = [entry["value"] for entry in post.json["entries"]]
+    offsets = [None if value in failures else str(value) for value in values]
+    errors = {index: {"status": 503, "error": "No"} for index, value in enumerate(values) if value in failures}
+    return 200, {"Content-Type": "application/json"}, json.dumps({"offsets": offsets, "errors": errors}).encode()
+
+
+def test_keeps_each_request_of_entries_within_the_limits(kind):
+    def requests(keys, value=1):
+        """The number of entries in each request, and the number of idempotency keys."""
+        with Receiver() as node:
+            node.replies["/t/append"] = entries_reply
+            assert kind(node.url).append_entries("t", [{"key": key, "value": value} for key in keys])["errors"] == {}
+            headers = {post.headers["idempotency-key"] for post in node.posts}
+            return [len(post.json["entries"]) for post in node.posts], len(headers)
+
+    assert requests(range(2001)) == ([1000, 1000, 1], 1)
+    assert requests(range(5), "x" * 400_000) == ([2, 2, 1], 1)
+    assert requests("ab" * 600) == ([600, 600], 1)
+    assert requests("a" * 2400) == ([600] * 4, 4)
+    assert requests("a" * 4, "x" * 400_000) == ([2, 2], 2)
+
+
+def test_stores_entries_once_and_in_order_despite_lost_replies_and_503(kind):
+    """A proxy passes each request to a real node, and spoils two of three replies."""
+
+    def forward(post):
+        headers = {name: post.headers[name] for name in ("authorization", "content-type", "idempotency-key")}
+        reply = httpx.post(address(node) + post.path, content=post.body, headers=headers, timeout=TIMEOUT_S)
+        fields = reply.json()
+        if reply.is_success:
+            fault = next(faults)
+            if fault == "lost":
+                raise ConnectionError
+            if fault == "503":
+                fields["offsets"][-1] = None
+                fields["errors"][len(fields["offsets"]) - 1] = {"status": 503, "error": "it may still take effect"}
+        return reply.status_code, {"Content-Type": "application/json"}, json.dumps(fields).encode()
+
+    faults = itertools.cycle(["lost", "503", None])
+    entries = [{"key": "long" if n % 2 else f"short {n % 10}", "value": n} for n in range(60)]
+    with (
+        mock.patch.object(needletail, "_BATCH_ENTRIES_MAX", 20),
+        Node("--shards", "2", JWT_SECRET=SECRET) as node,
+        Receiver() as proxy,
+    ):
+        proxy.replies["/t/append"] = forward
+        result = kind(proxy.url, sign(17)).append_entries("t", entries)
+        assert (result["errors"], len(proxy.posts) >= 9) == ({}, True)
+        check_stored_once_and_in_order(kind(address(node), sign(17)), entries, result)
+
+
+def test_repeats_all_entries_of_a_log_with_503_and_keeps_the_offsets_that_it_has(kind):
+    entries = [{"key": key, "value": number} for number, key in enumerate("abab")]
+    with Receiver() as node:
+        answers = iter([partial(entries_reply, failures=[3]), partial(entries_reply, failures=[1, 3])])
+        node.replies["/t/append"] = lambda post: next(answers, lambda _: (403, {}))(post)
+        result = kind(node.url).append_entries("t", entries)
+        assert result == {"offsets": ["0", "1", "2", None], "errors": {3: {"status": 503, "error": "No"}}}
+        sent = [[entry["value"] for entry in post.json["entries"]] for post in node.posts]
+        assert sent == [[0, 2, 1, 3], [1, 3], [1, 3]]
+
+
+def test_sends_no_entry_that_could_overtake_an_unconfirmed_one(kind):
+    entries = [{"key": key, "value": number} for number, key in enumerate("aaaab")]
+    with mock.patch.object(needletail, "_BATCH_ENTRIES_MAX", 2), Receiver() as node:
+        node.replies["/t/append"] = partial(entries_reply, failures=[1])
+        result = kind(node.url, retry_for=0).append_entries("t", entries)
+        assert result["offsets"] == ["0", None, None, None, "4"]
+        assert {position: error["status"] for position, error in result["errors"].items()} == {1: 503, 2: 503, 3: 503}
+        assert len(node.posts) == 2
+
+
+def test_does_not_split_entries_that_another_node_may_have_stored(kind):
+    with Receiver() as node:
+        answers = iter([node.hang_up, lambda _: (413, {})])
+        node.replies["/t/append"] = lambda post: next(answers, entries_reply)(post)
+        assert refusal(kind(node.url).append_entries, "t", [{"key": "a", "value": 1}] * 2).status == 413
+
+
 def processor_seconds(work):
     began = time.process_time()
     work()
@@ -299,6 +494,24 @@ def test_a_notification_to_50000_inboxes_takes_under_1_s_of_processor_time():
         if MEASURING:
             print(f"{seconds:.2f} s of processor time")
             assert seconds < 1
+
+
+@pytest.mark.measure
+def test_100000_different_notifications_take_at_most_5_s_of_processor_time(kind):
+    def notify():
+        entries = (
+            {"key": number % 60_000, "value": {"title": f"Order {number}", "body": "x" * 170}, "id": f"order/{number}"}
+            for number in range(100_000)
+        )
+        result = client.append_entries("inbox", entries, keep=50)
+        assert (len(result["offsets"]), result["errors"]) == (100_000, {})
+
+    with Node("--shards", "2", JWT_SECRET=SECRET) as node:
+        client = kind(address(node), sign("backend", role="backend", write=["inbox/*"]))
+        seconds = processor_seconds(notify)
+        assert [client.get("inbox", key)["value"]["count"] for key in ("0", "39999", "59999")] == [2, 2, 1]
+    print(f"{seconds:.2f} s of processor time")
+    assert seconds <= 5
 
 
 async def test_gathered_requests_share_8_connections_beside_any_number_of_streams():

@@ -15,17 +15,21 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import hashlib
 import hmac
 import inspect
 import json
 import os
 import random
+import re
 import secrets
 import ssl
 import time
+from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import aclosing, asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass, field
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any, BinaryIO, Generic, Literal, TypedDict, TypeVar, cast
 from urllib.parse import quote, urlencode
@@ -38,8 +42,10 @@ __all__ = [
     "BatchResult",
     "Change",
     "Client",
+    "EntriesResult",
     "Entry",
     "File",
+    "NewEntry",
     "Page",
     "PageEntry",
     "Record",
@@ -56,6 +62,7 @@ _Client = TypeVar("_Client", bound="Client")
 _AsyncClient = TypeVar("_AsyncClient", bound="AsyncClient")
 
 _LOCAL_NODE = "http://127.0.0.1:6660"
+_EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _PIECE_BYTES = 1 << 16
 # A stream is back this soon after its node, however long the node was down, unless it is part of a crowd.
 _BACKOFF_SECONDS_MAX = 5
@@ -83,9 +90,11 @@ _APPEND_RETRY_SECONDS_MAX = 240
 _ATTEMPT_SECONDS_MIN = 5
 _ATTEMPT_SECONDS_MAX = 15
 # A node takes ten times as many, but a busy cluster would not store those within one attempt.
-_BATCH_KEYS_MAX = 1000
+_BATCH_ENTRIES_MAX = 1000
 # A node refuses a batch whose keys times the value's size is more.
-_BATCH_BYTES_MAX = 16 << 20
+_BATCH_VALUES_BYTES_MAX = 16 << 20
+# This fits a node's default --max-value, and a slow link sends it within one attempt.
+_BATCH_BODY_BYTES_MAX = 1 << 20
 
 
 class _Record(TypedDict):
@@ -118,6 +127,9 @@ class Change(_Change, total=False):
     #: For `Appended`, as in `Entry`.
     id: str
     replaces: str
+    #: For an inbox's `Appended`, if the path has `states=true`.
+    state: State
+    time: datetime
     #: The record was there before the watch began.
     initial: bool
 
@@ -144,6 +156,8 @@ class PageEntry(_PageEntry, total=False):
     id: str
     #: Only in an inbox.
     state: State
+    #: Only in an inbox: when the entry was appended, or the `time` that it was given. It is in UTC.
+    time: datetime
 
 
 class _Page(TypedDict):
@@ -151,6 +165,8 @@ class _Page(TypedDict):
     entries: list[PageEntry]
     #: Whether the log has older entries. A page of large entries is short, so its length does not tell.
     more: bool
+    #: The log's version, for the `if_version` of an append. It is 0 if there is no log.
+    version: int
 
 
 class Page(_Page, total=False):
@@ -172,6 +188,29 @@ class BatchResult(TypedDict):
 
     offsets: dict[str, str]
     errors: dict[str, BatchError]
+
+
+class _NewEntry(TypedDict):
+    key: str | int
+    value: Any
+
+
+class NewEntry(_NewEntry, total=False):
+    """An entry for `append_entries`. These fields mean the same as the arguments of `append`."""
+
+    id: str | None
+    quiet: bool
+    hooks: bool
+    state: State | None
+    time: datetime | None
+
+
+class EntriesResult(TypedDict):
+    """Both go by an entry's position in the caller's list."""
+
+    #: None for an entry that is in `errors`.
+    offsets: list[str | None]
+    errors: dict[int, BatchError]
 
 
 class File(TypedDict):
@@ -243,6 +282,20 @@ def _given(fields: Mapping[str, object]) -> dict[str, object]:
     return {name: value for name, value in fields.items() if value is not None}
 
 
+def _milliseconds(moment: datetime | None) -> int | None:
+    if moment is None:
+        return None
+    if not isinstance(moment, datetime) or moment.utcoffset() is None:
+        raise ValueError(f"time must be a datetime with a time zone, such as timezone.utc, and not {moment!r}")
+    return (moment - _EPOCH) // timedelta(milliseconds=1)
+
+
+def _convert_time(entry: dict[str, Any]) -> None:
+    """Replaces the node's milliseconds with a datetime."""
+    if "time" in entry:
+        entry["time"] = _EPOCH + timedelta(milliseconds=entry["time"])
+
+
 # --- Requests ---
 
 
@@ -295,8 +348,14 @@ def _get(table: str, key: str, **query: object) -> _Call:
     return _Call("GET", _path(table, "key", key, **query), is_repeatable=True, may_be_absent=True)
 
 
+def _condition(if_version: int | None) -> dict[str, str]:
+    if if_version is None:
+        return {}
+    return {"If-Match": f'"{if_version}"'} if if_version else {"If-None-Match": "*"}
+
+
 def _put(table: str, key: str, value: object, ttl: str | None, if_version: int | None) -> _Call:
-    condition = {} if if_version is None else {"If-Match": f'"{if_version}"'} if if_version else {"If-None-Match": "*"}
+    condition = _condition(if_version)
     return _Call("PUT", _path(table, "key", key, ttl=ttl), {"value": value}, condition, is_repeatable=not condition)
 
 
@@ -304,31 +363,47 @@ def _delete(table: str, key: str) -> _Call:
     return _Call("DELETE", _path(table, "key", key), is_repeatable=True, may_be_absent=True)
 
 
-def _append_path(table: str, *key: str, quiet: bool, **query: object) -> str:
-    return _path(table, "append", *key, quiet="true" if quiet else None, **query)
+def _append_path(table: str, *key: str, quiet: bool, hooks: bool, time: datetime | None, **query: object) -> str:
+    flags = {"quiet": "true" if quiet else None, "hooks": None if hooks else "false"}
+    return _path(table, "append", *key, time=_milliseconds(time), **flags, **query)
 
 
-def _append(path: str, value: object, idempotency_key: str | None) -> _Call:
+def _append(path: str, value: object, idempotency_key: str | None, if_version: int | None) -> _Call:
+    headers = _append_headers(idempotency_key or _random_idempotency_key()) | _condition(if_version)
     # Each attempt sends the same bytes, even if the caller changes the value meanwhile.
-    return _Call(
-        "POST", path, _json({"value": value}), _append_headers(idempotency_key), is_repeatable=True, is_append=True
-    )
+    return _Call("POST", path, _json({"value": value}), headers, is_repeatable=True, is_append=True)
 
 
-def _append_headers(idempotency_key: str | None) -> dict[str, str]:
-    return {"Content-Type": "application/json", "Idempotency-Key": idempotency_key or secrets.token_hex(8)}
+def _random_idempotency_key() -> str:
+    return secrets.token_hex(8)
 
 
-def _entries(
-    table: str, key: str, before: str | None, limit: int | None, state: State | Iterable[State] | None
-) -> _Call:
+def _append_headers(idempotency_key: str) -> dict[str, str]:
+    return {"Content-Type": "application/json", "Idempotency-Key": idempotency_key}
+
+
+def _entries(table: str, key: str, state: State | Iterable[State] | None, **query: object) -> _Call:
     states = state if state is None or isinstance(state, str) else ",".join(state)
-    path = _path(table, "entries", key, before=before, limit=limit, state=states)
-    return _Call("GET", path, is_repeatable=True, may_be_absent=True)
+    return _Call("GET", _path(table, "entries", key, state=states, **query), is_repeatable=True, may_be_absent=True)
 
 
-def _empty_page() -> Page:
-    return {"entries": [], "more": False, "unread": 0, "revision": 0}
+def _page(reply: httpx.Response) -> Page:
+    if reply.status_code == 404:
+        return {"entries": [], "more": False, "version": 0, "unread": 0, "revision": 0}
+    page = reply.json()
+    for entry in page["entries"]:
+        _convert_time(entry)
+    if etag := reply.headers.get("ETag"):
+        # An ETag is "VERSION-STAMP". A proxy that compresses the reply puts W/ before it.
+        page["version"] = int(etag.removeprefix("W/").strip('"').partition("-")[0])
+    return cast(Page, page)
+
+
+def _mark(table: str, key: str, offsets: str | Iterable[str] | None, up_to: str | None, state: State) -> _Call:
+    if isinstance(offsets, str):
+        offsets = [offsets]
+    body = {"offsets": None if offsets is None else list(offsets), "up_to": up_to, "state": state}
+    return _Call("POST", _path(table, "mark", key), _given(body), is_repeatable=True)
 
 
 def _delete_entry(table: str, key: str, **query: str) -> _Call:
@@ -476,70 +551,247 @@ def _is_permanent(error: Exception) -> bool:
     ) or "CERTIFICATE_VERIFY_FAILED" in str(error)
 
 
-class _Batch:
-    """One value for many logs. It splits the keys into requests, and repeats the keys whose outcome is unknown."""
+# --- Batches ---
 
-    def __init__(
-        self,
-        path: str,
-        keys: Iterable[str | int],
-        value: object,
-        idempotency_key: str | None,
-        retry_for: float | None,
-        timeout: float,
-    ) -> None:
-        if isinstance(keys, (str, bytes)):
-            raise TypeError(f"keys must be a list: each character of {keys!r} would name a log")
+#: An entry's offset, or why it has none.
+_Outcome = str | BatchError
+
+
+@dataclass
+class _Run:
+    """Consecutive entries of one log, which always travel in the same request.
+
+    The node remembers an entry by the request's Idempotency-Key and by its number among that log's entries in the
+    request. So a retry must send the whole run again, and each run of a log needs another Idempotency-Key.
+    """
+
+    key: str
+    #: Each entry's position in the caller's list.
+    positions: list[int]
+    #: Each entry's JSON in the request.
+    items: list[bytes]
+    #: How many entries of this log come before the run.
+    start: int = 0
+    #: Whether the node may have executed a request with this run.
+    may_be_stored: bool = False
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(map(len, self.items))
+
+    def halves(self) -> list[_Run]:
+        middle = len(self.items) // 2
+        return [
+            _Run(self.key, self.positions[:middle], self.items[:middle], self.start),
+            _Run(self.key, self.positions[middle:], self.items[middle:], self.start + middle),
+        ]
+
+
+class _Batch(Generic[_T]):
+    """Appends to many logs. It packs runs into requests, and repeats the runs whose outcome is unknown.
+
+    A run is halved only if it is too large by itself, and never to fill a request. So a caller who repeats the
+    batch with the same idempotency key gets the same runs, which the node recognizes.
+    """
+
+    def __init__(self, path: str, runs: Iterable[_Run], idempotency_key: str | None, entries_max: int) -> None:
         self.path = path
-        self.value = _json(value)
-        # Each log remembers the idempotency key by itself, so all requests share one.
-        self.headers = _append_headers(idempotency_key)
-        self.retry_for = retry_for
-        self.timeout = timeout
-        self.result: BatchResult = {"offsets": {}, "errors": {}}
-        self.unsent = list(dict.fromkeys(map(str, keys)))
-        self.keys_max = max(1, min(_BATCH_KEYS_MAX, _BATCH_BYTES_MAX // len(self.value)))
-        self.begin_request()
+        self.unsent = deque(runs)
+        self.idempotency_key = idempotency_key or _random_idempotency_key()
+        self.entries_max = entries_max
+        self.bytes_max = _BATCH_BODY_BYTES_MAX
+        #: The runs of the next attempt.
+        self.runs: list[_Run] = []
+        #: By the caller's positions.
+        self.outcomes: dict[int, _Outcome] = {}
+        #: The logs with an entry that may still arrive. A later entry could overtake it.
+        self.unconfirmed_keys: set[str] = set()
 
-    def begin_request(self) -> None:
-        #: The keys of the next attempt. The batch is done when there are none.
-        self.keys = self.unsent[: self.keys_max]
-        del self.unsent[: self.keys_max]
-        self.retries = _Retries(self.call(), self.retry_for, self.timeout)
+    def body(self, items: bytes) -> bytes:
+        raise NotImplementedError
+
+    def outcomes_in(self, reply: Any) -> Iterable[_Outcome]:
+        """The outcome of each entry of the request, in its order."""
+        raise NotImplementedError
+
+    def fail_too_large(self, position: int, error: Refused) -> None:
+        """The node has refused a request with only this entry."""
+        raise NotImplementedError
+
+    def result(self) -> _T:
+        raise NotImplementedError
+
+    def attempts(self, retry_for: float | None, timeout: float) -> Iterator[_Retries]:
+        """The client makes each attempt, and reports it with `pause_after_reply` or `pause_after_error`."""
+        while self.take_runs():
+            self.retries = _Retries(self.call(), retry_for, timeout)
+            while self.runs:
+                yield self.retries
+
+    def take_runs(self) -> bool:
+        """Fills the next request. False means that the batch is done."""
+        count = size_bytes = 0
+        while self.unsent:
+            run = self.unsent[0]
+            if run.key in self.unconfirmed_keys:
+                reason = "Not sent, because an earlier entry of this log was not confirmed"
+                for position in self.unsent.popleft().positions:
+                    self.outcomes[position] = {"status": 503, "error": reason}
+                continue
+            count += len(run.items)
+            size_bytes += run.size_bytes
+            is_full = count > self.entries_max or size_bytes > self.bytes_max
+            # A request has one Idempotency-Key, which depends on `start`.
+            if self.runs and (is_full or run.start != self.runs[0].start):
+                break
+            self.runs.append(self.unsent.popleft())
+        return bool(self.runs)
 
     def call(self) -> _Call:
-        body = b'{"keys":%b,"value":%b}' % (_json(self.keys), self.value)
-        return _Call("POST", self.path, body, self.headers, is_repeatable=True, is_append=True)
+        idempotency_key = self.idempotency_key
+        if start := self.runs[0].start:
+            # A suffix could make the key too long, or equal to another one of the caller's.
+            idempotency_key = hashlib.sha256(f"{start} {idempotency_key}".encode()).hexdigest()
+        body = self.body(b",".join(item for run in self.runs for item in run.items))
+        return _Call("POST", self.path, body, _append_headers(idempotency_key), is_repeatable=True, is_append=True)
 
-    def pause_after_reply(self, reply: BatchResult) -> float:
+    def positions(self) -> list[int]:
+        """The caller's position of each entry of the request."""
+        return [position for run in self.runs for position in run.positions]
+
+    def unconfirmed_error(self, run: _Run) -> BatchError | None:
+        for position in run.positions:
+            outcome = self.outcomes[position]
+            if not isinstance(outcome, str) and outcome["status"] == 503:
+                return outcome
+        return None
+
+    def pause_after_reply(self, reply: Any) -> float:
         """The seconds until the next attempt."""
-        errors = self.result["errors"]
-        for key in self.keys:
-            errors.pop(key, None)
-        errors.update(reply["errors"])
-        self.result["offsets"].update(reply["offsets"])
-        self.keys = [key for key, error in reply["errors"].items() if error["status"] == 503]
-        if not self.keys:
-            self.begin_request()
-            return 0
-        self.retries.call = self.call()
-        return self.pause_after_error(Refused(errors[self.keys[0]]["error"], 503))
+        for position, outcome in zip(self.positions(), self.outcomes_in(reply), strict=True):
+            # An entry that has its offset is stored, even if its run's retry gets 503.
+            if not isinstance(self.outcomes.get(position), str):
+                self.outcomes[position] = outcome
+        self.runs = [run for run in self.runs if self.unconfirmed_error(run)]
+        if self.runs and (error := self.unconfirmed_error(self.runs[0])):
+            self.retries.call = self.call()
+            return self.pause_after_error(Refused(error["error"], 503))
+        return 0
 
     def pause_after_error(self, error: Exception) -> float:
         """The seconds until the next attempt. Raises the error of a request that gives up without any result."""
-        if isinstance(error, Refused) and error.status == 413 and len(self.keys) > 1:
-            # The node's --max-value, or the burst of its --rate, allows fewer keys.
-            self.keys_max = len(self.keys) // 2
-            self.unsent = self.keys + self.unsent
-        else:
-            try:
-                return self.retries.pause_after(error)
-            except (Refused, httpx.TransportError):
-                # Keys that an earlier reply has put into `errors` stay there.
-                if any(key not in self.result["errors"] for key in self.keys):
-                    raise
-        self.begin_request()
+        if isinstance(error, Refused) and error.status == 413:
+            self.split_request(error)
+            return 0
+        if not _was_not_executed(self.retries.call, error):
+            for run in self.runs:
+                run.may_be_stored = True
+        try:
+            return self.retries.pause_after(error)
+        except (Refused, httpx.TransportError):
+            # Entries that an earlier reply has answered keep that outcome.
+            if any(position not in self.outcomes for position in self.positions()):
+                raise
+        self.unconfirmed_keys.update(run.key for run in self.runs)
+        self.runs = []
         return 0
+
+    def split_request(self, error: Refused) -> None:
+        """The node's --max-value, or the burst of its --rate, allows only a smaller request."""
+        runs, self.runs = self.runs, []
+        first = runs[0]
+        if len(runs) > 1:
+            self.bytes_max = sum(run.size_bytes for run in runs) // 2
+            self.unsent.extendleft(reversed(runs))
+        elif first.may_be_stored:
+            # Another node may have taken the whole run. Its second half would then be stored twice.
+            raise error
+        elif len(first.items) > 1:
+            self.unsent.extendleft(reversed(first.halves()))
+        else:
+            self.fail_too_large(first.positions[0], error)
+
+
+class _KeysBatch(_Batch[BatchResult]):
+    """One value for many logs."""
+
+    def __init__(self, path: str, keys: Iterable[str | int], value: object, idempotency_key: str | None) -> None:
+        if isinstance(keys, (str, bytes)):
+            raise TypeError(f"keys must be a list: each character of {keys!r} would name a log")
+        self.keys = list(dict.fromkeys(map(str, keys)))
+        self.value = _json(value)
+        runs = (_Run(key, [position], [_json(key)]) for position, key in enumerate(self.keys))
+        entries_max = min(_BATCH_ENTRIES_MAX, _BATCH_VALUES_BYTES_MAX // len(self.value))
+        super().__init__(path, runs, idempotency_key, entries_max)
+
+    def body(self, items: bytes) -> bytes:
+        return b'{"keys":[%b],"value":%b}' % (items, self.value)
+
+    def outcomes_in(self, reply: Any) -> Iterable[_Outcome]:
+        return [reply["offsets"].get(run.key) or reply["errors"][run.key] for run in self.runs]
+
+    def fail_too_large(self, position: int, error: Refused) -> None:
+        # The value is too large for all other logs too.
+        raise error
+
+    def result(self) -> BatchResult:
+        result: BatchResult = {"offsets": {}, "errors": {}}
+        for position, outcome in self.outcomes.items():
+            if isinstance(outcome, str):
+                result["offsets"][self.keys[position]] = outcome
+            else:
+                result["errors"][self.keys[position]] = outcome
+        return result
+
+
+class _EntriesBatch(_Batch[EntriesResult]):
+    """Different entries, of which several may go to one log."""
+
+    def __init__(self, path: str, entries: Iterable[NewEntry], idempotency_key: str | None) -> None:
+        logs: dict[str, _Run] = {}
+        for position, entry in enumerate(entries):
+            key = str(entry["key"])
+            fields = {**entry, "key": key}
+            if "time" in entry:
+                fields["time"] = _milliseconds(entry["time"])
+            if key not in logs:
+                logs[key] = _Run(key, [], [])
+            logs[key].positions.append(position)
+            logs[key].items.append(_json(fields))
+        runs = (run for log in logs.values() for run in self.halve_to_fit(log))
+        super().__init__(path, runs, idempotency_key, _BATCH_ENTRIES_MAX)
+
+    def halve_to_fit(self, run: _Run) -> Iterator[_Run]:
+        count = len(run.items)
+        if count > 1 and (count > _BATCH_ENTRIES_MAX or run.size_bytes > _BATCH_BODY_BYTES_MAX):
+            for half in run.halves():
+                yield from self.halve_to_fit(half)
+        else:
+            yield run
+
+    def body(self, items: bytes) -> bytes:
+        return b'{"entries":[%b]}' % items
+
+    def outcomes_in(self, reply: Any) -> Iterable[_Outcome]:
+        return [offset or reply["errors"][str(index)] for index, offset in enumerate(reply["offsets"])]
+
+    def fail_too_large(self, position: int, error: Refused) -> None:
+        self.outcomes[position] = {"status": error.status, "error": str(error)}
+
+    def pause_after_error(self, error: Exception) -> float:
+        # The node names a malformed entry by its position in the request, which the caller does not know.
+        if isinstance(error, Refused) and (named := re.match(r"entries\[(\d+)\](.*)", str(error))):
+            error = Refused(f"entries[{self.positions()[int(named[1])]}]{named[2]}", error.status)
+        return super().pause_after_error(error)
+
+    def result(self) -> EntriesResult:
+        result: EntriesResult = {"offsets": [None] * len(self.outcomes), "errors": {}}
+        for position, outcome in sorted(self.outcomes.items()):
+            if isinstance(outcome, str):
+                result["offsets"][position] = outcome
+            else:
+                result["errors"][position] = outcome
+        return result
 
 
 # --- Streams ---
@@ -599,7 +851,10 @@ class _Stream(Generic[_T]):
         if message.get("event") == "expiring" and self.is_renewable and time.monotonic() - self.began > 5:
             self.must_disconnect = True
         else:
-            yield from self.handle(message.get("event"), json.loads(message.get("data") or "{}"), message.get("id"))
+            data = json.loads(message.get("data") or "{}")
+            if data.get("event") == "Appended":
+                _convert_time(data)
+            yield from self.handle(message.get("event"), data, message.get("id"))
 
     def pause_after(self, error: Exception | None) -> float:
         """The seconds until the next connection. Raises an error that another connection would meet too."""
@@ -781,9 +1036,13 @@ class Client:
         *,
         id: str | None = None,
         quiet: bool = False,
+        hooks: bool = True,
+        state: State | None = None,
+        time: datetime | None = None,
         keep: int | None = None,
         keep_for: str | None = None,
         ttl: str | None = None,
+        if_version: int | None = None,
         idempotency_key: str | None = None,
     ) -> str:
         """Appends an entry and returns its offset. It makes the log if there is none.
@@ -791,11 +1050,17 @@ class Client:
         With an `id`, the entry replaces the older one with that id, and is unread. With `quiet`, it takes the older
         one's state instead. Both need an inbox: a log whose `keep`, or whose table's, is at most 1,000.
 
+        With `hooks=False`, no webhook or push hook sends the entry. `state` is its first state in an inbox.
+        `time` imports an old entry, which no hook sends. It must be later than that of every entry that the log has had.
+        With `if_version` it is refused with 412 if the log has changed since `entries` returned that `version`.
+
         It retries for up to a minute, and the entry is stored once. If it gives up, the entry may have been stored.
         With your own `idempotency_key`, you can safely repeat the call within five minutes.
         """
-        path = _append_path(table, key, id=id, quiet=quiet, keep=keep, keep_for=keep_for, ttl=ttl)
-        return cast(str, self._execute(_append(path, value, idempotency_key))["offset"])
+        path = _append_path(
+            table, key, id=id, quiet=quiet, hooks=hooks, state=state, time=time, keep=keep, keep_for=keep_for, ttl=ttl
+        )
+        return cast(str, self._execute(_append(path, value, idempotency_key, if_version))["offset"])
 
     def append_many(
         self,
@@ -805,6 +1070,9 @@ class Client:
         *,
         id: str | None = None,
         quiet: bool = False,
+        hooks: bool = True,
+        state: State | None = None,
+        time: datetime | None = None,
         keep: int | None = None,
         keep_for: str | None = None,
         ttl: str | None = None,
@@ -816,18 +1084,29 @@ class Client:
         If a whole request fails, it raises, and some logs may have the entry.
         With your own `idempotency_key`, you can safely repeat the call within five minutes.
         """
-        path = _append_path(table, id=id, quiet=quiet, keep=keep, keep_for=keep_for, ttl=ttl)
-        batch = _Batch(path, keys, value, idempotency_key, self.retry_for, self.timeout)
-        while batch.keys:
-            token = self._token()
-            try:
-                reply = self._attempt(batch.retries, token)
-            except (Refused, httpx.TransportError) as error:
-                pause = batch.pause_after_error(error)
-            else:
-                pause = batch.pause_after_reply(reply.json())
-            time.sleep(pause)
-        return batch.result
+        path = _append_path(
+            table, id=id, quiet=quiet, hooks=hooks, state=state, time=time, keep=keep, keep_for=keep_for, ttl=ttl
+        )
+        return self._send_batch(_KeysBatch(path, keys, value, idempotency_key))
+
+    def append_entries(
+        self,
+        table: str,
+        entries: Iterable[NewEntry],
+        *,
+        keep: int | None = None,
+        keep_for: str | None = None,
+        ttl: str | None = None,
+        idempotency_key: str | None = None,
+    ) -> EntriesResult:
+        """Appends any number of different entries, such as `{"key": "17", "value": "Hello"}`. It retries as `append` does.
+
+        Each log gets its entries in the given order. Look at `errors` in the result, as for `append_many`.
+        If a whole request fails, it raises, and some entries may be stored.
+        With your own `idempotency_key`, you can safely repeat the call with the same entries within five minutes.
+        """
+        path = _path(table, "append", keep=keep, keep_for=keep_for, ttl=ttl)
+        return self._send_batch(_EntriesBatch(path, entries, idempotency_key))
 
     def entries(
         self,
@@ -837,13 +1116,29 @@ class Client:
         before: str | None = None,
         limit: int | None = None,
         state: State | Iterable[State] | None = None,
+        id: str | None = None,
     ) -> Page:
         """A log's newest entries, 20 by default. For the next page, pass the last entry's offset as `before`.
 
         In an inbox, `state` selects the entries with that state, or with one of several.
+        With `id`, the page has only the entry with that id, or none.
         """
-        page: Page | None = self._execute(_entries(table, key, before, limit, state))
-        return page or _empty_page()
+        return _page(self._send(_entries(table, key, state, before=before, limit=limit, id=id)))
+
+    def mark(
+        self,
+        table: str,
+        key: str,
+        offsets: str | Iterable[str] | None = None,
+        state: State = "read",
+        *,
+        up_to: str | None = None,
+    ) -> int:
+        """Sets the state of one entry of an inbox, or of several, and returns the number of unread entries.
+
+        With `up_to` instead of `offsets`, it marks the unread entries up to that offset as read.
+        """
+        return cast(int, self._execute(_mark(table, key, offsets, up_to, state))["unread"])
 
     def delete_entry(self, table: str, key: str, offset: str) -> bool:
         """Deletes one entry of a log. False means that it was gone already, perhaps by an attempt whose reply was lost."""
@@ -931,6 +1226,18 @@ class Client:
                 return self._attempt(retries, token, stream)
             except (Refused, httpx.TransportError) as error:
                 time.sleep(retries.pause_after(error))
+
+    def _send_batch(self, batch: _Batch[_T]) -> _T:
+        for retries in batch.attempts(self.retry_for, self.timeout):
+            token = self._token()
+            try:
+                reply = self._attempt(retries, token)
+            except (Refused, httpx.TransportError) as error:
+                pause = batch.pause_after_error(error)
+            else:
+                pause = batch.pause_after_reply(reply.json())
+            time.sleep(pause)
+        return batch.result()
 
     def _attempt(self, retries: _Retries, token: str | None, stream: bool = False) -> httpx.Response:
         http = self._fresh if retries.tries else self._http
@@ -1049,13 +1356,19 @@ class AsyncClient:
         *,
         id: str | None = None,
         quiet: bool = False,
+        hooks: bool = True,
+        state: State | None = None,
+        time: datetime | None = None,
         keep: int | None = None,
         keep_for: str | None = None,
         ttl: str | None = None,
+        if_version: int | None = None,
         idempotency_key: str | None = None,
     ) -> str:
-        path = _append_path(table, key, id=id, quiet=quiet, keep=keep, keep_for=keep_for, ttl=ttl)
-        return cast(str, (await self._execute(_append(path, value, idempotency_key)))["offset"])
+        path = _append_path(
+            table, key, id=id, quiet=quiet, hooks=hooks, state=state, time=time, keep=keep, keep_for=keep_for, ttl=ttl
+        )
+        return cast(str, (await self._execute(_append(path, value, idempotency_key, if_version)))["offset"])
 
     async def append_many(
         self,
@@ -1065,23 +1378,31 @@ class AsyncClient:
         *,
         id: str | None = None,
         quiet: bool = False,
+        hooks: bool = True,
+        state: State | None = None,
+        time: datetime | None = None,
         keep: int | None = None,
         keep_for: str | None = None,
         ttl: str | None = None,
         idempotency_key: str | None = None,
     ) -> BatchResult:
-        path = _append_path(table, id=id, quiet=quiet, keep=keep, keep_for=keep_for, ttl=ttl)
-        batch = _Batch(path, keys, value, idempotency_key, self.retry_for, self.timeout)
-        while batch.keys:
-            token = await self._token()
-            try:
-                reply = await self._attempt(batch.retries, token)
-            except (Refused, httpx.TransportError) as error:
-                pause = batch.pause_after_error(error)
-            else:
-                pause = batch.pause_after_reply(reply.json())
-            await asyncio.sleep(pause)
-        return batch.result
+        path = _append_path(
+            table, id=id, quiet=quiet, hooks=hooks, state=state, time=time, keep=keep, keep_for=keep_for, ttl=ttl
+        )
+        return await self._send_batch(_KeysBatch(path, keys, value, idempotency_key))
+
+    async def append_entries(
+        self,
+        table: str,
+        entries: Iterable[NewEntry],
+        *,
+        keep: int | None = None,
+        keep_for: str | None = None,
+        ttl: str | None = None,
+        idempotency_key: str | None = None,
+    ) -> EntriesResult:
+        path = _path(table, "append", keep=keep, keep_for=keep_for, ttl=ttl)
+        return await self._send_batch(_EntriesBatch(path, entries, idempotency_key))
 
     async def entries(
         self,
@@ -1091,9 +1412,20 @@ class AsyncClient:
         before: str | None = None,
         limit: int | None = None,
         state: State | Iterable[State] | None = None,
+        id: str | None = None,
     ) -> Page:
-        page: Page | None = await self._execute(_entries(table, key, before, limit, state))
-        return page or _empty_page()
+        return _page(await self._send(_entries(table, key, state, before=before, limit=limit, id=id)))
+
+    async def mark(
+        self,
+        table: str,
+        key: str,
+        offsets: str | Iterable[str] | None = None,
+        state: State = "read",
+        *,
+        up_to: str | None = None,
+    ) -> int:
+        return cast(int, (await self._execute(_mark(table, key, offsets, up_to, state)))["unread"])
 
     async def delete_entry(self, table: str, key: str, offset: str) -> bool:
         return await self._execute(_delete_entry(table, key, offset=offset)) is not None
@@ -1173,6 +1505,18 @@ class AsyncClient:
                 return await self._attempt(retries, token, stream)
             except (Refused, httpx.TransportError) as error:
                 await asyncio.sleep(retries.pause_after(error))
+
+    async def _send_batch(self, batch: _Batch[_T]) -> _T:
+        for retries in batch.attempts(self.retry_for, self.timeout):
+            token = await self._token()
+            try:
+                reply = await self._attempt(retries, token)
+            except (Refused, httpx.TransportError) as error:
+                pause = batch.pause_after_error(error)
+            else:
+                pause = batch.pause_after_reply(reply.json())
+            await asyncio.sleep(pause)
+        return batch.result()
 
     async def _attempt(self, retries: _Retries, token: str | None, stream: bool = False) -> httpx.Response:
         if retries.tries:
