@@ -11,7 +11,6 @@ import pathlib
 import secrets
 import sys
 import threading
-import time
 from collections import namedtuple
 from http.cookies import SimpleCookie
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -56,7 +55,7 @@ def describe(session):
 
 
 def notification(title, text):
-    return {"title": title, "body": str(text)[:TEXT_LENGTH_MAX], "at": int(time.time() * 1000)}
+    return {"title": title, "body": str(text)[:TEXT_LENGTH_MAX]}
 
 
 def send(sender, receiver, text):
