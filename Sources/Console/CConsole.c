@@ -199,6 +199,9 @@ static const unsigned char hooks_md[] = {
 static const unsigned char inboxes_md[] = {
 #embed "../../docs/guides/inboxes.md"
 };
+static const unsigned char import_md[] = {
+#embed "../../docs/guides/import.md"
+};
 static const unsigned char notifications_md[] = {
 #embed "../../docs/guides/notifications.md"
 };
@@ -405,6 +408,7 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/docs/coming-from.md", MARKDOWN, coming_from_md),
     FILE("/assets/docs/htmx.md", MARKDOWN, htmx_md),
     FILE("/assets/docs/inboxes.md", MARKDOWN, inboxes_md),
+    FILE("/assets/docs/import.md", MARKDOWN, import_md),
     FILE("/assets/docs/notifications.md", MARKDOWN, notifications_md),
     FILE("/assets/docs/webhooks.md", MARKDOWN, webhooks_md),
     FILE("/assets/docs/pusher.md", MARKDOWN, pusher_md),
