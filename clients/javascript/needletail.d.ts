@@ -81,6 +81,8 @@ export interface Entry<Value = unknown> {
   /** The position after this entry. Pass it as `from` to go on there. */
   offset: string
   value: Value
+  /** Only an inbox's entry has it, and only while an `inbox` shares the stream. */
+  time?: Date
   /** True for what was there before `follow` began. */
   initial?: true
 }
@@ -100,6 +102,8 @@ export interface InboxEntry<Value = unknown> {
   /** The `id` of its append, if that had one. */
   id?: string
   state: EntryState
+  /** When it was appended, or the `time` of its append. */
+  time: Date
   value: Value
 }
 
@@ -159,15 +163,29 @@ export function notify(topics: string[], options?: NotifyOptions): Promise<{
   stop(): Promise<void>
 }>
 
-export interface AppendOptions extends Options {
+export interface EntryFields {
   /** In an inbox, the new entry replaces the one with this id, of 1 to 128 bytes. */
   id?: string | number
   /** The new entry takes the state of the one that it replaces, instead of being unread. */
   quiet?: boolean
-  /** Random by default. With your own, you can safely repeat the call within five minutes. */
+  /** With `false`, subscribers get the entry, but no webhook or push ever sends it. */
+  hooks?: boolean
+  /** The entry's first state in an inbox. It can't be combined with `quiet`. */
+  state?: EntryState
+  /** Imports an old entry, which no hook sends. It gets 409 unless it is later than every entry that the log has had, and not in the future. */
+  time?: Date
+}
+
+export interface BatchOptions extends Options, EntryFields {
+  /** Random by default. With your own, of at most 240 ASCII characters, you can safely repeat the call within five minutes. */
   idempotencyKey?: string
   /** The seconds during which a failed append is sent again: 60 by default, and at most 240. */
   retryFor?: number
+}
+
+export interface AppendOptions extends BatchOptions {
+  /** Appends only if the log still has the `version` of a page, and throws 412 otherwise. 0 appends only if there is no log. */
+  ifVersion?: number
 }
 
 /**
@@ -188,14 +206,35 @@ export interface BatchResult {
  * Look at `errors` in the result. If a whole request fails, it throws, and some logs may have the entry.
  */
 export function appendMany(
-  url: string | URL, keys: Iterable<string | number> & object, value: unknown, options?: AppendOptions
+  url: string | URL, keys: Iterable<string | number> & object, value: unknown, options?: BatchOptions
 ): Promise<BatchResult>
+
+export interface NewEntry<Value = unknown> extends EntryFields {
+  key: string | number
+  value: Value
+}
+
+/** Both go by an entry's position in the list that you have passed. */
+export interface EntriesResult {
+  /** Null for an entry that is in `errors`. */
+  offsets: (string | null)[]
+  /** The status is that of a single append. After 503, the log may have the entry. */
+  errors: Record<number, { status: number, error: string }>
+}
+
+/**
+ * Appends any number of different entries, at `/TABLE/append`. The entries of one key keep their order.
+ * An option such as `hooks` is the default for entries without that field. It retries as `append` does.
+ * Look at `errors` in the result. If a whole request fails, it throws, and some entries may have been stored.
+ */
+export function appendEntries(url: string | URL, entries: Iterable<NewEntry>, options?: BatchOptions): Promise<EntriesResult>
 
 export interface PageEntry<Value = unknown> {
   offset: string
   /** Only in an inbox. */
   id?: string
   state?: EntryState
+  time?: Date
   value: Value
   /** Only for a binary value. */
   encoding?: 'base64'
@@ -206,6 +245,8 @@ export interface Page<Value = unknown> {
   entries: PageEntry<Value>[]
   /** Whether the log has older entries. A page of large entries is short, so its length does not tell. */
   more: boolean
+  /** The log's version, for an append's `ifVersion`. It is 0 if there is no log. */
+  version: number
   /** Only in an inbox. */
   unread?: number
   revision?: number
@@ -216,6 +257,8 @@ export interface PageOptions extends Options {
   limit?: number
   /** Only the entries of an inbox that have one of these states. */
   state?: EntryState | readonly EntryState[]
+  /** Only the entry of an inbox that has this id. The page is empty if there is none. */
+  id?: string | number
 }
 
 /**
@@ -223,6 +266,13 @@ export interface PageOptions extends Options {
  * For the next page, pass the last entry's offset as `before`.
  */
 export function entries<Value = unknown>(url: string | URL, options?: PageOptions): Promise<Page<Value>>
+/**
+ * Sets the state of up to 1,000 entries of an inbox: `read` by default. Entries that are gone are ignored.
+ * With `{ upTo }`, it marks the unread entries up to that offset as read.
+ */
+export function mark(
+  table: string, key: string | number, offsets: string | Iterable<string> | { upTo: string }, state?: EntryState, options?: Options
+): Promise<{ unread: number }>
 /** Deletes one entry of the log at `/TABLE/entries/KEY`. False if it was gone already. */
 export function deleteEntry(url: string | URL, offset: string, options?: Options): Promise<boolean>
 /** Removes the entry with this id from an inbox. False if there is none. */
@@ -249,7 +299,9 @@ export interface Client {
   delete: typeof remove
   append: typeof append
   appendMany: typeof appendMany
+  appendEntries: typeof appendEntries
   entries: typeof entries
+  mark: typeof mark
   deleteEntry: typeof deleteEntry
   withdraw: typeof withdraw
   publish: typeof publish

@@ -25,9 +25,11 @@ const APPEND_RETRY_MS_MAX = 240_000
 const ATTEMPT_MS_MIN = 5000
 const ATTEMPT_MS_MAX = 15_000
 /** A node takes ten times as many, but a busy cluster would not store those within one attempt. */
-const BATCH_KEYS_MAX = 1000
+const BATCH_ENTRIES_MAX = 1000
 /** A node refuses a batch whose keys times the value's size is more. */
 const BATCH_BYTES_MAX = 16 * 1024 * 1024
+/** A batch of different entries stays within the 1 MiB that many proxies allow for a body. */
+const ENTRIES_BYTES_MAX = 1_000_000
 /** A node gives no longer page. */
 const PAGE_ENTRIES_MAX = 1000
 /** The longest backoff between two attempts to connect. A hidden page saves its battery. */
@@ -106,13 +108,27 @@ export async function append(url, value, options = {}) {
  * @param {string | URL} url
  * @param {Iterable<string | number>} keys
  * @param {unknown} value
- * @param {import('./needletail.js').AppendOptions} [options]
+ * @param {import('./needletail.js').BatchOptions} [options]
  */
 export async function appendMany(url, keys, value, options = {}) {
   if (typeof keys === 'string') throw new TypeError('appendMany: keys must be a list')
-  const batch = new Batch(new Appender(url, options), value)
+  const batch = new KeysBatch(new Appender(url, options), value)
   await batch.appendAll([...new Set(Array.from(keys, String))])
   return { offsets: Object.fromEntries(batch.offsets), errors: Object.fromEntries(batch.errors) }
+}
+
+/**
+ * Adds any number of different entries, at `/TABLE/append`. It retries as `append` does.
+ * @param {string | URL} url
+ * @param {Iterable<import('./needletail.js').NewEntry>} entries
+ * @param {import('./needletail.js').BatchOptions} [options]
+ */
+export async function appendEntries(url, entries, options = {}) {
+  const encoded = Array.from(entries, encodeEntry)
+  const batch = new EntriesBatch(new Appender(url, options))
+  await batch.appendAll(encoded)
+  const offsets = encoded.map(({ position }) => batch.offsets.get(position) ?? null)
+  return { offsets, errors: Object.fromEntries(batch.errors) }
 }
 
 /**
@@ -121,9 +137,36 @@ export async function appendMany(url, keys, value, options = {}) {
  * @param {import('./needletail.js').PageOptions} [options]
  */
 export async function entries(url, options = {}) {
-  const { before, limit, state } = options
-  const page = await get(withParameters(url, { before, limit, state }), options)
-  return page ?? { entries: [], more: false }
+  const { before, limit, state, id } = options
+  const address = withParameters(url, { before, limit, state, id })
+  try {
+    return await withTimeout(REQUEST_TIMEOUT_MS, async (signal) => {
+      const response = await request(address, options, { method: 'GET', signal })
+      const page = await readJSON(response)
+      return { ...page, entries: page.entries.map(withDate), version: versionOf(response) }
+    })
+  } catch (error) {
+    if (error?.status === 404) return { entries: [], more: false, version: 0 }
+    throw error
+  }
+}
+
+/**
+ * Sets the state of an inbox's entries, and returns its unread count.
+ * @param {string} table
+ * @param {string | number} key
+ * @param {string | Iterable<string> | { upTo: string }} offsets
+ * @param {import('./needletail.js').EntryState} [state]
+ * @param {Options} [options]
+ */
+export async function mark(table, key, offsets, state = 'read', options) {
+  try {
+    return await post(pathOf(table, 'mark', key), { ...selectionOf(offsets), state }, options)
+  } catch (error) {
+    // The log is gone, and so are these entries.
+    if (error?.status === 404) return { unread: 0 }
+    throw error
+  }
 }
 
 /** Deletes one entry of the log at `/TABLE/entries/KEY`. Returns false if it was gone already. */
@@ -244,7 +287,11 @@ export function createClient(base, defaults) {
     post: (url, body, options) => post(url, body, merged(options)),
     append: (url, value, options) => append(url, value, merged(options)),
     appendMany: (url, keys, value, options) => appendMany(url, keys, value, merged(options)),
+    appendEntries: (url, entries, options) => appendEntries(url, entries, merged(options)),
     entries: (url, options) => entries(url, merged(options)),
+    mark: (table, key, offsets, state, options) => {
+      return mark(table, key, offsets, state, merged(options))
+    },
     deleteEntry: (url, offset, options) => deleteEntry(url, offset, merged(options)),
     withdraw: (table, key, id, options) => withdraw(table, key, id, merged(options)),
     publish: (url, value, options) => publish(url, value, merged(options)),
@@ -275,6 +322,23 @@ async function removeIfPresent(url, options) {
     if (error.status === 404) return false
     throw error
   }
+}
+
+/** The fields of a mark that say which entries it is for. */
+function selectionOf(offsets) {
+  if (typeof offsets === 'string') return { offsets: [offsets] }
+  if (offsets.upTo !== undefined) return { up_to: offsets.upTo }
+  return { offsets: [...offsets] }
+}
+
+/** An ETag begins with the version. Without one, this gives NaN, which `ifVersion` refuses. */
+function versionOf(response) {
+  return Number(response.headers.get('ETag')?.match(/"(\d+)/)?.[1])
+}
+
+/** The node sends an entry's time as milliseconds since 1970. */
+function withDate(entry) {
+  return entry.time === undefined ? entry : { ...entry, time: new Date(entry.time) }
 }
 
 async function readJSON(response) {
@@ -391,27 +455,36 @@ function isRefusal(error) {
 
 // --- Appends -------------------------------------------------------------------------------------
 
-/** Sends the requests of one `append` or `appendMany`. They share an idempotency key. */
+/** Sends the requests of one `append`, `appendMany` or `appendEntries`. */
 class Appender {
   constructor(url, options) {
-    const { id, quiet, idempotencyKey, retryFor = 60 } = options
+    const { id, quiet, hooks, state, time, ifVersion, idempotencyKey, retryFor = 60 } = options
     // `fetch` would report a bad key like a failure of the network.
     if (/[^ -~]/.test(idempotencyKey ?? '')) throw new Error('idempotencyKey must be ASCII')
-    this.href = locate(withParameters(url, { id, quiet: quiet || undefined }), options).href
+    const parameters = { id, quiet: quiet || undefined, hooks, state, time: millisecondsOf(time) }
+    this.href = locate(withParameters(url, parameters), options).href
     this.options = options
+    this.condition = conditionOf(ifVersion)
     this.idempotencyKey = idempotencyKey || randomKey()
     this.limitMs = Math.min(retryFor * 1000, APPEND_RETRY_MS_MAX)
   }
 
-  /** Calls `tryOnce` for each attempt, with a function that sends a body and returns the reply. */
+  /**
+   * Calls `tryOnce` for each attempt, with a function that sends a body and returns the reply.
+   * That function's second argument is a suffix for the idempotency key.
+   */
   retry(tryOnce) {
     return retry(this.limitMs, (signal, isRetry) => {
-      return tryOnce((body) => this.send(body, signal, isRetry))
+      return tryOnce((body, suffix = '') => this.send(body, suffix, signal, isRetry))
     })
   }
 
-  async send(body, signal, isRetry) {
-    const headers = { 'Content-Type': 'application/json', 'Idempotency-Key': this.idempotencyKey }
+  async send(body, suffix, signal, isRetry) {
+    const headers = {
+      'Content-Type': 'application/json',
+      'Idempotency-Key': this.idempotencyKey + suffix,
+      ...this.condition,
+    }
     // `fetch` can't ask for a new connection, but it can use up the old ones. A load balancer can
     // then choose another node. Browsers ignore this header.
     if (isRetry) headers.Connection = 'close'
@@ -420,20 +493,74 @@ class Appender {
   }
 }
 
-/** One value for many logs. Each key ends up in `offsets` or in `errors`, or the batch throws. */
+/** The header fields for the option `ifVersion`. Version 0 stands for a missing log. */
+function conditionOf(version) {
+  if (version === undefined) return {}
+  if (!Number.isInteger(version)) {
+    throw new TypeError(`ifVersion is ${version}. A page has a version only if it has an ETag`)
+  }
+  return version === 0 ? { 'If-None-Match': '*' } : { 'If-Match': `"${version}"` }
+}
+
+/** JSON would turn an invalid Date into null, and the entry would silently get the present time. */
+function millisecondsOf(time) {
+  if (time === undefined || time === null) return undefined
+  const milliseconds = time.getTime?.()
+  if (!Number.isInteger(milliseconds)) throw new TypeError(`The time ${time} is no valid Date`)
+  return milliseconds
+}
+
+/**
+ * What both kinds of batch share: the outcomes, and the retries of one request.
+ *
+ * A subclass divides its work into items, which are always sent whole. Its `attempt` sends some
+ * items once and records the reply. Its `isUnconfirmed` says whether an item has got 503.
+ */
 class Batch {
   offsets = new Map()
   errors = new Map()
 
-  constructor(appender, value) {
+  constructor(appender) {
     this.appender = appender
+  }
+
+  /** Sends one request, and repeats the items whose outcome is unknown. */
+  async appendPart(items) {
+    let pending = items
+    try {
+      await this.appender.retry(async (send) => {
+        await this.attempt(pending, send)
+        pending = pending.filter((item) => this.isUnconfirmed(item))
+        if (pending.length > 0) throw Object.assign(new Error('Not confirmed'), { status: 503 })
+      })
+    } catch (error) {
+      const isInResult = pending.every((item) => this.isUnconfirmed(item))
+      if (!isInResult) throw error
+    }
+  }
+
+  recordOffset(name, offset) {
+    this.offsets.set(name, offset)
+    this.errors.delete(name)
+  }
+
+  /** An entry that was confirmed stays so, even if it fails when it is sent again. */
+  recordError(name, error) {
+    if (!this.offsets.has(name)) this.errors.set(name, error)
+  }
+}
+
+/** One value for many logs. Each key ends up in `offsets` or in `errors`, or the batch throws. */
+class KeysBatch extends Batch {
+  constructor(appender, value) {
+    super(appender)
     this.valueText = JSON.stringify(value)
     if (this.valueText === undefined) throw new TypeError('appendMany: the value is missing')
   }
 
   async appendAll(keys) {
     const fitting = Math.floor(BATCH_BYTES_MAX / byteLengthOf(this.valueText))
-    let keysMax = Math.max(1, Math.min(BATCH_KEYS_MAX, fitting))
+    let keysMax = Math.max(1, Math.min(BATCH_ENTRIES_MAX, fitting))
     let done = 0
     while (done < keys.length) {
       const part = keys.slice(done, done + keysMax)
@@ -448,28 +575,184 @@ class Batch {
     }
   }
 
-  /** Sends one request, and repeats the keys whose outcome is unknown. */
-  async appendPart(keys) {
-    let pending = keys
-    try {
-      await this.appender.retry(async (send) => {
-        this.record(await send(`{"keys":${JSON.stringify(pending)},"value":${this.valueText}}`))
-        pending = pending.filter((key) => this.errors.get(key)?.status === 503)
-        if (pending.length > 0) throw Object.assign(new Error('Not confirmed'), { status: 503 })
-      })
-    } catch (error) {
-      const isInResult = pending.every((key) => this.errors.has(key))
-      if (!isInResult) throw error
+  async attempt(keys, send) {
+    const body = `{"keys":${JSON.stringify(keys)},"value":${this.valueText}}`
+    const { offsets, errors } = await send(body)
+    for (const [key, error] of Object.entries(errors)) this.recordError(key, error)
+    for (const [key, offset] of Object.entries(offsets)) this.recordOffset(key, offset)
+  }
+
+  isUnconfirmed(key) {
+    return this.errors.get(key)?.status === 503
+  }
+}
+
+/**
+ * Different entries for many logs. Each position ends up in `offsets` or in `errors`, or the batch
+ * throws.
+ *
+ * The node remembers an entry by the idempotency key, its log, and its number among that log's
+ * entries in the request. So the items of this batch are Runs, which every retry sends whole, and
+ * the idempotency key ends with the place where a run starts. Where runs are cut depends only on
+ * their own entries and the node's limits. So a caller who repeats the call gets the same runs.
+ */
+class EntriesBatch extends Batch {
+  bytesMax = ENTRIES_BYTES_MAX
+  /** The keys that have an entry of unknown outcome. Their later entries must not overtake it. */
+  stoppedKeys = new Set()
+
+  async appendAll(entries) {
+    const runs = runsOf(entries)
+    let done = 0
+    while (done < runs.length) {
+      const part = this.nextPart(runs, done)
+      try {
+        await this.appendUnlessStopped(part)
+        done += part.length
+      } catch (error) {
+        if (error?.status !== 413) throw error
+        // The node's --max-value, or the burst of its --rate, allows less.
+        if (part.length > 1) this.bytesMax = sumOfBytes(part) / 2
+        else runs.splice(done, 1, ...this.splitOrFail(part[0], error))
+      }
     }
   }
 
-  record({ offsets, errors }) {
-    for (const [key, error] of Object.entries(errors)) this.errors.set(key, error)
-    for (const [key, offset] of Object.entries(offsets)) {
-      this.offsets.set(key, offset)
-      this.errors.delete(key)
+  /** The runs of a request share its idempotency key, so they must have the same start. */
+  nextPart(runs, first) {
+    const part = []
+    let count = 0
+    let bytes = 0
+    for (let index = first; runs[index]?.start === runs[first].start; index += 1) {
+      count += runs[index].entries.length
+      bytes += runs[index].bytes
+      if (part.length > 0 && (count > BATCH_ENTRIES_MAX || bytes > this.bytesMax)) break
+      part.push(runs[index])
+    }
+    return part
+  }
+
+  async appendUnlessStopped(part) {
+    const runs = []
+    for (const run of part) {
+      if (this.stoppedKeys.has(run.key)) this.giveUp(run, 'An earlier entry was not confirmed')
+      else runs.push(run)
+    }
+    if (runs.length > 0) await this.appendPart(runs)
+    for (const run of runs) {
+      if (this.isUnconfirmed(run)) this.stoppedKeys.add(run.key)
     }
   }
+
+  /** Returns the runs that take the place of one that is too large for a request of its own. */
+  splitOrFail(run, { status, message }) {
+    if (run.entries.length === 1) {
+      this.recordError(run.entries[0].position, { status, error: message })
+      return []
+    }
+    if (run.unconfirmedAttempts > 0) {
+      // A node with a higher limit may have stored it. Under another key, half would come twice.
+      this.giveUp(run, `An attempt was not confirmed, and the next was refused: ${message}`)
+      return []
+    }
+    return run.halves()
+  }
+
+  giveUp(run, error) {
+    this.stoppedKeys.add(run.key)
+    for (const { position } of run.entries) this.recordError(position, { status: 503, error })
+  }
+
+  async attempt(runs, send) {
+    const entries = runs.flatMap((run) => run.entries)
+    const body = `{"entries":[${entries.map(({ text }) => text).join(',')}]}`
+    let reply
+    for (const run of runs) run.unconfirmedAttempts += 1
+    try {
+      reply = await send(body, `#${runs[0].start}`)
+    } catch (error) {
+      const isNotStored = error?.status === 413 || error?.status === 429
+      if (isNotStored) for (const run of runs) run.unconfirmedAttempts -= 1
+      if (error?.status === 400) error.message = withCallersPosition(error.message, entries)
+      throw error
+    }
+    for (const [index, { position }] of entries.entries()) {
+      if (reply.offsets[index]) this.recordOffset(position, reply.offsets[index])
+      else this.recordError(position, reply.errors[index])
+    }
+  }
+
+  isUnconfirmed(run) {
+    return run.entries.some(({ position }) => this.errors.get(position)?.status === 503)
+  }
+}
+
+/** Consecutive entries of one key. `start` is the number of that key's entries before them. */
+class Run {
+  /** The attempts that may have stored these entries. */
+  unconfirmedAttempts = 0
+
+  constructor(key, start, entries = []) {
+    this.key = key
+    this.start = start
+    this.entries = entries
+    this.bytes = sumOfBytes(entries)
+  }
+
+  get end() {
+    return this.start + this.entries.length
+  }
+
+  hasRoomFor({ bytes }) {
+    return this.entries.length < BATCH_ENTRIES_MAX && this.bytes + bytes <= ENTRIES_BYTES_MAX
+  }
+
+  add(entry) {
+    this.entries.push(entry)
+    this.bytes += entry.bytes
+  }
+
+  halves() {
+    const middle = Math.ceil(this.entries.length / 2)
+    const first = new Run(this.key, this.start, this.entries.slice(0, middle))
+    return [first, new Run(this.key, first.end, this.entries.slice(middle))]
+  }
+}
+
+/** Gathers the entries of each key, in their order, in as few runs as fit a request. */
+function runsOf(entries) {
+  const runs = []
+  const lastRuns = new Map()
+  for (const entry of entries) {
+    let run = lastRuns.get(entry.key)
+    if (!run?.hasRoomFor(entry)) {
+      run = new Run(entry.key, run?.end ?? 0)
+      runs.push(run)
+      lastRuns.set(entry.key, run)
+    }
+    run.add(entry)
+  }
+  return runs
+}
+
+/** Unknown fields are passed on, so that the node names a misspelled one. */
+function encodeEntry(entry, position) {
+  const { key, value, id, time } = entry
+  if (key === undefined || key === null || value === undefined) {
+    throw new TypeError(`appendEntries: entries[${position}] needs a key and a value`)
+  }
+  const fields = { ...entry, key: String(key), id: id?.toString(), time: millisecondsOf(time) }
+  const text = JSON.stringify(fields)
+  return { position, key: fields.key, text, bytes: byteLengthOf(text) + ','.length }
+}
+
+/** The node names a malformed entry by its index in the request. */
+function withCallersPosition(message, entries) {
+  return message.replace(/^entries\[(\d+)\]/, (_, index) => `entries[${entries[index].position}]`)
+}
+
+function sumOfBytes(items) {
+  return items.reduce((sum, { bytes }) => sum + bytes, 0)
 }
 
 /** In UTF-8. Each escape stands for one byte. */
@@ -933,7 +1216,8 @@ class Inbox extends Subscriber {
     const { states = ['unread', 'read'], limit = 20 } = options
     this.inbox = `${table}/${key}`
     this.topics = [{ name: this.inbox, isPrefix: false }]
-    this.markPath = pathOf(table, 'mark', key)
+    this.table = table
+    this.key = key
     this.options = options
     this.states = states
     this.limit = limit
@@ -948,13 +1232,15 @@ class Inbox extends Subscriber {
     return this.state === 'refused' || this.state === 'stopped'
   }
 
-  async mark(offsets, state = 'read') {
-    await this.sendMark({ offsets: typeof offsets === 'string' ? [offsets] : [...offsets], state })
+  async mark(offsets, state) {
+    await mark(this.table, this.key, offsets, state, this.options)
+    // The stream may be slow or dead, and the user is waiting to see her mark.
+    if (this.revision > 0 && !this.hasEnded) this.read()
   }
 
   /** An entry that the user could not see yet stays unread. */
   async markAllRead() {
-    if (this.newestShown) await this.sendMark({ up_to: this.newestShown, state: 'read' })
+    if (this.newestShown) await this.mark({ upTo: this.newestShown }, 'read')
   }
 
   async showOlder() {
@@ -1019,8 +1305,9 @@ class Inbox extends Subscriber {
       entries = entries.filter((entry) => entry.offset !== offset && entry.offset !== replaces)
     }
     if (kind === 'Appended') {
-      const { id, state, value } = event
-      entries.push(id === undefined ? { offset, state, value } : { offset, id, state, value })
+      const { id, state, time, value } = event
+      const entry = { offset, state, time, value }
+      entries.push(id === undefined ? entry : { ...entry, id })
       entries.sort((a, b) => a.offset < b.offset ? 1 : -1)
     }
     if (entries.some((entry) => entry.offset <= first)) this.hasOlder = false
@@ -1122,17 +1409,6 @@ class Inbox extends Subscriber {
   cancelRead() {
     clearTimeout(this.reading?.timer)
     this.reading = null
-  }
-
-  async sendMark(mark) {
-    try {
-      await post(this.markPath, mark, this.options)
-    } catch (error) {
-      // The log is gone, and so are these entries.
-      if (error?.status !== 404) throw error
-    }
-    // The stream may be slow or dead, and the user is waiting to see her mark.
-    if (this.revision > 0 && !this.hasEnded) this.read()
   }
 
   show() {
@@ -1535,7 +1811,7 @@ class Feed {
     // The stream ends after these two, so they don't confirm it.
     if (control === 'bye' || control === 'expired') return
     this.confirm()
-    const change = { event: control, ...JSON.parse(data || '{}') }
+    const change = withDate({ event: control, ...JSON.parse(data || '{}') })
     const name = `${change.table}/${change.key}`
     const streamPosition = oldestPosition(this.subscribers, name)
     for (const subscriber of this.subscribers) {

@@ -1,5 +1,5 @@
 // needletail.js with a fake page, network and clock. Arguments choose cases by name.
-import { deepStrictEqual as same, match, ok } from 'node:assert'
+import { deepStrictEqual as same, match, ok, rejects } from 'node:assert'
 import { readFileSync } from 'node:fs'
 import { loadInReactNative } from './react_native.mjs'
 
@@ -23,8 +23,8 @@ class Request {
     this.write('retry: 2000\n')
   }
 
-  reply(body) {
-    this.resolve({ ok: true, text: async () => JSON.stringify(body) })
+  reply(body, headers = {}) {
+    this.resolve({ ok: true, headers: new Map(Object.entries(headers)), text: async () => JSON.stringify(body) })
   }
 
   refuse(status, error, headers = {}) {
@@ -161,6 +161,29 @@ class World {
     return { ...await result, sent, sizes: sent.map(({ length }) => length) }
   }
 
+  /**
+   * Each value is its entry's position. `outcomeOf` gives the status of a request, or a list with that of each entry.
+   * Returns the result, and the suffix of the idempotency key and the values of each request.
+   */
+  async appendEntries(keys, outcomeOf, fields) {
+    const sent = []
+    this.answer = (request) => {
+      const values = JSON.parse(request.body).entries.map(({ value }) => value)
+      sent.push([request.headers['Idempotency-Key'].replace('mine', ''), values])
+      const outcome = outcomeOf(values, sent.length)
+      if (!Array.isArray(outcome)) return request.refuse(outcome)
+      const offsets = outcome.map((status, index) => status === 201 ? offsetOf(values[index]) : null)
+      const errors = outcome.map((status, index) => [index, { status }]).filter(([index]) => !offsets[index])
+      request.reply({ offsets, errors: Object.fromEntries(errors) })
+    }
+    const entries = Array.from(keys, (key, value) => ({ key, value, ...fields }))
+    const result = this.client.appendEntries(`${HTTP}/t/append`, entries, { idempotencyKey: 'mine' })
+    await this.pass(3_600_000)
+    const { offsets, errors } = await result
+    const statuses = offsets.map((offset, position) => offset === offsetOf(position) ? 201 : errors[position].status)
+    return { statuses, errors, sent, sizes: sent.map(([suffix, { length }]) => `${length}${suffix}`) }
+  }
+
   read(token) {
     return this.client.get(`${HTTP}/t/key/k`, { token })
   }
@@ -234,7 +257,7 @@ class InboxScene {
   /** `replaced` is the older entry. */
   append(replaced, state = 'unread') {
     const value = Number(this.log.end) + 1
-    const entry = { offset: offsetOf(value), state, value }
+    const entry = { offset: offsetOf(value), state, time: value * 1000, value }
     const entries = [entry, ...this.log.entries.filter((other) => other !== replaced)]
     const first = entries.splice(this.keep)[0]?.offset ?? this.log.first
     const revision = this.log.revision + (replaced ? 1 : 0)
@@ -282,6 +305,7 @@ class InboxScene {
 
 const updated = (key, version) => ({ event: 'Updated', key, value: { version, timestamp: 1 } })
 const numbers = (length) => Array.from({ length }, (_, number) => number)
+const storeAll = (values) => values.map(() => 201)
 const hang = () => new Promise(() => {})
 const after = (delayMs, value) => new Promise((resolve) => setTimeout(() => resolve(value), delayMs))
 const jwt = (claims) => `head.${Buffer.from(JSON.stringify(claims)).toString('base64url')}.signature`
@@ -744,6 +768,79 @@ const tests = {
     const { error, sizes } = await world.appendMany(['a', 'b'], 1, () => 403)
     same([error.status, sizes], [403, [2]])
     same((await world.appendMany('17', 1, () => 201)).error.name, 'TypeError')
+  },
+
+  async 'splits different entries by count and by bytes, and keeps those of one key together'(world) {
+    const keys = numbers(1500).map((number) => number % 5)
+    const { sizes, statuses } = await world.appendEntries(keys, storeAll)
+    same([sizes, statuses], [['900#0', '600#0'], storeAll(keys)])
+    same((await world.appendEntries('k'.repeat(2001), storeAll)).sizes, ['1000#0', '1000#1000', '1#2000'])
+    const large = { id: 'é'.repeat(200_000) }
+    same((await world.appendEntries('abccc', storeAll, large)).sizes, ['2#0', '2#0', '1#2'])
+    same((await world.appendEntries([], storeAll)).sent, [])
+  },
+
+  async 'repeats all entries of a key that has got 503, and keeps what was confirmed'(world) {
+    const outcomes = [[201, 503, 201, 409], [503, 503], [201, 201]]
+    const { sent, statuses } = await world.appendEntries('abac', (_, attempt) => outcomes[attempt - 1])
+    same([sent.map(([, values]) => values), statuses], [[[0, 2, 1, 3], [0, 2], [0, 2]], [201, 201, 201, 409]])
+    const { errors } = await world.appendEntries('aa', (_, attempt) => attempt === 1 ? [201, 503] : [503, 503])
+    same(errors, { 1: { status: 503 } })
+  },
+
+  async 'sends no later entry of a key whose earlier one was never confirmed'(world) {
+    const outcomeOf = (values) => values.length > 2 ? 413 : values.map((value) => value === 1 ? 503 : 201)
+    const { sent, statuses } = await world.appendEntries('aaaab', outcomeOf)
+    same(statuses, [201, 503, 503, 503, 201])
+    ok(sent.every(([suffix]) => suffix === '#0'))
+  },
+
+  async 'does not split the entries of a key that a node with a higher limit may have stored'(world) {
+    const firstGets = (status) => (values, attempt) => {
+      if (attempt === 1) return status
+      return values.length > 1 ? 413 : [201]
+    }
+    same((await world.appendEntries('aab', firstGets(504))).statuses, [503, 503, 201])
+    same((await world.appendEntries('aab', firstGets(429))).statuses, [201, 201, 201])
+  },
+
+  async 'sends nothing if an entry lacks its key or value, or a time is no valid Date'(world) {
+    const good = { key: 'k', value: null }
+    for (const bad of [{ key: 'k' }, { value: 1 }, { ...good, time: new Date('soon') }, { ...good, time: 5 }]) {
+      await rejects(world.client.appendEntries(`${HTTP}/t/append`, [good, bad]), { name: 'TypeError' })
+    }
+    same(world.requests, [])
+  },
+
+  async 'sends hooks, state and time with each kind of append'(world) {
+    world.answer = (request) => request.reply({ offsets: ['07'], errors: {} })
+    const client = world.client.createClient(HTTP, { hooks: false, state: 'read', time: new Date(5000) })
+    await client.append('/t/append/k', 1)
+    await client.appendMany('/t/append', ['k'], 1)
+    await client.appendEntries('/t/append', [{ key: 'k', value: 1, hooks: true, time: new Date(6000) }])
+    same(world.requests.map(({ url }) => url.split('?')[1]), Array(3).fill('hooks=false&state=read&time=5000'))
+    same(JSON.parse(world.last.body).entries, [{ key: 'k', value: 1, hooks: true, time: 6000 }])
+  },
+
+  async 'takes the version from the ETag of a page, and appends nothing if that was missing'(world) {
+    const versionWith = async (headers) => {
+      world.answer = (request) => request.reply({ entries: [] }, headers)
+      return (await world.client.entries(`${HTTP}/t/entries/k`)).version
+    }
+    same(await versionWith({ ETag: 'W/"12-00000000000000ab-gzip"' }), 12)
+    const { error } = await world.append({ ifVersion: await versionWith({}) })
+    same([error.name, world.last.method], ['TypeError', 'GET'])
+  },
+
+  async 'gives the entries of an inbox a Date, from a page and from an event'(world) {
+    const scene = new InboxScene(world, 1)
+    let times
+    world.client.inbox('t/k', ({ entries }) => { times = entries.map(({ time }) => time) }, { base: HTTP })
+    await world.pass()
+    await scene.settle()
+    scene.append()
+    await scene.deliver()
+    same([times, scene.reads], [[new Date(2000), new Date(1000)], []])
   },
 
   async 'sends no DELETE for an entry without an offset'(world) {

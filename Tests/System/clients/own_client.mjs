@@ -12,8 +12,8 @@ export async function run({ client, node, direct, control }) {
   const { watch, follow, inbox, hold } = client
   const [get, put, patch, post, remove, append, publish] =
     ['get', 'put', 'patch', 'post', 'delete', 'append', 'publish'].map((name) => again(client[name]))
-  const [appendMany, entries, deleteEntry, withdraw] =
-    ['appendMany', 'entries', 'deleteEntry', 'withdraw'].map((name) => again(client[name]))
+  const [appendMany, entries, deleteEntry, withdraw, mark] =
+    ['appendMany', 'entries', 'deleteEntry', 'withdraw', 'mark'].map((name) => again(client[name]))
   const ask = async (what) => {
     const answer = await fetch(`${control}/${what}`, { method: 'POST' })
     if (!answer.ok) throw new Error(await answer.text())
@@ -248,7 +248,7 @@ export async function run({ client, node, direct, control }) {
       equal([Object.keys(offsets).sort(), errors['many/record'].status], [['many/a', 'many/é'], 409])
       equal((await send()).offsets['many/é'], offsets['many/é'])
       const page = await entries(`${node}/${table}/entries/many/é`)
-      equal([page.entries, page.more], [[{ offset: offsets['many/é'], state: 'unread', value: 'hi' }], false])
+      equal(page.entries.map(({ offset, state, value }) => [offset, state, value]), [[offsets['many/é'], 'unread', 'hi']])
       equal((await get(key('many/a'))).value.keep, 5)
     },
 
@@ -261,6 +261,33 @@ export async function run({ client, node, direct, control }) {
       equal(valuesOf(await entries(url, { limit: 2 })), [[4, 3], true])
       equal([await deleteEntry(url, offsets[3], { token }), await deleteEntry(url, offsets[3], { token })], [true, false])
       equal(valuesOf(await entries(url, { before: offsets[3] })), [[2, 1, 0], false])
+    },
+
+    async 'imports entries with their times, and marks them'() {
+      const times = [1, 2, 3].map((day) => new Date(Date.UTC(2023, 0, day)))
+      const old = times.map((time, value) => ({ key: 'old', value, time }))
+      const { offsets } = await client.appendEntries(`${node}/${table}/append?keep=5`, old, { token })
+      const options = { base: node, token }
+      equal(await mark(table, 'old', [offsets[0]], 'archived', options), { unread: 2 })
+      equal(await mark(table, 'old', { upTo: offsets[1] }, 'read', options), { unread: 1 })
+      equal(await mark(table, 'none', offsets, 'read', options), { unread: 0 })
+      const page = await entries(`${node}/${table}/entries/old`)
+      equal(page.entries.map(({ state, time }) => [state, time]), [['unread', times[2]], ['read', times[1]], ['archived', times[0]]])
+    },
+
+    async 'counts simultaneous comments by the id and the version of a page'() {
+      const read = (id) => entries(`${node}/${table}/entries/bundle`, { id })
+      const comment = async () => {
+        const { entries: [entry], version } = await read('comments')
+        const options = { token, id: 'comments', ifVersion: version }
+        await append(`${node}/${table}/append/bundle?keep=5`, (entry?.value ?? 0) + 1, options).catch((error) => {
+          if (error.status !== 412) throw error
+          return comment()
+        })
+      }
+      await Promise.all(Array.from({ length: 10 }, comment))
+      equal((await read('comments')).entries.map(({ value }) => value), [10])
+      equal((await read('likes')).entries, [])
     },
 
     async 'keeps an inbox and its archive true, beside a follower of the same log'() {

@@ -369,6 +369,17 @@ def test_the_types_pass_a_strict_TypeScript(package, tmp_path):
         const wasThere: boolean = await client.withdraw('inbox', 17, 'a')
         const marked: Promise<void> = useInbox('inbox', 17, { states: ['archived'] }).mark([offset], 'unread')
         const inbox = client.inbox<string>('inbox/17', ({ entries }) => entries[0].value.length, { limit: 5 })
+        const { version, entries: [bundle] } = await client.entries<number>('/inbox/entries/17', { id: 'a' })
+        await client.append('/inbox/append/17', 1, { ifVersion: version, hooks: false, state: 'read', time: bundle.time })
+        const time: Date = useInbox('inbox', 17).entries[0].time
+        const result = await client.appendEntries('/inbox/append', [{ key: 17, value, time }], { hooks: false })
+        const outcome: string = result.offsets[0] ?? result.errors[0].error
+        const left: number = (await client.mark('inbox', 17, { upTo: offset })).unread
+        await client.mark('inbox', 17, [offset], 'archived')
+        // @ts-expect-error
+        client.appendEntries('/inbox/append', [{ key: 17, value, time: 1700000000000 }])
+        // @ts-expect-error
+        client.appendMany('/inbox/append', [17], value, { ifVersion: version })
         // @ts-expect-error
         inbox.mark(offset, 'seen')
         // @ts-expect-error
