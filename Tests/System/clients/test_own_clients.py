@@ -363,6 +363,7 @@ def unsteady_node():
     stand_in = Receiver()
     answers = iter([refuse, stand_in.hang_up, stand_in.never, accept])
     stand_in.replies["/t/append/k"] = lambda post: next(answers, refuse)(post)
+    stand_in.replies["/t/append/muted?hooks=false"] = lambda _: (201, {}, b'{"offset":"hooks=false"}')
     all_but_b = partial(accept_batch, unknown=["b"])
     batch_answers = iter([lambda _: (413, {}), stand_in.hang_up, all_but_b, accept_batch, accept_batch, all_but_b])
     stand_in.replies["/t/append"] = lambda post: next(batch_answers, refuse)(post)

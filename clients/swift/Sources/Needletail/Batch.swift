@@ -21,9 +21,13 @@ extension Client {
     /// With your own `idempotencyKey`, you can safely repeat the call within five minutes.
     public func appendMany(
         _ table: String, _ keys: some Sequence<String>, _ value: some Encodable, id: String? = nil,
-        quiet: Bool = false, keep: Int? = nil, keepFor: String? = nil, idempotencyKey: String? = nil
+        quiet: Bool = false, hooks: Bool = true, state: EntryState? = nil, time: Date? = nil,
+        keep: Int? = nil, keepFor: String? = nil, idempotencyKey: String? = nil
     ) async throws -> BatchResult {
-        let path = appendPath(table, nil, id: id, quiet: quiet, keep: keep, keepFor: keepFor)
+        let options = AppendOptions(
+            id: id, quiet: quiet, hooks: hooks, state: state, time: time, keep: keep,
+            keepFor: keepFor)
+        let path = path(table, "append", nil, try options.query())
         // Each log remembers the idempotency key by itself, so all requests share one.
         let append = AppendRequest(path: path, idempotencyKey: idempotencyKey)
         let valueBytes = try AppendRequest.encode(value).count

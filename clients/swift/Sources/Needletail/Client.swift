@@ -36,12 +36,13 @@ public struct Client: Sendable {
     }
 
     /// Writes a record. With `ifVersion`, it throws a `Refusal` of status 412 if the record has another version.
+    /// Version 0 writes only if there is no record.
     @discardableResult
     public func put<Value: Codable>(
         _ table: String, _ key: String, _ value: Value, ttl: String? = nil, ifVersion: Int? = nil
     ) async throws -> Record<Value> {
         var request = try await request("PUT", path(table, "key", key, ["ttl": ttl]), value)
-        request.setValue(ifVersion.map { "\"\($0)\"" }, forHTTPHeaderField: "If-Match")
+        request.require(version: ifVersion)
         return try await decodedReply(to: request)
     }
 
@@ -55,15 +56,30 @@ public struct Client: Sendable {
     /// With an `id`, the entry replaces the older one with that id, and is unread. With `quiet`, it takes the older
     /// one's state instead. Both need an inbox: a log whose `keep`, or whose table's, is at most 1,000.
     ///
+    /// With `hooks: false`, subscribers get the entry, but no webhook or push ever sends it. `state` is its first
+    /// state in an inbox. `time` imports an old entry, and must be later than every entry that the log has had.
+    ///
+    /// With `ifVersion`, it throws a `Refusal` of status 412 unless the log still has that `version` of a page.
+    /// Version 0 appends only if there is no log.
+    ///
     /// It retries, and the entry is stored once. If it gives up, the entry may have been stored.
     /// With your own `idempotencyKey`, you can safely repeat the call within five minutes.
     @discardableResult
     public func append(
         _ table: String, _ key: String, _ value: some Encodable, id: String? = nil,
-        quiet: Bool = false, keep: Int? = nil, keepFor: String? = nil, idempotencyKey: String? = nil
+        quiet: Bool = false, hooks: Bool = true, state: EntryState? = nil, time: Date? = nil,
+        keep: Int? = nil, keepFor: String? = nil, ifVersion: Int? = nil,
+        idempotencyKey: String? = nil
     ) async throws -> String {
-        let path = appendPath(table, key, id: id, quiet: quiet, keep: keep, keepFor: keepFor)
-        let append = AppendRequest(path: path, idempotencyKey: idempotencyKey)
+        guard ifVersion != unknownVersion else {
+            throw Refusal(status: 400, message: "The page had no ETag, so its version is unknown")
+        }
+        let options = AppendOptions(
+            id: id, quiet: quiet, hooks: hooks, state: state, time: time, keep: keep,
+            keepFor: keepFor)
+        let append = AppendRequest(
+            path: path(table, "append", key, try options.query()), idempotencyKey: idempotencyKey,
+            ifVersion: ifVersion)
         let body = try AppendRequest.encode(["value": value])
         var retries = Retries(seconds: retryFor)
         while true {
@@ -77,13 +93,36 @@ public struct Client: Sendable {
     }
 
     /// A log's newest entries, 20 by default. For the next page, pass the last entry's offset as `before`.
+    /// With `id`, the page has only the entry of an inbox that has this id, or none.
     /// A missing log gives an empty page.
     public func entries<Value: Decodable>(
-        _ table: String, _ key: String, before: String? = nil, limit: Int? = nil,
+        _ table: String, _ key: String, before: String? = nil, limit: Int? = nil, id: String? = nil,
         as type: Value.Type = Value.self
     ) async throws -> Page<Value> {
-        let path = path(table, "entries", key, ["before": before, "limit": limit.map(String.init)])
-        return try await find(path) ?? Page(entries: [], hasMore: false, unread: 0)
+        let query = ["before": before, "limit": limit.map(String.init), "id": id]
+        do {
+            let reply = try await send(request("GET", path(table, "entries", key, query)))
+            var page = try JSONDecoder().decode(Page<Value>.self, from: reply.body)
+            page.version = reply.version ?? unknownVersion
+            return page
+        } catch let refusal as Refusal where refusal.status == 404 {
+            return Page(entries: [], hasMore: false, unread: 0, version: 0)
+        }
+    }
+
+    /// Sets the state of up to 1,000 entries of an inbox, and returns its unread count.
+    /// Entries that are gone are ignored.
+    @discardableResult
+    public func mark(
+        _ table: String, _ key: String, offsets: some Sequence<String>, state: EntryState = .read
+    ) async throws -> Int {
+        try await mark(table, key, Mark(offsets: Array(offsets), state: state.rawValue))
+    }
+
+    /// Marks the unread entries of an inbox up to this offset as read, and returns its unread count.
+    @discardableResult
+    public func mark(_ table: String, _ key: String, upTo offset: String) async throws -> Int {
+        try await mark(table, key, Mark(upTo: offset, state: EntryState.read.rawValue))
     }
 
     /// Deletes one entry of a log. Returns false if there is no such entry.
@@ -114,16 +153,6 @@ public struct Client: Sendable {
         return pairs.isEmpty ? path : path + "?" + pairs.joined(separator: "&")
     }
 
-    func appendPath(
-        _ table: String, _ key: String?, id: String?, quiet: Bool, keep: Int?, keepFor: String?
-    ) -> String {
-        let query = [
-            "id": id, "quiet": quiet ? "true" : nil, "keep": keep.map(String.init),
-            "keep_for": keepFor,
-        ]
-        return path(table, "append", key, query)
-    }
-
     func escaped(_ text: String) -> String {
         let plain = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-._~"
         return text.addingPercentEncoding(withAllowedCharacters: CharacterSet(charactersIn: plain))
@@ -148,10 +177,26 @@ public struct Client: Sendable {
     private func request(_ method: String, _ path: String, _ value: some Encodable) async throws
         -> URLRequest
     {
+        try await request(method, path, body: JSONEncoder().encode(["value": value]))
+    }
+
+    private func request(_ method: String, _ path: String, body: Data) async throws -> URLRequest {
         var request = try await request(method, path)
         request.setValue("application/json", forHTTPHeaderField: "Content-Type")
-        request.httpBody = try JSONEncoder().encode(["value": value])
+        request.httpBody = body
         return request
+    }
+
+    private func mark(_ table: String, _ key: String, _ mark: Mark) async throws -> Int {
+        let body = try JSONEncoder().encode(mark)
+        do {
+            let request = try await request("POST", path(table, "mark", key), body: body)
+            let reply: Marked = try await decodedReply(to: request)
+            return reply.unread
+        } catch let refusal as Refusal where refusal.status == 404 {
+            // The log is gone, and so are these entries.
+            return 0
+        }
     }
 
     /// Sends an append once.
@@ -161,16 +206,16 @@ public struct Client: Sendable {
         // A retry gets a new connection, so that a load balancer can choose another node.
         let fresh = retries.failures > 0 ? URLSession(configuration: .ephemeral) : nil
         defer { fresh?.finishTasksAndInvalidate() }
-        var request = try await request("POST", append.path)
-        request.setValue("application/json", forHTTPHeaderField: "Content-Type")
+        var request = try await request("POST", append.path, body: body)
         request.setValue(append.idempotencyKey, forHTTPHeaderField: "Idempotency-Key")
-        request.httpBody = body
+        request.require(version: append.ifVersion)
         request.timeoutInterval = retries.timeout
         let reply = try await send(request, in: fresh ?? .shared)
-        return try JSONDecoder().decode(Reply.self, from: reply)
+        return try JSONDecoder().decode(Reply.self, from: reply.body)
     }
 
-    private func send(_ request: URLRequest, in session: URLSession = .shared) async throws -> Data
+    private func send(_ request: URLRequest, in session: URLSession = .shared) async throws
+        -> RawReply
     {
         let (body, response) = try await session.data(for: request)
         let head = response as? HTTPURLResponse
@@ -180,11 +225,11 @@ public struct Client: Sendable {
             refusal.retryAfter = head?.value(forHTTPHeaderField: "Retry-After").flatMap { UInt($0) }
             throw refusal
         }
-        return body
+        return RawReply(body: body, entityTag: head?.value(forHTTPHeaderField: "ETag"))
     }
 
     private func decodedReply<Body: Decodable>(to request: URLRequest) async throws -> Body {
-        try JSONDecoder().decode(Body.self, from: await send(request))
+        try JSONDecoder().decode(Body.self, from: await send(request).body)
     }
 
     private func deleteIfPresent(_ path: String) async throws -> Bool {
@@ -205,13 +250,67 @@ public struct Client: Sendable {
     }
 }
 
+/// The version of a page that came without an ETag, as through a proxy that removes it.
+private let unknownVersion = -1
+
+private struct RawReply {
+    var body: Data
+    var entityTag: String?
+
+    /// An entity tag begins with the version.
+    var version: Int? {
+        entityTag.flatMap { Int($0.drop { !$0.isNumber }.prefix(while: \.isNumber)) }
+    }
+}
+
+extension URLRequest {
+    /// Makes a write conditional. Version 0 stands for a key that does not exist.
+    fileprivate mutating func require(version: Int?) {
+        guard let version else { return }
+        if version == 0 {
+            setValue("*", forHTTPHeaderField: "If-None-Match")
+        } else {
+            setValue("\"\(version)\"", forHTTPHeaderField: "If-Match")
+        }
+    }
+}
+
+/// The parameters that `append` and `appendMany` share.
+struct AppendOptions {
+    var id: String?
+    var quiet: Bool
+    var hooks: Bool
+    var state: EntryState?
+    var time: Date?
+    var keep: Int?
+    var keepFor: String?
+
+    func query() throws -> [String: String?] {
+        [
+            "id": id, "quiet": quiet ? "true" : nil, "hooks": hooks ? nil : "false",
+            "state": state?.rawValue, "time": try time.map(Self.milliseconds),
+            "keep": keep.map(String.init), "keep_for": keepFor,
+        ]
+    }
+
+    /// It rounds, because a `Date` holds most milliseconds only approximately.
+    private static func milliseconds(of time: Date) throws -> String {
+        guard let count = Int64(exactly: (time.timeIntervalSince1970 * 1000).rounded()) else {
+            throw Refusal(status: 400, message: "time is not a valid date")
+        }
+        return String(count)
+    }
+}
+
 /// What all attempts of an append have in common.
 struct AppendRequest {
     let path: String
     let idempotencyKey: String
+    let ifVersion: Int?
 
-    init(path: String, idempotencyKey: String?) {
+    init(path: String, idempotencyKey: String?, ifVersion: Int? = nil) {
         self.path = path
+        self.ifVersion = ifVersion
         self.idempotencyKey = idempotencyKey ?? String(UInt64.random(in: 0 ... .max), radix: 16)
     }
 
@@ -227,6 +326,27 @@ private struct Appended: Decodable {
     var offset: String
 }
 
+private struct Mark: Encodable {
+    var offsets: [String]?
+    var upTo: String?
+    var state: String
+
+    enum CodingKeys: String, CodingKey {
+        case offsets, state
+        case upTo = "up_to"
+    }
+}
+
+private struct Marked: Decodable {
+    var unread: Int
+}
+
+extension Date {
+    init(millisecondsSince1970 milliseconds: Int64) {
+        self.init(timeIntervalSince1970: Double(milliseconds) / 1000)
+    }
+}
+
 /// The state of an entry in an inbox.
 public enum EntryState: String, Decodable, Sendable {
     case unread, read, archived
@@ -240,6 +360,15 @@ public struct Page<Value: Decodable>: Decodable {
         /// nil unless the log is an inbox.
         public var state: EntryState?
         public var value: Value
+        private var timeMs: Int64?
+
+        /// When it was appended, or the `time` of its append. nil unless the log is an inbox.
+        public var time: Date? { timeMs.map(Date.init(millisecondsSince1970:)) }
+
+        enum CodingKeys: String, CodingKey {
+            case offset, id, state, value
+            case timeMs = "time"
+        }
     }
 
     public var entries: [Entry]
@@ -247,6 +376,8 @@ public struct Page<Value: Decodable>: Decodable {
     public var hasMore: Bool
     /// The unread entries of the whole log. nil unless the log is an inbox.
     public var unread: Int?
+    /// The log's version, for an append's `ifVersion`. It is 0 if there is no log.
+    public var version: Int = unknownVersion
 
     enum CodingKeys: String, CodingKey {
         case entries, unread

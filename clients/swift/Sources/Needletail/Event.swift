@@ -26,6 +26,8 @@ public struct Event: Sendable {
     public var id: String?
     /// The offset of the older entry with that id, which is gone now.
     public var replaces: String?
+    /// For an inbox's entry in `follow`: when it was appended, or the `time` of its append.
+    public var time: Date?
     /// Whether it was there before the watch began.
     public var isInitial = false
     /// The event as the node sent it.
@@ -67,6 +69,7 @@ struct EventHead: Decodable {
     var offset: String?
     var id: String?
     var replaces: String?
+    var time: Int64?
     var version: Int?
     var value: Stamp?
 }
@@ -76,6 +79,7 @@ extension Event {
         guard let kind = Kind(rawValue: message.name ?? head.event ?? "") else { return nil }
         self.init(
             kind: kind, table: head.table, key: head.key, offset: head.offset, id: head.id,
-            replaces: head.replaces, json: message.data)
+            replaces: head.replaces, time: head.time.map(Date.init(millisecondsSince1970:)),
+            json: message.data)
     }
 }

@@ -62,11 +62,14 @@ struct Follower: Reader {
             position = found?.offset.map(Start.after) ?? .start
         case .start, .after: break
         }
-        return (client.path(table, "subscribe", key, ["from": position.text]), nil)
+        // Only with `states` does the node send the times of an inbox's entries.
+        let query = ["from": position.text, "states": "true"]
+        return (client.path(table, "subscribe", key, query), nil)
     }
 
     mutating func take(_ message: Message) -> [Event] {
-        guard let head = message.head else { return [] }
+        // The offset in `removed` is that of an older entry, and not the stream's position.
+        guard message.name != "removed", let head = message.head else { return [] }
         if let offset = head.offset { position = .after(offset) }
         if message.name == "following" { isCurrent = true }
         guard var event = Event(message, head) else { return [] }

@@ -93,7 +93,7 @@ struct ClientTests {
         let first = try await client.append("swift", "bell", 1, id: like, keep: 50)
         var events = client.follow("swift", "bell", from: .last(1)).makeAsyncIterator()
         #expect(try await events.next()?.id == like)
-        try await Node.markRead("swift", "bell", upTo: first)
+        try await client.mark("swift", "bell", upTo: first)
         try await client.append("swift", "bell", 2, id: like, quiet: true)
         #expect(try await events.next()?.replaces == first)
         _ = try await client.appendMany("swift", ["bell"], 3, id: like, quiet: true)
@@ -104,6 +104,75 @@ struct ClientTests {
         #expect(loud.entries.map(\.id) == [like] && loud.unread == 1)
         #expect(try await client.withdraw("swift", "bell", id: like))
         #expect(try await !client.withdraw("swift", "bell", id: like))
+    }
+
+    @Test("marks entries by their offsets, and up to an offset")
+    func marks() async throws {
+        var offsets: [String] = []
+        for number in 1...4 {
+            offsets.append(try await client.append("swift", "marks", number, keep: 50))
+        }
+        #expect(
+            try await client.mark("swift", "marks", offsets: [offsets[0]], state: .archived) == 3)
+        #expect(try await client.mark("swift", "marks", upTo: offsets[1]) == 2)
+        #expect(try await client.mark("swift", "marks", offsets: [offsets[3]]) == 1)
+        let page = try await client.entries("swift", "marks", as: Int.self)
+        #expect(page.entries.map(\.state) == [.read, .unread, .read, .archived])
+        #expect(try await client.mark("swift", "no marks", offsets: offsets) == 0)
+    }
+
+    @Test("reads an entry by its id, and appends only if the log is unchanged")
+    func conditions() async throws {
+        func read(_ id: String) async throws -> Page<Int> {
+            try await client.entries("swift", "bundle", id: id)
+        }
+        func append(_ count: Int, after page: Page<Int>, key: String? = nil) async throws -> String
+        {
+            try await client.append(
+                "swift", "bundle", count, id: "a&b", keep: 50, ifVersion: page.version,
+                idempotencyKey: key)
+        }
+        let missing = try await read("a&b")
+        let offset = try await append(1, after: missing)
+        let late = await #expect(throws: Refusal.self) { try await append(9, after: missing) }
+        #expect(late?.status == 412)
+
+        try await client.append("swift", "bundle", 7)
+        #expect(try await read("other").entries.isEmpty)
+        let unmarked = try await read("a&b")
+        #expect(unmarked.entries.map(\.value) == [1])
+        try await client.mark("swift", "bundle", offsets: [offset])
+        let stale = await #expect(throws: Refusal.self) { try await append(9, after: unmarked) }
+        #expect(stale?.status == 412)
+
+        // A repeat gets the first reply, although the first attempt has changed the version.
+        let current = try await read("a&b")
+        let second = try await append(2, after: current, key: "second")
+        #expect(try await append(2, after: current, key: "second") == second)
+        #expect(try await read("a&b").entries.map(\.value) == [2])
+    }
+
+    @Test("imports entries with their times and states")
+    func imports() async throws {
+        let first = Date(timeIntervalSince1970: 1_700_000_000.001)
+        let second = Date(timeIntervalSince1970: 1_700_000_000.002)
+        try await client.append("swift", "old", 1, state: .read, time: first, keep: 50)
+        _ = try await client.appendMany("swift", ["old"], 2, state: .archived, time: second)
+        let again = await #expect(throws: Refusal.self) {
+            try await client.append("swift", "old", 2, time: second)
+        }
+        #expect(again?.status == 409)
+        let page = try await client.entries("swift", "old", as: Int.self)
+        #expect(page.entries.map(\.time) == [second, first])
+        #expect(page.entries.map(\.state) == [.archived, .read])
+        var events = client.follow("swift", "old", from: .start).makeAsyncIterator()
+        #expect(try await events.next()?.time == first)
+    }
+
+    @Test("asks that no hook sends an entry")
+    func hooks() async throws {
+        let client = Client(try #require(Node.unsteady))
+        #expect(try await client.append("t", "muted", 1, hooks: false) == "hooks=false")
     }
 
     @Test("appends to many logs, and names those that refuse")

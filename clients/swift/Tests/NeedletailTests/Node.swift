@@ -18,11 +18,6 @@ enum Node {
         Client(try #require(address)) { try await logIn() }
     }
 
-    static func markRead(_ table: String, _ key: String, upTo offset: String) async throws {
-        let url = "\(try #require(address))/\(table)/mark/\(key)"
-        _ = try await post(url, #"{"up_to":"\#(offset)","state":"read"}"#, token: logIn())
-    }
-
     private static func logIn() async throws -> String {
         let address = try #require(address)
         let body = try await post("\(address)/auth/swift", #"{"secret":"a long secret"}"#)
