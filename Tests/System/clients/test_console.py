@@ -325,6 +325,14 @@ async def test_an_inbox_shows_its_ids_and_states_and_each_change_of_them(browser
         assert await console.run("window.owned") is None
 
 
+async def test_an_imported_entry_shows_its_own_time(browser, node):
+    # Noon of 15 June 2023 in UTC, which is in that month everywhere.
+    path = "/inbox/append/17?keep=30&time=1686830400000"
+    assert node.request("POST", path, {"value": "Shipped"}, admin_token(node))[0] == 201
+    async with as_admin(browser, node, "keys/inbox/17") as console:
+        await console.sees("June 2023", ".entries")
+
+
 async def test_the_admin_is_warned_and_sets_and_removes_the_retention_of_a_table(browser, node):
     def retention():
         rules = node.request("GET", "/inbox")[1]

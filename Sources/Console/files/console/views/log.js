@@ -11,8 +11,8 @@ const entriesMax = 1000
 const drawEveryMs = 100
 
 function drawRow(entry) {
-  // An offset begins with the time of its entry.
-  const time = Number(entry.offset.split('_')[0])
+  // An offset begins with the time of its append. An imported entry is older, and an inbox says so in `time`.
+  const time = entry.time ?? Number(entry.offset.split('_')[0])
   const date = day(time) !== day(now()) && h('div', h('small', day(time)))
   const id = entry.id !== undefined && [', id ', h('span.m.id', entry.id)]
   const state = entry.state && h('div', h('small', h(`span.state.${entry.state}`, entry.state), id))
