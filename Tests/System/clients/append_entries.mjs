@@ -4,7 +4,8 @@ import { createClient } from '../../../clients/javascript/needletail.js'
 
 const [base, token] = process.argv.slice(2)
 const numbers = (length) => Array.from({ length }, (_, number) => number)
-const padded = (number) => ({ number, padding: 'é'.repeat(100) })
+/** About 2 KB. A body may exceed --max-value by some room for the JSON around a value. */
+const padded = (number) => ({ number, padding: 'é'.repeat(1000) })
 
 /** A client with a table of its own. `trouble` gets each of a batch's responses, and returns the one that the client sees. */
 class Scene {
@@ -47,7 +48,7 @@ const mixed = (count) => numbers(count).map((number) => ({ key: number % 2 ? 'bu
 
 const tests = {
   async 'splits after a 413, also within one key, and keeps the order'(scene) {
-    const entries = mixed(400)
+    const entries = mixed(300)
     await scene.check(entries, await scene.send(entries))
     ok(scene.statuses.includes(413))
   },
@@ -71,14 +72,14 @@ const tests = {
     const troubles = [lose, refuse, doubtTheLast, (response) => response]
     let count = 0
     scene.trouble = (response) => troubles[count++ % troubles.length](response)
-    const entries = mixed(160)
+    const entries = mixed(120)
     await scene.check(entries, await scene.send(entries))
     ok(count >= 3 * troubles.length, `only ${count} requests`)
   },
 
   async 'names refused entries by their positions, and stores those after them'(scene) {
     await scene.client.put(`/${scene.table}/key/record`, 1)
-    const values = [['a', 0], ['record', 1], ['a', 'x'.repeat(20_000)], ['b', 3], ['a', 4]]
+    const values = [['a', 0], ['record', 1], ['a', 'x'.repeat(200_000)], ['b', 3], ['a', 4]]
     const { offsets, errors } = await scene.send(values.map(([key, value]) => ({ key, value })))
     same(Object.entries(errors).map(([position, { status }]) => [position, status]), [['1', 409], ['2', 413]])
     same(offsets.map((offset) => offset === null), [false, true, true, false, false])
