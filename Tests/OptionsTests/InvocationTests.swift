@@ -355,6 +355,22 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         #expect(complaint(["--dbfilename", "a/b"])?.contains("without a slash") == true)
     }
 
+    @Test func `import with a table is for a running node, and signs as its backend`() throws {
+        let line = ["import", "-", "--table=inbox", "https://db:6661", "--dir", "d"]
+        guard
+            case .importNotifications(let request) = try Invocation.parse(
+                line, environment: { _ in nil })
+        else { throw NotServing() }
+        #expect(request.table == "inbox" && request.file == "-")
+        #expect(request.node.isSecure && request.node.address.port == 6661)
+        #expect(request.token.isBackend && request.token.directory == "d")
+        #expect(request.token.write == ["inbox/*"])
+        #expect(complaint(["import", "--table", "inbox"])?.contains("one FILE") == true)
+        #expect(complaint(["import", "a", "--table"])?.contains("--table needs a value") == true)
+        #expect(
+            complaint(["import", "a", "--table=t", "--fsync"])?.contains("no such flag") == true)
+    }
+
     @Test func `a third word is one too many`() {
         #expect(complaint(["a:1", "b:2", "c:3"])?.contains("unexpected argument") == true)
     }

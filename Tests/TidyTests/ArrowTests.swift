@@ -108,7 +108,7 @@ private let arrows: [String: Set<String>] = [
     ],
     "Subcommands": [
         "Replication", "Accounts", "Storage", "Files", "Hooks", "HTTPAPI", "Machine", "Keyspace",
-        "Journal", "Identity", "TLS", "Cluster", "Options", "Glibc",
+        "Journal", "Identity", "TLS", "Cluster", "Options", "Wire", "Glibc",
     ],
     "FeatureKit": [
         "Accounts", "Buffers", "Cluster", "HTTPAPI", "HTTPServer", "Identity", "Keyspace", "Live",

@@ -136,14 +136,6 @@ enum BackupCommand {
     private static func parseNodeURL(_ text: String, command: String) throws(OptionsError)
         -> BackupRequest.Source?
     {
-        let isSecure = text.hasPrefix("https://")
-        guard isSecure || text.hasPrefix("http://") else { return nil }
-        // The URL is not repeated in the error, because it may hold a password.
-        guard let address = Address(url: text) else {
-            throw OptionsError(
-                "\(command): the URL takes a host and a port only, as in http://127.0.0.1:6660; "
-                    + "set a password in ADMIN_PASSWORD")
-        }
-        return .node(NodeURL(address, isSecure: isSecure))
+        try NodeURL(argument: text, of: command).map { .node($0) }
     }
 }

@@ -6,6 +6,8 @@ public enum Invocation: Sendable {
     case serve(Configuration)
     /// `import FILE`: imports an RDB file into the data directory.
     case importDump(String, Configuration)
+    /// `import --table NAME FILE`: sends notifications to a running node.
+    case importNotifications(ImportRequest)
     /// `export FILE`: exports the data directory as an RDB file.
     case exportDump(String, Configuration)
     /// `check DIR`: reports the integrity of a data directory.
@@ -52,6 +54,9 @@ public enum Invocation: Sendable {
         if arguments.first == "restore" {
             return try BackupCommand.parseRestore(
                 Array(arguments.dropFirst()), environment: environment)
+        }
+        if ImportCommand.isForNotifications(arguments) {
+            return try ImportCommand.parse(Array(arguments.dropFirst()), environment: environment)
         }
         if arguments.first == "status" {
             return try StatusCommand.parse(Array(arguments.dropFirst()), environment: environment)
@@ -177,6 +182,7 @@ private struct MatchedArguments {
         _ argument: ArgumentScanner.Argument, scanner: inout ArgumentScanner
     ) throws(OptionsError) {
         let flag = argument.name
+        if flag == "-", subcommand == .importDump { throw ImportCommand.tableIsMissing }
         guard let option = flags.first(where: { $0.spelling == flag })
         else { throw unknownFlagError(flag) }
         guard option.parser.takesValue else {
@@ -199,6 +205,9 @@ private struct MatchedArguments {
             }
         }
         if let subcommand {
+            if subcommand == .importDump, try NodeURL(argument: text, of: "import") != nil {
+                throw ImportCommand.tableIsMissing
+            }
             guard file == nil || subcommand == .migrate else {
                 throw OptionsError(
                     "\(ValueText.quoted(text)): unexpected argument; \(subcommand.rawValue) takes "

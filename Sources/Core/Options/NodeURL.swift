@@ -1,4 +1,4 @@
-/// Where `status`, `backup` and `restore` find a running node.
+/// Where `status`, `backup`, `restore` and `import` find a running node.
 public struct NodeURL: Sendable, Equatable {
     public let address: Address
     public let isSecure: Bool
@@ -9,6 +9,19 @@ public struct NodeURL: Sendable, Equatable {
         self.address = address
         self.isSecure = isSecure
         self.isFromSettings = isFromSettings
+    }
+
+    /// nil: the argument is not a URL.
+    init?(argument text: String, of command: String) throws(OptionsError) {
+        let isSecure = text.hasPrefix("https://")
+        guard isSecure || text.hasPrefix("http://") else { return nil }
+        // The URL is not repeated in the error, because it may hold a password.
+        guard let address = Address(url: text) else {
+            throw OptionsError(
+                "\(command): the URL takes a host and a port only, as in http://127.0.0.1:6660; "
+                    + "set a password in ADMIN_PASSWORD")
+        }
+        self.init(address, isSecure: isSecure)
     }
 
     /// The node that was started on this machine with these variables.

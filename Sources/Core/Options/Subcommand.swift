@@ -14,7 +14,8 @@ enum Subcommand: String, CaseIterable {
         case .check: CheckCommand.usage
         case .backup: BackupCommand.usage
         case .restore: BackupCommand.restoreUsage
-        case .importDump, .exportDump: "needletail \(rawValue) FILE [options]"
+        case .importDump: ImportCommand.usage + "\n" + ImportCommand.dumpUsage
+        case .exportDump: "needletail export FILE [options]"
         case .migrate: "needletail migrate"
         }
     }
@@ -28,7 +29,7 @@ enum Subcommand: String, CaseIterable {
         case .check: "Check a data directory, or repair a copy of it."
         case .backup: "Back up a running node or cluster into one file."
         case .restore: "Restore a backup into a new directory, or a running cluster."
-        case .importDump: "Load a Redis RDB file into a new data directory."
+        case .importDump: "Import old notifications, or a Redis RDB file."
         case .exportDump: "Write a data directory as an RDB file."
         case .migrate: "Create or update the tables in PostgreSQL: accounts, outbox."
         }
@@ -43,8 +44,7 @@ enum Subcommand: String, CaseIterable {
         case .check: CheckCommand.help
         case .backup: BackupCommand.help
         case .restore: BackupCommand.restoreHelp
-        case .importDump:
-            helpText(example: "needletail import dump.rdb --dir data", options: "dir", "max-memory")
+        case .importDump: ImportCommand.help + Self.helpLines(of: ["dir", "max-memory"])
         case .exportDump:
             helpText(example: "needletail export out.rdb --dir data", options: "dir", "dump-for")
         case .migrate:
@@ -57,7 +57,10 @@ enum Subcommand: String, CaseIterable {
     /// The help of a command whose options are rows of the option table.
     private func helpText(example: String, options names: String...) -> String {
         let note = self == .migrate ? "" : " Stop any node that uses the directory first."
-        let options = Option.table.filter { names.contains($0.name) }.map(OptionsText.helpLines)
-        return "Usage: \(usage)\n\n\(brief)\(note)\n\n  \(example)\n\n" + options.joined()
+        return "Usage: \(usage)\n\n\(brief)\(note)\n\n  \(example)\n\n" + Self.helpLines(of: names)
+    }
+
+    private static func helpLines(of names: [String]) -> String {
+        Option.table.filter { names.contains($0.name) }.map(OptionsText.helpLines).joined()
     }
 }

@@ -26,9 +26,7 @@ public enum Program {
             let invocation = try Invocation.parse(arguments, declared: declarations.options) {
                 SystemInfo.environment($0) ?? service[$0]
             }
-            if case .backup(let request) = invocation, case .node(let url) = request.source,
-                url.isFromSettings
-            {
+            if let url = nodeThatGetsCredential(in: invocation), url.isFromSettings {
                 try service.verifyPortOwner(host: url.address.host, port: url.address.port)
             }
             return try run(invocation, declarations, service: service)
@@ -39,6 +37,14 @@ public enum Program {
         } catch {
             printError("\(error)")
             return 1
+        }
+    }
+
+    private static func nodeThatGetsCredential(in invocation: Invocation) -> NodeURL? {
+        switch invocation {
+        case .backup(let request): if case .node(let url) = request.source { url } else { nil }
+        case .importNotifications(let request): request.node
+        default: nil
         }
     }
 
@@ -59,6 +65,7 @@ public enum Program {
         case .importDump(let file, let configuration):
             return try DumpCommand.importDump(
                 from: file, configuration: configuration, log: Logger(configuration))
+        case .importNotifications(let request): return try NotificationImport.run(request)
         case .exportDump(let file, let configuration):
             return try DumpCommand.exportDump(
                 to: file, configuration: configuration, log: Logger(configuration))

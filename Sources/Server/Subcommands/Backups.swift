@@ -5,7 +5,7 @@ import Options
 import Replication
 import Storage
 
-/// What `backup` and `restore` share.
+/// What `backup` and `restore` share. `import` reads its input in the same way.
 enum Backups {
     /// The exit status if the backup lacks the bytes of some files, or entries of some logs.
     static let incompleteCode: Int32 = 3
@@ -39,6 +39,19 @@ enum Backups {
         } catch {
             throw LoadFailure(error.code == EWOULDBLOCK ? "\(path): \(whenTaken)" : "\(error)")
         }
+    }
+
+    /// `-` is stdin.
+    static func openInput(_ path: String) throws -> Int32 {
+        let fd = path == "-" ? 0 : unsafe open(path, O_RDONLY | O_CLOEXEC)
+        guard fd >= 0 else { throw SystemError("open \(path)", errno) }
+        return fd
+    }
+
+    /// A new name for temporary data. It is not in /tmp, which is often memory.
+    static func makeScratchPath(for command: String) -> String {
+        let parent = SystemInfo.environment("TMPDIR") ?? "/var/tmp"
+        return "\(parent)/needletail-\(command)-\(String(Randomness.uint64(), radix: 16))"
     }
 
     static func read(_ count: Int, from fd: Int32, _ name: String) throws

@@ -13,6 +13,11 @@ public enum DumpCommand {
     public static func importDump(from path: String, configuration: Configuration, log: Logger)
         throws -> Int32
     {
+        if (try? FileBytes.read(path, bytesMax: 1))?.first == UInt8(ascii: "{") {
+            throw LoadFailure(
+                "\(path) is JSON, and no RDB file. To import notifications, name their table: "
+                    + "needletail import --table inbox \(path)")
+        }
         let directory = try DataDirectory.open(configuration.dir, nodeID: configuration.nodeID)
         let outcome = try DumpImport(
             disk: directory.disk, directory: directory.path,

@@ -10,7 +10,7 @@ import Storage
 /// `needletail restore`: fills an empty directory or a running node from a backup.
 public enum RestoreCommand {
     public static func run(_ source: String, into path: String) throws -> Int32 {
-        let fd = try open(backup: source)
+        let fd = try Backups.openInput(source)
         try RestoreTarget.requireEmpty(path)
         let directory = try Backups.lockDirectory(path)
         let target = try RestoreTarget(directory.disk, in: path)
@@ -36,7 +36,7 @@ public enum RestoreCommand {
     public static func run(_ source: String, into request: BackupRequest) throws -> Int32 {
         signal(SIGPIPE, SIG_IGN)
         guard case .node(let url) = request.source else { return 1 }
-        let fd = try open(backup: source)
+        let fd = try Backups.openInput(source)
         let upload = RestoreUpload(NodeClient(url, silenceMsMax: 120_000), request)
         // A refusal should not wait for a long backup to be read.
         _ = try upload.fetchClusterOptions()
@@ -53,12 +53,6 @@ public enum RestoreCommand {
         return upload.gaps.exitStatus()
     }
 
-    private static func open(backup source: String) throws -> Int32 {
-        let fd = source == "-" ? 0 : unsafe Glibc.open(source, O_RDONLY | O_CLOEXEC)
-        guard fd >= 0 else { throw SystemError("open \(source)", errno) }
-        return fd
-    }
-
     private static func readBackup(
         _ source: String, fd: Int32, _ body: (BackupReader.Piece) throws -> Void
     ) throws {
@@ -69,10 +63,8 @@ public enum RestoreCommand {
         }
     }
 
-    /// Not in /tmp, which is often memory.
     private static func makeScratchFolder() throws -> String {
-        let parent = SystemInfo.environment("TMPDIR") ?? "/var/tmp"
-        let path = "\(parent)/needletail-restore-\(String(Randomness.uint64(), radix: 16))"
+        let path = Backups.makeScratchPath(for: "restore")
         guard unsafe mkdir(path, 0o700) == 0 else {
             throw SystemError(
                 "make \(path)", errno,

@@ -2,8 +2,8 @@ import Glibc
 import Machine
 import Options
 
-/// The variables that systemd gives the service. With them, `status`, `backup`, `token`, `migrate`
-/// and the other two programs need no arguments on its machine.
+/// The variables that systemd gives the service. With them, `status`, `backup`, `token`, `migrate`,
+/// `import` and the other two programs need no arguments on its machine.
 public enum ServiceSettings: Equatable, Sendable {
     case found([String: String])
     case unreadable(path: String)
@@ -32,8 +32,9 @@ public enum ServiceSettings: Equatable, Sendable {
     /// For a command of `needletail`. The service's secrets never go to a URL that somebody typed,
     /// unless `--dir` asks for that.
     public static func find(for arguments: [String], environment: (String) -> String?) -> Self {
+        let isImport = ImportCommand.isForNotifications(arguments)
         guard let command = arguments.first,
-            ["status", "backup", "token", "migrate"].contains(command),
+            isImport || ["status", "backup", "token", "migrate"].contains(command),
             !arguments.contains("--help"), command != "status" || arguments.count == 1
         else { return .unused }
         let namesDatabase = ["DATABASE_URL", "OUTBOX_URL"].contains {
@@ -42,6 +43,8 @@ public enum ServiceSettings: Equatable, Sendable {
         if command == "migrate", namesDatabase { return .unused }
         let directory = dirOption(in: arguments)
         if command == "backup", arguments.count > 2, directory == nil { return .unused }
+        let namesURL = arguments.contains { $0.hasPrefix("http://") || $0.hasPrefix("https://") }
+        if isImport, namesURL, directory == nil { return .unused }
         return find(directory: directory, environment: environment)
     }
 

@@ -166,7 +166,7 @@ public struct DurableRequest {
     }
 
     /// RFC 3339, section 5.6.
-    static func epochMs(rfc3339 text: String) -> Int64? {
+    public static func epochMs(rfc3339 text: String) -> Int64? {
         var rest = Array(text.uppercased().utf8)[...]
         func skip(_ mark: Unicode.Scalar) -> Bool {
             rest.first == UInt8(ascii: mark) && rest.popFirst() != nil
