@@ -40,7 +40,7 @@ final class ImportFile {
         var offset = startOffset
         var line: UInt32 = 1
         func endLine() throws {
-            if text.contains(where: { $0 > UInt8(ascii: " ") }) {
+            if !text.allSatisfy(" \t\r".utf8.contains) {
                 try body(text, Place(offset: offset, byteCount: UInt32(text.count), line: line))
             }
             offset += text.count + 1

@@ -33,6 +33,8 @@ final class ImportNode {
     private let client: NodeClient
     private let request: ImportRequest
     private var token: String?
+    /// Until the node has taken a batch, 401 means a wrong key, and a new token would not help.
+    private var wasAuthorized = false
 
     init(_ request: ImportRequest) {
         client = NodeClient(request.node, silenceMsMax: Self.silenceMsMax)
@@ -69,7 +71,13 @@ final class ImportNode {
     /// Sends a batch, and returns the refusals by their positions in it.
     func append(_ entries: [JSONText]) throws -> [Int: Refusal] {
         let body = JSONText(["entries": entries]).bytes
-        let reply = try send("POST", "/\(request.table)/append", body: body)
+        let reply: JSONText
+        do {
+            reply = try send("POST", "/\(request.table)/append", body: body)
+        } catch let refusal as Refusal where refusal.status == 401 && !wasAuthorized {
+            throw LoadFailure("\(refusal)")
+        }
+        wasAuthorized = true
         guard let errors = reply["errors"] else { throw Self.unexpected(reply) }
         var refusals: [Int: Refusal] = [:]
         for (name, error) in errors.fields {

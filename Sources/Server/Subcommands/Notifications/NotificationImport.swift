@@ -25,7 +25,7 @@ public enum NotificationImport {
         let plan = ImportPlan(consume lines, limits: limits)
         let upload = ImportUpload(plan, from: file, to: node, tableLimits: limits)
         printError(
-            "importing \(upload.report.totalCount) notifications into \(request.table) at "
+            "importing \(describe(count: upload.report.totalCount)) into \(request.table) at "
                 + "\(request.node.address)")
         do {
             try upload.run()
@@ -33,11 +33,15 @@ public enum NotificationImport {
             print(upload.report.summary)
             let leftCount = upload.report.totalCount - upload.report.doneCount
             throw LoadFailure(
-                "\(error). The import has stopped with \(leftCount) notifications left: "
+                "\(error). The import has stopped with \(describe(count: leftCount)) left: "
                     + "run it again before you send new ones, and it adds what is missing")
         }
         print(upload.report.summary)
         return upload.report.failedCount == 0 ? 0 : incompleteCode
+    }
+
+    private static func describe(count: Int) -> String {
+        count == 1 ? "1 notification" : "\(count) notifications"
     }
 
     private static func readAndCheck(_ file: ImportFile) throws -> ImportPlan.Builder {
