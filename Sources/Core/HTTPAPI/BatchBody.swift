@@ -64,9 +64,11 @@ public struct BatchBody {
                 "The body needs a list of keys and a value, or a list of entries, as in \(Self.example)"
             )
         }
-        if let value {
-            try RequestRefusal.checkValue(count: value.count, max: valueBytesMax)
-        } else if body.count > valueBytesMax {
+        if let value, value.count > valueBytesMax {
+            throw RequestRefusal(
+                status: .contentTooLarge, message: .valueTooLong(value.count, max: valueBytesMax))
+        }
+        if value == nil, body.count > valueBytesMax {
             throw RequestRefusal(
                 status: .contentTooLarge,
                 message:
