@@ -31,6 +31,11 @@ def user(name, read=(), write=()):
     return make_token(name, TOKEN_S, read=read, write=write)
 
 
+def time_of(offset):
+    """The time of an entry that was not imported: that of its append, with which its offset begins."""
+    return int(offset.partition("_")[0])
+
+
 class Site(ExitStack):
     """A table that belongs to one test, and the node that the test asks."""
 

@@ -1,6 +1,6 @@
 """An entry with an id replaces the older one, and can be withdrawn."""
 
-from .sites import INBOX_ENTRIES_MAX, user
+from .sites import INBOX_ENTRIES_MAX, time_of, user
 from .test_batches import ONCE, statuses
 
 ID_BYTES_MAX = 128
@@ -14,7 +14,7 @@ def check_is_no_inbox(site, key, remedy="keep"):
     """Each refusal names the remedy, and changes nothing."""
     before = site.page(key)
     offset = before["entries"][0]["offset"]
-    for query in "?id=a", "?quiet=true", "?id=a&quiet=true":
+    for query in "?id=a", "?quiet=true", "?id=a&quiet=true", "?state=read":
         assert remedy in site.request(409, "POST", site.path("append", key) + query, {"value": 1}).json["error"]
     for refusal in [
         site.batch([key], 1, "?id=a")["errors"][key],
@@ -22,9 +22,11 @@ def check_is_no_inbox(site, key, remedy="keep"):
         site.mark(key, [offset], status=409),
         site.mark_up_to(key, offset, 409),
         site.page(key, "?state=unread", 409),
+        site.page(key, "?id=a", 409),
     ]:
         assert [refusal.get("status", 409), remedy in refusal["error"]] == [409, True]
     assert site.page(key) == before
+    assert "unread" not in site.summary(key)
     assert [set(before), set(before["entries"][0]) - {"encoding"}] == [{"entries", "more"}, {"offset", "value"}]
 
 
@@ -37,9 +39,9 @@ class Ids:
         site.mark(key, offsets)
         newest = site.notify(key, 4, "likes", keep=3)
         assert site.entries(key) == [
-            {"offset": offsets[0], "state": "read", "value": 1},
-            {"offset": offsets[2], "id": "other", "state": "read", "value": 3},
-            {"offset": newest, "id": "likes", "state": "unread", "value": 4},
+            {"offset": offsets[0], "state": "read", "time": time_of(offsets[0]), "value": 1},
+            {"offset": offsets[2], "id": "other", "state": "read", "time": time_of(offsets[2]), "value": 3},
+            {"offset": newest, "id": "likes", "state": "unread", "time": time_of(newest), "value": 4},
         ]
         assert [site.count(key), site.page(key)["unread"]] == [3, 1]
 

@@ -8,7 +8,7 @@ from harness import until
 from harness.members import LONG_TIMEOUT_S
 from harness.receiver import PUSH_KEYS, Receiver
 
-from .sites import ROOT
+from .sites import KEEP, ROOT, time_of
 from .test_entries import padded
 from .test_mark_rights import PUSH
 
@@ -22,7 +22,7 @@ END = 99
 class Hook:
     """A hook on one inbox. An entry is a text, and the tests name it by its length."""
 
-    def __init__(self, site, kind="webhook", key=None, wait_s=WAIT_S, **fields):
+    def __init__(self, site, kind="webhook", key=None, wait_s=WAIT_S, keep=KEEP, **fields):
         self.site, self.kind, self.key, self.wait_s = site, kind, key or site.key(), wait_s
         self.receiver, self.path = site.enter_context(Receiver()), f"/hooks/{site.table}"
         url = self.receiver.url + "/hook"
@@ -30,10 +30,10 @@ class Hook:
         wait = {"wait": f"{wait_s}s"} if wait_s else {}
         self.body = {"topics": [f"{site.table}/{self.key}"], **target, **wait, **fields}
         site.request(201, "PUT", self.path, self.body, ROOT)
-        self.seen_count = 0
+        self.keep, self.seen_count = keep, 0
 
     def notify(self, length, entry_id=None, is_quiet=False):
-        return self.site.notify(self.key, "x" * length, entry_id, is_quiet)
+        return self.site.notify(self.key, "x" * length, entry_id, is_quiet, self.keep)
 
     def shown(self):
         return self.site.request(200, "GET", self.path, token=ROOT).json
@@ -100,7 +100,7 @@ class InboxHooks:
         assert hook.sent() == [3]
         site.withdraw(hook.key, "a")
         assert hook.sent() == []
-        fields = {"offset": loud, "id": "a", "replaces": quiet, "value": "xxx"}
+        fields = {"offset": loud, "id": "a", "replaces": quiet, "time": time_of(loud), "value": "xxx"}
         assert {"event": "Appended", "table": site.table, "key": hook.key, **fields} in [
             post.json for post in hook.receiver.posts
         ]

@@ -10,7 +10,7 @@ from harness import SEED
 from harness.producers import START, read_entries
 from harness.subscribers import Socket, Stream
 
-from .sites import BACKEND, ROOT
+from .sites import BACKEND, ROOT, time_of
 
 STATES = ["unread", "read", "archived"]
 #: Most values are short. The longer ones fill a page of the log, or are too long for an event.
@@ -75,7 +75,8 @@ class Inbox:
         offset = self.site.notify(self.key, value, name, is_quiet, self.keep)
         entry = {"offset": offset, "value": value} | ({"id": name} if name else {})
         self.events[offset] = entry | ({"replaces": older["offset"]} if older else {})
-        self.entries.append(entry | {"state": older["state"] if older and is_quiet else "unread"})
+        state = older["state"] if older and is_quiet else "unread"
+        self.entries.append(entry | {"state": state, "time": time_of(offset)})
         self.trim(self.keep)
 
     def change_keep(self):
@@ -131,6 +132,7 @@ class Inbox:
         assert self.site.entries(self.key) == self.entries
         summary = self.site.summary(self.key)
         assert [summary["count"], self.redis("XLEN", self.key)] == [len(self.entries)] * 2
+        assert summary["unread"] == self.unread
         assert [self.dropped <= summary["first"], self.values(summary["first"])] == [True, self.values()]
         fields = [fields for _, fields in self.redis("XRANGE", self.key, "-", "+")]
         assert [(name, json.loads(text)) for name, text in fields] == [("data", value) for value in self.values()]
@@ -233,7 +235,7 @@ class Device(Follower):
         if name == "marked":
             set_states(self.entries, event)
         elif name == "Appended":
-            entry = self.inbox.events[event["offset"]] | {"state": event["state"]}
+            entry = self.inbox.events[event["offset"]] | {"state": event["state"], "time": event["time"]}
             self.entries.append({field: value for field, value in entry.items() if field != "replaces"})
         self.is_stale |= name == "reset"
         if name != "reset" and (name == "following" or not self.is_uncounted):

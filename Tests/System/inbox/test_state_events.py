@@ -9,7 +9,7 @@ from harness.http1 import Origin
 from harness.producers import START
 from harness.subscribers import Socket, Stream
 
-from .sites import BACKEND, INBOX_ENTRIES_MAX, KEEP
+from .sites import BACKEND, INBOX_ENTRIES_MAX, KEEP, time_of
 from .test_entries import AFTER_ALL, padded
 
 STATES = "?states=true"
@@ -76,7 +76,7 @@ class StateEvents:
         site.mark(key, [old], "archived")
         expect("marked", 1, 1, offsets=[old], state="archived")
         new = {"offset": site.notify(key, 2, "a", is_quiet=True), "id": "a", "replaces": old, "value": 2}
-        expect("Appended", 1, 2, **new, state="archived")
+        expect("Appended", 1, 2, **new, state="archived", time=time_of(new["offset"]))
         assert plain.event() == event_of(site, key, "Appended", **new)
         site.mark_up_to(key, oldest)
         expect("marked", 0, 3, up_to=oldest, state="read")
@@ -102,6 +102,8 @@ def test_each_message_has_exactly_its_fields(site, transport):
         """`now` has the unread entries, the first offset, and how far the revision has risen."""
         if now:
             fields |= {"unread": now[0], "first": now[1], "revision": revision + now[2]}
+        if name == "Appended":
+            fields["time"] = time_of(fields["offset"])
         event = reader.event()
         if transport != "events" and name in ("Appended", "following") and "id" not in fields:
             # This is the resume id. An entry's id takes its place.
@@ -170,7 +172,7 @@ def test_only_who_names_an_inbox_by_key_and_asks_for_states_gets_them(site):
     site.notify(key, 2)
     for reader in by_prefix, *others:
         event = reader.event()
-        assert [event["value"], "state" in event, "revision" in event] == [2, False, False]
+        assert [event["value"], {"state", "time", "revision"} & set(event)] == [2, set()]
 
 
 def test_states_change_nothing_for_other_logs_and_records(site):
