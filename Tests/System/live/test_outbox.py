@@ -23,6 +23,7 @@ from harness.members import LONG_TIMEOUT_S, Member, eventually
 from harness.node import binary
 from harness.postgres import PASSWORD, Postgres, Session, SQLError
 from harness.producers import START
+from harness.receiver import Receiver
 from harness.resp import Refusal
 from harness.spread import Spread
 from harness.subscribers import SIGNING_KEY, Stream, make_token
@@ -967,6 +968,86 @@ def test_the_upgrade_to_ids_keeps_grants_and_waiting_calls(scene):
         "SELECT DISTINCT proowner::regrole, proacl FROM pg_proc"
         " WHERE oid IN ('needletail.append'::regproc, 'needletail.withdraw'::regproc)"
     ) == [["owner", "{owner=X/owner,sender=X*/owner}"]]
+
+
+# Muted entries
+
+
+def start_webhook(scene):
+    receiver = scene.enter_context(Receiver())
+    scene.node.expect(201, "PUT", "/hooks/all", {"topics": ["t/*"], "url": receiver.url + "/all"}, scene.admin)
+    return receiver
+
+
+def sent_values(scene, receiver):
+    """A hook sends a log's entries in order, so it has passed all others when the last one arrives."""
+
+    def values():
+        return [post.json["value"] for post in receiver.at("/all")]
+
+    scene.drain("SELECT needletail.append('t/log', '\"last\"')")
+    eventually(lambda: "last" in values(), "the last entry does not arrive")
+    return list(dict.fromkeys(values()))[:-1]
+
+
+@pytest.mark.parametrize("count", [1, pytest.param(3, marks=pytest.mark.all)])
+def test_no_hook_sends_the_entry_of_a_call_with_hooks_false(scene, count):
+    if count == 1:
+        scene.start()
+    else:
+        scene.start_cluster(count)
+    scene.rules("t", read="granted", keep=50)
+    receiver = start_webhook(scene)
+    scene.drain(
+        "SELECT needletail.append('t/log', '1', hooks => false), needletail.append('t/log', '2'),"
+        " needletail.append('t/log', '3', id => 'a', hooks => false), needletail.append('t/log', '4', hooks => true),"
+        " needletail.append('t/log', '5', id => 'a', quiet => true), needletail.append('t/log', '6', hooks => NULL)"
+    )
+    assert sent_values(scene, receiver) == [2, 4, 6]
+    eventually(lambda: scene.entries("t/log") == [1, 2, 4, 5, 6, "last"], "the log lacks an entry")
+
+
+def test_a_failed_call_is_still_muted_when_it_is_repeated(scene):
+    scene.start()
+    receiver = start_webhook(scene)
+    scene.drain(
+        "SELECT needletail.append('t/log', '1', id => 'a', hooks => false), needletail.append('t/log', '2', id => 'b')"
+    )
+    scene.rules("t", keep=10)
+    scene.drain(
+        "SELECT needletail.append(topic, value::jsonb, keep, entry_id, quiet, hooks) FROM needletail.failed ORDER BY id"
+    )
+    assert [sent_values(scene, receiver), scene.entries("t/log")] == [[2], [1, 2, "last"]]
+
+
+def test_the_upgrade_to_muted_entries_keeps_grants_and_mutes_no_older_call(scene):
+    owner, sender, other = (plain_role(scene, name) for name in ("owner", "sender", "other"))
+    for path in sorted(glob.glob(TOP + "/deploy/migrations/outbox/000[1234]-*.sql")):
+        with open(path) as file:
+            owner(file.read())
+    owner(
+        "GRANT USAGE ON SCHEMA needletail TO sender, other;"
+        "GRANT EXECUTE ON FUNCTION needletail.append TO sender WITH GRANT OPTION"
+    )
+    sender("CREATE SCHEMA sender; CREATE VIEW old AS SELECT needletail.append('t/log', '2', id => 'a')::text")
+    sender("SELECT needletail.append('t/log', '1', 9)")
+    # The superuser migrates, and would grant each new function to the other role.
+    scene.sql("ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO other")
+    assert scene.migrate().returncode == 0
+    # The hook must exist before the node reads the call that waits.
+    url = scene.environment.pop("OUTBOX_URL")
+    scene.start(migrates=False)
+    receiver = start_webhook(scene)
+    scene.node.drain()
+    scene.environment["OUTBOX_URL"] = url
+    scene.node.start().wait_ready()
+    sender("TABLE old")
+    muted = "SELECT needletail.append('t/log', '3', hooks => false)"
+    assert [role.refusal(muted) for role in (sender, other)] == [None, "42501"]
+    assert [sent_values(scene, receiver), scene.entries("t/log")] == [[1, 2], [1, 2, 3, "last"]]
+    assert scene.sql("SELECT proowner::regrole, proacl FROM pg_proc WHERE oid = 'needletail.append'::regproc") == [
+        ["owner", "{owner=X/owner,sender=X*/owner}"]
+    ]
 
 
 # The long forms
