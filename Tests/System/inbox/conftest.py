@@ -3,6 +3,8 @@ from contextlib import ExitStack
 import pytest
 
 from .sites import Site, start_node
+from .test_inbox_hooks import Hook
+from .test_mark_rights import PUSH
 
 
 @pytest.fixture
@@ -20,3 +22,16 @@ def start_site(home):
 @pytest.fixture
 def site(start_site):
     return start_site()
+
+
+@pytest.fixture(params=["webhook", "push"])
+def start_hook(request, start_site):
+    site, hooks = start_site(*PUSH), []
+
+    def start(**fields):
+        hooks.append(Hook(site, request.param, **fields))
+        return hooks[-1]
+
+    start.site = site
+    yield start
+    assert [hook.shown().get("last_error") for hook in hooks] == [None]

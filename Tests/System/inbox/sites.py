@@ -2,6 +2,7 @@
 
 import itertools
 import subprocess
+import time
 from contextlib import ExitStack, closing
 from urllib.parse import quote
 
@@ -15,8 +16,9 @@ from harness.subscribers import SIGNING_KEY, Stream, make_token
 QUOTA_BYTES = 1 << 20
 OPTIONS = ["--table-read", "granted", "--table-write", "granted", "--quota-bytes", str(QUOTA_BYTES)]
 SECRETS = {"ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY}
+DAY_S = 86400
 #: A test may move its node's clock by weeks.
-TOKEN_S = 365 * 86400
+TOKEN_S = 365 * DAY_S
 BACKEND = make_token("backend", TOKEN_S, needletail="backend", read=["*"], write=["*"])
 ROOT = make_token("admin", TOKEN_S, needletail="admin")
 #: Enough keys to meet every shard, and every holder of a spread table.
@@ -34,6 +36,11 @@ def user(name, read=(), write=()):
 def time_of(offset):
     """The time of an entry that was not imported: that of its append, with which its offset begins."""
     return int(offset.partition("_")[0])
+
+
+def days_ago(days):
+    """In Unix milliseconds."""
+    return int((time.time() - days * DAY_S) * 1000)
 
 
 class Site(ExitStack):
@@ -84,6 +91,15 @@ class Site(ExitStack):
 
     def batch(self, keys, value, query="", status=200, **more):
         return self.request(status, "POST", f"/{self.table}/append{query}", {"keys": keys, "value": value}, **more).json
+
+    def entry_batch(self, entries, query="", status=200, **more):
+        return self.request(status, "POST", f"/{self.table}/append{query}", {"entries": entries}, **more).json
+
+    def store_entries(self, entries, query="", **more):
+        """A batch in which no entry may fail. Returns the offsets."""
+        result = self.entry_batch(entries, query, **more)
+        assert result["errors"] == {}
+        return result["offsets"]
 
     def fill(self, key, values):
         """Makes a log with one request."""
@@ -173,18 +189,24 @@ class Site(ExitStack):
         redis("SELECT", self.table)
         return redis
 
+    def await_hook_checkpoint(self):
+        """Moves the clock by ten seconds, in which the node stores what its hooks have sent and what is pending."""
+        for _ in range(40):
+            self.node.advance_clock(0.25)
+            self.request(200, "GET", f"/{self.table}/count?prefix=none")
+
     def restart(self):
         self.node.kill()
         self.node.start()
         self.node.wait_ready()
 
-    def move_to_backup(self):
+    def move_to_backup(self, *options):
         """From now on the test asks a new node, which has a backup of this one."""
         backup = self.request(200, "GET", "/admin/backup", token=ROOT).body
         restored = self.node.directory + "-restored"
         subprocess.run([binary(), "restore", "-", restored], input=backup, check=True, capture_output=True)
         self.node.kill()
-        self.node = self.enter_context(start_node(restored)).wait_ready()
+        self.node = self.enter_context(start_node(restored, *options)).wait_ready()
 
 
 def start_node(directory, *options, shards=3):

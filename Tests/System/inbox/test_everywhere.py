@@ -12,11 +12,15 @@ from harness.spread import Spread
 
 from .sites import BACKEND, OPTIONS, SECRETS, Site, start_node
 from .test_batches import Batches
+from .test_digests import Digests, check_simultaneous_comments
 from .test_entries import AFTER_ALL, Entries
+from .test_entry_batches import EntryBatches, check_repeats_at
 from .test_ids import Ids
+from .test_imports import Imports
 from .test_inbox_hooks import InboxHooks
 from .test_inbox_model import Model
 from .test_mark_rights import MarkRights
+from .test_muted_entries import MutedEntries
 from .test_redis_databases import check_holds_inboxes, check_refuses_inboxes
 from .test_retention import Retention
 from .test_rewrites import check_overtakes_rewrites
@@ -52,11 +56,11 @@ def four_nodes(tmp_path_factory):
         yield cluster
 
 
-class InboxTopics(Ids, States, StateEvents, MarkRights, InboxHooks, Model):
+class InboxTopics(Ids, States, StateEvents, MarkRights, InboxHooks, MutedEntries, Imports, Digests, Model):
     pass
 
 
-class Topics(Batches, Entries, Retention, InboxTopics):
+class Topics(Batches, EntryBatches, Entries, Retention, InboxTopics):
     pass
 
 
@@ -93,6 +97,14 @@ class TestThreeNodes(Topics):
         with Site(three_nodes.nodes[1]) as site:
             check_overtakes_rewrites(site)
 
+    def test_any_node_takes_the_repeat_of_a_batch_of_entries(self, three_nodes):
+        with Site(three_nodes.nodes[1]) as site:
+            check_repeats_at(site, three_nodes.nodes)
+
+    def test_simultaneous_comments_at_all_nodes_are_all_counted(self, three_nodes):
+        with Site(three_nodes.nodes[1]) as site:
+            check_simultaneous_comments(site, three_nodes.nodes)
+
     @pytest.mark.all
     def test_one_mark_may_touch_at_most_14_MiB_of_entries(self, three_nodes):
         with Site(three_nodes.nodes[1]) as site:
@@ -111,6 +123,14 @@ class TestSpreadTable(Topics):
     def site(self, request, four_nodes):
         with Site(four_nodes.nodes[1], four_nodes, **SITES[request.param]) as site:
             yield site
+
+    def test_any_node_takes_the_repeat_of_a_batch_of_entries(self, four_nodes):
+        with Site(four_nodes.nodes[1], four_nodes) as site:
+            check_repeats_at(site, four_nodes.nodes)
+
+    def test_simultaneous_comments_at_all_nodes_are_all_counted(self, four_nodes):
+        with Site(four_nodes.nodes[1], four_nodes) as site:
+            check_simultaneous_comments(site, four_nodes.nodes)
 
     def test_a_spread_redis_database_holds_no_inboxes(self, four_nodes):
         with Site(four_nodes.nodes[1], four_nodes, **SITES["eventual"]) as site:

@@ -72,19 +72,6 @@ class Hook:
         return lengths[: lengths.index(END)]
 
 
-@pytest.fixture(params=["webhook", "push"])
-def start_hook(request, start_site):
-    site, hooks = start_site(*PUSH), []
-
-    def start(**fields):
-        hooks.append(Hook(site, request.param, **fields))
-        return hooks[-1]
-
-    start.site = site
-    yield start
-    assert [hook.shown().get("last_error") for hook in hooks] == [None]
-
-
 class InboxHooks:
     """test_everywhere.py runs these tests on one node and in clusters."""
 
@@ -184,10 +171,8 @@ def test_a_rewritten_log_and_a_kill_keep_what_is_pending(start_hook):
     hook = start_hook()
     hook.notify(1, "sent")
     assert hook.sent() == [1]
-    # After this time the node has stored what it has sent, so a kill repeats nothing.
-    for _ in range(40):
-        hook.site.node.advance_clock(0.25)
-        hook.site.request(200, "GET", f"/{hook.site.table}/count?prefix=none")
+    # Now a kill repeats nothing.
+    hook.site.await_hook_checkpoint()
     hook.notify(2, "pending")
     for value in padded(100):
         for name in "sent", "pending":

@@ -1,9 +1,7 @@
 """A table's `keep` and `keep_for`"""
 
-from .sites import BACKEND, ROOT, user
+from .sites import BACKEND, DAY_S, ROOT, user
 from .test_entries import padded
-
-DAY_S = 86400
 
 
 def limits(rules):
