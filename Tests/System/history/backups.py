@@ -69,7 +69,7 @@ def facts_of(copy, topic, keep):
     # A node applies a new `keep` a moment later, so only one of the two may have dropped the older entries yet.
     facts = ["a log", *(f"#{seen.number} at {seen.offset}" for seen in record[-keep if keep else 0 :])]
     if page := copy.inboxes.get(topic):
-        facts += [f"#{number} with the id {name} as {state}" for number, name, state in page.rows]
+        facts += [f"#{number} of {time} with the id {name} as {state}" for number, name, state, time in page.rows]
         facts.append(f"{page.unread} unread")
     return facts
 

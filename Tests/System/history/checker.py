@@ -9,7 +9,8 @@ from collections import Counter
 from dataclasses import dataclass, replace
 
 from history.backups import disagreements, history_of_backup
-from history.deliveries import due_deliveries, made_deliveries
+from history.batches import batch_contradictions
+from history.deliveries import due_deliveries, made_deliveries, muted_deliveries
 from history.inboxes import Inbox
 from history.keys import keys_of
 from history.linearizable import NEVER, unexplained
@@ -17,6 +18,7 @@ from history.records import A_LOG, A_VALUE, ADMIN_USER, ANONYMOUS, OPTIONS, Appe
 from history.schedule import DEAF, SKEWED_CLOCK
 from history.settings import Settings
 from history.tables import tables_of
+from history.times import wrong_refusals, wrong_times
 
 PROMISES = {
     "breakdown": "no node may crash, the cluster must heal, and its status must be true",
@@ -28,6 +30,8 @@ PROMISES = {
     "consistency": "only an ordered table may get a log, it must never go back, and a refusal must have its reason",
     "repetition": "an entry must come only once",
     "order": "entries must keep their order and their offsets",
+    "batch": "a batch must append a key's entries in their order, and none after one that got 503",
+    "time": "an entry must keep its time, a log's times must rise, and a refusal of a time must have its reason",
     "gap": "a reader must miss no entry without being told",
     "overwrite": "an acknowledged deletion, replacement or PUT must hold until a later one",
     "state": "an entry must have the state that its last mark or its append has left",
@@ -39,6 +43,7 @@ PROMISES = {
     "linearizability": "each key of a strong table must be linearizable",
     "divergence": "the replicas must end equal",
     "delivery": "a hook must get each entry that nothing has removed",
+    "mute": "no hook may get an entry with `hooks=false` or a `time`, or a quiet replacement of one",
     "restore": "a backup must restore both into a folder and by URL, and with the same result",
     "backup": "a restored backup must hold what was acknowledged before it began, and nothing false",
 }
@@ -140,6 +145,7 @@ class Checker:
         yield from self.check_stored(key)
         yield from self.check_shown(key)
         yield from self.check_late_writers(key)
+        yield from self.check_fields(key)
 
     def copies_of(self, key):
         return [copy for copy in self.history.copies if key.topic in copy.records]
@@ -153,6 +159,7 @@ class Checker:
             return
         yield from self.check_offsets(key)
         yield from self.check_losses(key, copies)
+        yield from (Violation("time", key.topic, *one) for one in wrong_times(key))
         if is_inbox(key.topic):
             for promise, text, calls in Inbox(key, self.history).contradictions():
                 yield Violation(promise, key.topic, text, calls)
@@ -176,6 +183,13 @@ class Checker:
                 yield from self.check_gaps(key, view)
             if view.is_exact and copies:
                 yield from self.check_completeness(key, view, copies[0])
+
+    def check_fields(self, key):
+        """Inbox judges the rest: an entry's `state`, and what a quiet entry inherits."""
+        muted = [entry for entry in key.entries.values() if entry.is_muted]
+        yield from (Violation("mute", key.topic, *one) for one in muted_deliveries(key, muted))
+        yield from (Violation("batch", key.topic, *one) for one in batch_contradictions(key, self.history))
+        yield from (Violation("time", key.topic, *one) for one in wrong_refusals(key, self.history))
 
     # Copies
 

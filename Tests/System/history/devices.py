@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import random
 from contextlib import closing, suppress
 from dataclasses import replace
 
@@ -9,7 +10,7 @@ from harness.http1 import Connection
 from harness.members import LONG_TIMEOUT_S
 from harness.strong import EVENTUAL
 from harness.subscribers import EventReader
-from history.plan import DURABLE_WAYS
+from history.plan import COMMON_IDS, DURABLE_WAYS
 from history.readers import DurableReader, Observer, page_of, path_of, seen_in
 from history.records import ARCHIVED, READ, STATES, UNREAD, Page
 
@@ -58,20 +59,42 @@ class InboxReader(Observer):
         with suppress(OSError):
             self.read_inbox(next(self.topics), next(self.filters))
 
-    def read_inbox(self, topic, states=STATES):
+    def get(self, node, path):
+        with closing(Connection(node, LONG_TIMEOUT_S)) as self.connection:
+            return self.connection.request("GET", path, None, self.token, EVENTUAL)
+
+    def read_inbox(self, topic, states=STATES, id=None, reads_summary=False):
         node, began = next(self.nodes), self.run.now()
         path = path_of(topic, "entries") + "?limit=1000" + ("" if states == STATES else "&state=" + ",".join(states))
-        with closing(Connection(node, LONG_TIMEOUT_S)) as self.connection:
-            reply = self.connection.request("GET", path, None, self.token, EVENTUAL)
+        reply = self.get(node, path + (f"&id={id}" if id else ""))
         if reply.status != 200 or "revision" not in reply.json:
             return None
         if reply.json["more"] and self.run.history.size > 1 and self.run.history.strikes:
             # A node that catches up can have the newer entries of a log before the older ones.
             self.run.say(f"{node.name} has only a part of {topic}")
             return None
-        page = page_of(reply.json, topic, self.reader.user, f"a page of {node.name}", began, self.run.now(), states)
+        page = page_of(reply.json, topic, self.reader.user, f"a page of {node.name}", began, self.run.now(), states, id)
+        if reads_summary and not self.is_stopped:
+            summary = self.get(node, path_of(topic, "key"))
+            if summary.status == 200 and summary.headers["etag"] == reply.headers["etag"]:
+                page.summary_unread = summary.json["value"]["unread"]
         self.run.history.views.append(page)
         return page
+
+
+class LookupReader(InboxReader):
+    """Each call of `step` reads the page for one id or a whole page, and then the log's summary."""
+
+    def __init__(self, reader, workload):
+        super().__init__(reader, workload)
+        # With cycles, it would ask each node only for some of the topics and ids.
+        self.dice = random.Random(str(reader))
+
+    def step(self):
+        topic = self.dice.choice(self.reader.topics)
+        id = self.dice.choice(COMMON_IDS) if self.dice.random() < 0.6 else None
+        with suppress(OSError):
+            self.read_inbox(topic, next(self.filters), id, reads_summary=True)
 
 
 class Follower(InboxReader):
@@ -117,5 +140,6 @@ class Follower(InboxReader):
 
 
 def observer_for(reader, workload):
-    kinds = {"inbox": InboxReader, "follower": Follower} | dict.fromkeys(DURABLE_WAYS, DurableReader)
+    kinds = {"inbox": InboxReader, "lookup": LookupReader, "follower": Follower}
+    kinds |= dict.fromkeys(DURABLE_WAYS, DurableReader)
     return kinds.get(reader.how, Observer)(reader, workload)

@@ -6,6 +6,7 @@ A page may be stale, but it shows the log as it was at one moment. That moment i
 from collections import Counter, namedtuple
 from itertools import pairwise
 
+from history.deliveries import muted_deliveries
 from history.linearizable import NEVER
 from history.records import READ, STATES, UNREAD, Page
 
@@ -27,10 +28,12 @@ class Inbox:
         self._placed = sorted((one for one in key.entries.values() if one.offset), key=lambda entry: entry.offset)
         self._removals = {entry: self._removal_of(entry) for entry in self._placed}
         self._safe_until = {entry: self._first_threat_to(entry) for entry in self._placed}
-        self._periods = {}
-        # A quiet entry needs the periods of the older ones.
+        self._periods, self._muted_by_inheritance = {}, set()
+        # What a quiet entry inherits depends on the older ones.
         for entry in self._placed:
             self._periods[entry] = self._periods_of(entry)
+            if self._inherits_mute(entry):
+                self._muted_by_inheritance.add(entry)
 
     def contradictions(self):
         for check in [self._check_ids, self._check_count, self._check_removals, self._check_losses, self._check_states]:
@@ -41,6 +44,7 @@ class Inbox:
                 yield promise, f"{name_of(page)} {text}", calls
         yield from self._check_revisions()
         yield from self._check_device()
+        yield from (("mute", *one) for one in muted_deliveries(self._key, self._muted_by_inheritance))
 
     # One page
 
@@ -48,6 +52,8 @@ class Inbox:
         for seen, entry in self._shown(page):
             if seen.id != entry.id:
                 yield "phantom", f"has #{entry.number} with the id {seen.id}", entry.calls
+            elif page.id and seen.id != page.id:
+                yield "phantom", f"has #{entry.number}, although it was read for the id {page.id}", entry.calls
         for name, count in Counter(seen.id for seen in page.seen if seen.id).items():
             if count > 1:
                 calls = [call for _, entry in self._shown(page) if entry.id == name for call in entry.calls]
@@ -55,8 +61,10 @@ class Inbox:
 
     def _check_count(self, page):
         count = sum(seen.state == UNREAD for seen in page.seen)
-        if UNREAD in page.states and count != page.unread:
+        if UNREAD in page.states and not page.id and count != page.unread:
             yield "count", f"has {count} unread entries, and says {page.unread}", []
+        if page.summary_unread not in [None, page.unread]:
+            yield "count", f"says {page.unread} unread, and the summary with its ETag says {page.summary_unread}", []
 
     def _check_removals(self, page):
         since = self._time_of(page)
@@ -66,7 +74,8 @@ class Inbox:
 
     def _check_losses(self, page):
         since, offsets = self._time_of(page), {slot_of(entry): seen.offset for seen, entry in self._shown(page)}
-        for entry in reversed(self._placed) if page.is_exact else []:
+        wanted = [entry for entry in self._placed if not page.id or entry.id == page.id]
+        for entry in reversed(wanted) if page.states == STATES else []:
             is_missing = offsets.get(slot_of(entry), "") < entry.offset
             if is_missing and entry.stored_by < since and page.at < self._safe_until[entry]:
                 yield "loss", f"lacks #{entry.number}", entry.calls
@@ -169,15 +178,34 @@ class Inbox:
 
     def _first_states(self, entry):
         if not entry.is_quiet:
-            return {UNREAD}
+            return {entry.given_state or UNREAD}
+        states = set()
+        for older in self._replaced_by(entry):
+            if older is None:
+                states.add(UNREAD)
+            elif older.offset:
+                states |= self._states(older, entry.began, entry.stored_by)
+            else:
+                states |= set(STATES)
+        return states
+
+    def _inherits_mute(self, entry):
+        def is_muted(older):
+            return older and (older.is_muted or older in self._muted_by_inheritance)
+
+        return entry.is_quiet and not entry.is_muted and all(map(is_muted, self._replaced_by(entry)))
+
+    def _replaced_by(self, entry):
+        """The entries that it may have replaced. None stands for the case that it has found no older one."""
         since, until = entry.began, entry.stored_by
         namesakes = [other for other in self._key.entries.values() if other.id == entry.id and other.began < until]
-        if not all(other.offset for other in namesakes):
-            return set(STATES)
-        older = [other for other in namesakes if other.offset < entry.offset and self._removals[other].at > since]
-        states = {state for other in older for state in self._states(other, since, until)}
-        has_older = any(other.stored_by < since and until < self._safe_until[other] for other in older)
-        return states if has_older else states | {UNREAD}
+        unplaced = [other for other in namesakes if not other.offset]
+        older = [other for other in namesakes if other.offset and other.offset < entry.offset]
+        # The newest of these has replaced all the others.
+        previous = max(older, key=lambda other: other.offset, default=None)
+        if not previous or self._removals[previous].at < since:
+            return [*unplaced, None]
+        return [*unplaced, previous] if until < self._safe_until[previous] else [*unplaced, previous, None]
 
     def _states(self, entry, since, until):
         return states_in(self._periods[entry], since, until)

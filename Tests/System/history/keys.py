@@ -28,6 +28,10 @@ class Entry:
         self.number, self.calls = appends[0].number, [one.call for one in appends]
         self.offsets = {one.offset for one in [*appends, *sightings] if one.offset}
         self.offset, self.id, self.is_quiet = min(self.offsets, default=None), appends[0].id, appends[0].is_quiet
+        self.is_muted, self.given_state, self.given_time_ms = appends[0].is_muted, appends[0].state, appends[0].time_ms
+        #: What its append and the readers say. Only the readers of an inbox get its time.
+        self.times_ms = {one.time_ms for one in [*appends, *sightings] if one.time_ms is not None}
+        self.time_ms = min(self.times_ms, default=None)
         self.began = min(call.began for call in self.calls)
         #: It was in its log by then. What a node has shown counts like an acknowledgement.
         replies = [one.call.done_at for one in appends if not one.is_deferred]
@@ -50,6 +54,8 @@ class Key:
                 by_kind[type(effect)].append(effect)
         self.writes, self.trims, self.expiries = by_kind[Write], by_kind[Trim], by_kind[Expiry]
         self.appends, self.entry_deletions = by_kind[Append], by_kind[EntryDeletion]
+        #: These include the appends that were refused.
+        self.attempts = [one for one in effects if isinstance(one, Append)]
         self.marks, self.withdrawals = by_kind[Mark], by_kind[Withdrawal]
         self.reads = [one for one in effects if isinstance(one, Read)]
         self._deleted_numbers = {one.number for one in self.entry_deletions}

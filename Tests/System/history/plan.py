@@ -73,8 +73,8 @@ ROUNDS = ["round1", "round2", "round3"]
 #: Without it, a cluster of two nodes gets a third.
 TWO_NODES = "two-nodes"
 #: Every seed has these. They have dice of their own, so the rest of a plan is the same with and without them.
-ADDITIONS = "backup", "lasting-hook", "durable-reader", "wide-batch", "sign-outs"
-BACKUP, LASTING_HOOK, DURABLE_READER, WIDE_BATCH, SIGN_OUT_ROUND = ADDITIONS
+ADDITIONS = "backup", "lasting-hook", "durable-reader", "wide-batch", "sign-outs", "entry-fields", "entries-batch"
+BACKUP, LASTING_HOOK, DURABLE_READER, WIDE_BATCH, SIGN_OUT_ROUND, ENTRY_FIELDS, ENTRIES_BATCH = ADDITIONS
 NAMES = [*OPERATIONS, *ADDITIONS, *FAULTS, *ADDED_FAULTS, TWO_NODES, *ROUNDS]
 
 #: With four nodes, a lagging and a damaged one are no majority.
@@ -133,6 +133,17 @@ STALE_WRITES = [["put"], ["put"], ["put", "put"], ["put", "delete"], ["delete"]]
 INBOXES = {"short": (5, 8, 0.4), "full": (6, 6, 0), "wide": (1000, 30, 0.15)}
 #: How often each request goes to an inbox.
 INBOX_ACTIONS = {"append": 20, "batch": 2, "repeat": 2, "mark": 10, "mark-up-to": 2, "withdraw": 3, "delete-entry": 1}
+#: Any inbox may get these ids. With more of them, the one that is often full would have a reason to drop an entry.
+COMMON_IDS = [f"id{number}" for number in range(INBOXES["full"][1])]
+#: The key of a fourth inbox. Each of its entries has a `time` of about a month ago.
+IMPORTED = "imported"
+DAY_MS = 86_400_000
+#: A `time` lies this long before its request. In a batch, equal ages give equal times. No wrong clock is a day ahead.
+IMPORTED_AGES_MS = [30 * DAY_MS + extra_ms for extra_ms in [0, 0, 1, 2, 20, 500]] + [-DAY_MS]
+RECENT_AGES_MS = [5, 5, 5, 2000, -DAY_MS]
+#: How often a backend sends each request to the inboxes. A backend is a client that gives its entries fields.
+BACKEND_ACTIONS = {"entries": 8, "append": 8, "batch": 1, "repeat": 2, "withdraw": 1}
+BACKENDS = 2
 PIPELINE_PROTOCOLS = ["http", "websocket", "redis"]
 PIPELINES_PER_ROUND = 12
 SENDS_PER_CLIENT = 100
@@ -148,7 +159,7 @@ class Step:
 
     action: str
     subjects: list
-    #: Rules, options, or the parameters of an append. Durations are seconds.
+    #: Rules, options, or the parameters of an append. Durations are seconds. `age_ms` stands for a `time` in the past.
     settings: dict = field(default_factory=dict)
     padding: int = 0
     is_strong: bool = False
@@ -156,6 +167,8 @@ class Step:
     ages: tuple = ()
     #: It is a guard whose earlier try got no 200.
     is_repeat: bool = False
+    #: A batch of `entries` has a subject for each entry, and here the settings of each.
+    fields: tuple = ()
 
 
 @dataclass
@@ -186,6 +199,7 @@ class Reader:
     kinds: list
     #: "stream", "socket", "prefix" or "pages". A "witness" is a stream that must get everything.
     #: An "inbox" reads pages with states, and a "follower" keeps one inbox as a device does.
+    #: A "lookup" also reads entries by their ids, and summaries.
     #: Each of DURABLE_WAYS reads one topic.
     how: str
     user: str
@@ -336,6 +350,8 @@ def plan_with(seed, size, kinds, bursts, is_scarce=False, added_faults=()):
     add_lasting_hooks(plan)
     add_durable_readers(plan, random.Random(f"durable readers {seed}"))
     add_wide_batch(plan, random.Random(f"wide batch {seed}"))
+    for one in plan.rounds:
+        BackendAuthor(random.Random(f"backends {seed} {one.name}"), size, "inbox" in kinds, one).write()
     if SKEWED_CLOCK in added_faults:
         dice = random.Random(f"clock {seed}")
         plan.skews = {dice.randrange(size): dice.choice([-SKEW_S, SKEW_S])}
@@ -869,3 +885,88 @@ class Author:
         protocol = self.dice.choice(["http", *self.some("redis", "websocket")])
         kinds = [kind, *self.some(protocol), *(["pipeline"] if actions[1:] else [])]
         return Send(kinds, [index], [Step(action, [topic]) for action in actions], protocol)
+
+
+class BackendAuthor:
+    """Adds to one round the batches of `entries`, and the appends with `hooks`, `state` and `time`."""
+
+    def __init__(self, dice, size, has_inboxes, round):
+        self.dice, self.size, self.round = dice, size, round
+        #: They are no inboxes. A hook sends them, and nothing removes their entries.
+        self.logs = [f"{STEADY}/{round.name}-sent{number}" for number in range(2)]
+        self.imported = f"{round.name}-inbox/{IMPORTED}"
+        self.inboxes = [f"{round.name}-inbox/{key}" for key in [*INBOXES, IMPORTED]] if has_inboxes else []
+
+    def write(self):
+        if self.inboxes:
+            kinds = ["inbox", ENTRY_FIELDS]
+            first = Step("append", [self.imported], {"age_ms": 31 * DAY_MS})
+            self.round.setup.append(Send(kinds, self.order(), [first]))
+            self.round.readers.append(Reader(kinds, "follower", ADMIN_USER, self.order(), [self.imported]))
+            self.round.readers.append(Reader(kinds, "lookup", ADMIN_USER, self.order(), self.inboxes))
+        for _ in range(BACKENDS):
+            self.round.clients.append([self.any_send() for _ in range(SENDS_PER_CLIENT)])
+        for fault in self.round.faults:
+            self.add_batches_for_victim(fault)
+        self.round.volleys.sort(key=lambda volley: volley.at_s)
+
+    def order(self):
+        return self.dice.sample(range(self.size), self.size)
+
+    def add_batches_for_victim(self, fault):
+        """A client often gives up before the 503 of a node that has just lost its majority. A volley waits for it."""
+        for delay_s in [0, 0.2]:
+            send = self.send_of(self.entries_step(self.logs), self.logs)
+            send.is_retried = True
+            send.order.sort(key=lambda index: index != fault.order[0])
+            self.round.volleys.append(Volley(fault.delay_s + delay_s, [send]))
+
+    def any_send(self):
+        if not self.inboxes or self.dice.random() < 0.3:
+            step = self.entries_step(self.logs) if self.dice.random() < 0.7 else self.append_step(self.logs)
+            return self.send_of(step, self.logs)
+        return self.send_of(self.inbox_step(), self.inboxes)
+
+    def send_of(self, step, topics):
+        kinds = [ENTRY_FIELDS]
+        kinds += ["inbox"] if topics is self.inboxes else []
+        kinds += [ENTRIES_BATCH] if step.action == "entries" else []
+        is_retried = bool(step.ages) or step.action != "withdraw" and self.dice.random() < 0.6
+        return Send(kinds, self.order(), [step], is_retried=is_retried)
+
+    def inbox_step(self):
+        match self.dice.choices(list(BACKEND_ACTIONS), list(BACKEND_ACTIONS.values()))[0]:
+            case "entries":
+                return self.entries_step(self.inboxes)
+            case "append":
+                return self.append_step(self.inboxes)
+            case "batch":
+                topics = [topic for topic in self.inboxes if topic != self.imported]
+                return Step("batch", topics, self.fields_for(topics[0], COMMON_IDS))
+            case "repeat":
+                return Step("append", [self.dice.choice(self.inboxes)], ages=(self.dice.randrange(5),))
+            case "withdraw":
+                return Step("withdraw", [self.imported], {"id": self.dice.choice(COMMON_IDS)})
+
+    def append_step(self, topics):
+        topic = self.dice.choice(topics)
+        return Step("append", [topic], self.fields_for(topic, COMMON_IDS))
+
+    def entries_step(self, topics):
+        """It has two keys and two ids at most, so that keys repeat, and entries replace others of their batch."""
+        subjects = self.dice.choices(self.dice.sample(topics, 2), k=self.dice.choice([2, 3, 5]))
+        ids = self.dice.sample(COMMON_IDS, 2)
+        defaults = {"hooks": "false"} if self.dice.random() < 0.1 else {}
+        return Step("entries", subjects, defaults, fields=tuple(self.fields_for(topic, ids) for topic in subjects))
+
+    def fields_for(self, topic, ids):
+        fields = {"hooks": "false"} if self.dice.random() < 0.3 else {}
+        if topic == self.imported:
+            fields["age_ms"] = self.dice.choice(IMPORTED_AGES_MS)
+        elif self.dice.random() < 0.2:
+            fields["age_ms"] = self.dice.choice(RECENT_AGES_MS)
+        if topic in self.inboxes:
+            fields["id"] = self.dice.choice(ids)
+            # An entry can't have both `quiet` and `state`.
+            fields |= self.dice.choice([{}, {"quiet": "true"}, {"state": self.dice.choice(STATES)}])
+        return fields

@@ -2,7 +2,7 @@
 
 import json
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from urllib.parse import urlencode
 
 from harness import resp
@@ -11,12 +11,13 @@ from harness.members import ADMIN
 from harness.postgres import Session
 from harness.subscribers import Socket
 from harness.websocket import frame
-from history.records import A_LOG, A_VALUE, Outcome, is_redis_database, table_of
+from history.records import A_LOG, A_VALUE, TIME_ERRORS, Outcome, is_redis_database, table_of
 
 #: The route of each action over HTTP, as openapi.json names it.
 ROUTES = {
     "append": "POST /{table}/append/{key}",
     "batch": "POST /{table}/append",
+    "entries": "POST /{table}/append",
     "stream-append": "POST /{table}/log/{key}",
     "produce": "POST /{table}/log/{key}",
     "create-log": "PUT /{table}/log/{key}",
@@ -74,8 +75,25 @@ class Job:
     is_retried: bool = False
     #: The entries that it marks.
     offsets: tuple = ()
-    #: The application's clock when it was made, in Unix seconds.
-    date_s: int = 0
+    #: The application's clock when it was made, in Unix milliseconds.
+    date_ms: int = 0
+    #: A batch of `entries` has a Job for each entry, and each of those has the batch.
+    entries: tuple = ()
+    batch: "Job" = field(default=None, repr=False, compare=False)
+
+    @property
+    def parts(self):
+        """For each subject, the Job that writes to it."""
+        return [replace(entry, batch=self) for entry in self.entries] or [self] * len(self.step.subjects)
+
+    @property
+    def repeat(self):
+        """The Job that sends it again. For an entry of a batch, that has all entries of its key, and no others."""
+        if not self.batch:
+            return self
+        entries = tuple(entry for entry in self.batch.entries if entry.subject == self.subject)
+        step = replace(self.batch.step, subjects=[self.subject] * len(entries))
+        return replace(self.batch, step=step, entries=entries)
 
     @property
     def subject(self):
@@ -96,10 +114,18 @@ class Job:
     @property
     def settings(self):
         """As a request has them."""
-        return {
+        settings = {
             name: f"{value}s" if name in ["keep_for", "ttl"] and value else "0" if name == "keep_for" else value
             for name, value in self.step.settings.items()
         }
+        if "age_ms" in settings:
+            settings["time"] = self.date_ms - settings.pop("age_ms")
+        return settings
+
+    @property
+    def fields(self):
+        """The settings, as an entry in the body of a batch has them."""
+        return {name: {"true": True, "false": False}.get(value, value) for name, value in self.settings.items()}
 
 
 @dataclass
@@ -113,6 +139,8 @@ class Answer:
     is_agreed: bool = None
     is_against_rule: bool = False
     has_missed: bool = False
+    error_status: int = None
+    time_error: str = None
 
 
 def by_status(status, error, action):
@@ -120,9 +148,10 @@ def by_status(status, error, action):
     if status < 300 or status == 404 and action in ["delete", "withdraw", "get"]:
         return Answer(Outcome.ACKNOWLEDGED, str(status), has_missed=status == 404)
     is_refused = status < 500 or status == 507 or NOTHING_CHANGED in error or LOADING in error
-    answer = Answer(Outcome.REFUSED if is_refused else Outcome.UNKNOWN, f"{status} {error[:100]}")
+    answer = Answer(Outcome.REFUSED if is_refused else Outcome.UNKNOWN, f"{status} {error[:100]}", error_status=status)
+    answer.time_error = next((text for text in TIME_ERRORS if status == 409 and text in error), None)
     answer.is_against_rule = status == 409 and bool(NAMES_CONSISTENCY.search(error))
-    if status == 409 and action == "append" and not answer.is_against_rule:
+    if status == 409 and action == "append" and not answer.is_against_rule and not answer.time_error:
         answer.result = A_VALUE
     return answer
 
@@ -138,6 +167,10 @@ class HTTPClient:
         self.link, self.credentials, self.user = Connection(node, timeout_s), credentials, user
 
     def describe(self, job):
+        if job.batch:
+            method, path, _, headers = self.request_of(job.batch)
+            entry = f"batch {job.batch.number}: #{job.number} to {job.key}"
+            return " ".join(filter(None, [method, path, entry, urlencode(job.settings), *headers]))
         method, path, body, headers = self.request_of(job)
         is_value = job.step.action in ["append", "batch", "stream-append", "produce", "put", "store"]
         shown = f"#{job.number}" if is_value else json.dumps(body) if body else ""
@@ -166,7 +199,7 @@ class HTTPClient:
     @staticmethod
     def query_of(job):
         match job.step.action:
-            case "append" | "batch" | "withdraw":
+            case "append" | "batch" | "entries" | "withdraw":
                 return urlencode(job.settings)
             case "delete-entry":
                 return f"offset={job.entry[1]}"
@@ -183,6 +216,8 @@ class HTTPClient:
                 return {"value": job.entry_value}
             case "batch":
                 return {"keys": [topic.partition("/")[2] for topic in job.step.subjects], "value": job.entry_value}
+            case "entries":
+                return {"entries": [{"key": one.key, "value": one.entry_value, **one.fields} for one in job.entries]}
             case "stream-append" | "produce":
                 return job.entry_value
             case "mark":
@@ -202,7 +237,7 @@ class HTTPClient:
             case "revoke":
                 return {"sub": job.subject}
             case "revoke-before":
-                return {"sub": job.subject, "before": job.date_s}
+                return {"sub": job.subject, "before": job.date_ms // 1000}
             case "logout":
                 return {"all": True}
             case "password":
@@ -232,6 +267,8 @@ class HTTPClient:
         if action == "batch":
             body = reply.json
             return [HTTPClient.batch_answer(body, topic.partition("/")[2]) for topic in job.step.subjects]
+        if action == "entries":
+            return HTTPClient.entry_answers(reply.json, len(job.entries))
         if action == "append":
             answer.offset = reply.json["offset"]
         elif action == "stream-append" or action == "produce" and reply.status == 200:
@@ -252,6 +289,19 @@ class HTTPClient:
         if error := body["errors"].get(key):
             return by_status(error["status"], error["error"], "batch")
         return Answer(Outcome.ACKNOWLEDGED, "200", body["offsets"][key])
+
+    @staticmethod
+    def entry_answers(body, count):
+        assert len(body["offsets"]) == count, f"a batch of {count} entries gets {body}"
+        answers = []
+        for position, offset in enumerate(body["offsets"]):
+            error = body["errors"].get(str(position))
+            assert bool(offset) != bool(error), f"entry {position} must have either an offset or an error in {body}"
+            if error:
+                answers.append(by_status(error["status"], error["error"], "entries"))
+            else:
+                answers.append(Answer(Outcome.ACKNOWLEDGED, "200", offset))
+        return answers
 
 
 class SocketClient:

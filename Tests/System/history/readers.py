@@ -22,6 +22,7 @@ SOURCES = {
     "prefix": "a stream of a prefix",
     "pages": "a page",
     "inbox": "a page with states",
+    "lookup": "a page for an id, and a summary",
     "follower": "a stream with states",
     "catch-up": "reads of Durable Streams",
     "long-poll": "long polls of Durable Streams",
@@ -34,14 +35,15 @@ def number_in(value):
 
 
 def seen_in(entry, at):
-    return Seen(number_in(entry["value"]), entry["offset"], at, id=entry.get("id"), state=entry["state"])
+    fields = {"id": entry.get("id"), "state": entry["state"], "time_ms": entry.get("time")}
+    return Seen(number_in(entry["value"]), entry["offset"], at, **fields)
 
 
-def page_of(body, topic, reader, source, began, at, states=STATES):
+def page_of(body, topic, reader, source, began, at, states=STATES, id=None):
     assert not body["more"], f"{topic} does not fit in one page"
     seen = [seen_in(entry, at) for entry in reversed(body["entries"])]
     counters = {"unread": body["unread"], "revision": body["revision"]}
-    return Page(topic, reader, source, seen, began=began, at=at, states=states, **counters)
+    return Page(topic, reader, source, seen, began=began, at=at, states=states, id=id, **counters)
 
 
 class Observer:
@@ -188,7 +190,9 @@ def hook_views(posts, run):
         if (event := post.json)["event"] == "Appended":
             topic, url = f"{event['table']}/{event['key']}", f"http://{post.headers['host']}{post.path}"
             view = View(topic, post.path.split("/")[1], f"a webhook to {post.path}", url=url, is_exact=False)
-            seen = Seen(number_in(event["value"]), event["offset"], run.time_of_date(post.at))
+            seen = Seen(
+                number_in(event["value"]), event["offset"], run.time_of_date(post.at), time_ms=event.get("time")
+            )
             views.setdefault((topic, url), view).seen.append(seen)
     return list(views.values())
 

@@ -1,7 +1,7 @@
 """A history: what the clients asked, what they were told and shown, and what the nodes held at the end.
 
-Times are seconds since the run began, on the clients' one clock. Each entry and value is a number that is used once.
-A topic is `table/key`.
+Times are seconds since the run began, on the clients' one clock. Only an entry's `time_ms` is in Unix milliseconds.
+Each entry and value is a number that is used once. A topic is `table/key`.
 """
 
 from dataclasses import dataclass, field, replace
@@ -17,6 +17,8 @@ A_LOG, A_VALUE = "a log", "a value"
 #: A node's clock may be this far from the clients' clock, because it follows the stamps of the other nodes.
 CLOCK_SLACK_S = 1
 UNREAD, READ, ARCHIVED = STATES = "unread", "read", "archived"
+#: The errors for an entry's `time` begin with these words.
+TOO_EARLY, IN_THE_FUTURE = TIME_ERRORS = "time must be later than", "time lies in the future"
 
 
 class Outcome(Enum):
@@ -78,6 +80,20 @@ class Append:
     is_against_rule: bool = False
     id: str = None
     is_quiet: bool = False
+    #: False for `hooks=false`.
+    allows_hooks: bool = True
+    #: Its `state` and its `time`, if it has them.
+    state: str = None
+    time_ms: int = None
+    #: The number of its request, if that is a batch of `entries`. A batch's entries have rising numbers.
+    batch: int = None
+    #: The status of its error over HTTP or WebSocket, and the one of TIME_ERRORS that the error has.
+    error_status: int = None
+    time_error: str = None
+
+    @property
+    def is_muted(self):
+        return not self.allows_hooks or self.time_ms is not None
 
 
 @dataclass(frozen=True)
@@ -176,6 +192,7 @@ class Seen:
     follows_gap: bool = False
     id: str = None
     state: str = None
+    time_ms: int = None
 
 
 @dataclass
@@ -198,16 +215,19 @@ class View:
 
 @dataclass
 class Page(View):
-    """All entries of an inbox that have one of these states."""
+    """All entries of an inbox that have one of these states, and this id if it names one."""
 
     began: float = 0
     at: float = 0
     unread: int = 0
     revision: int = 0
     states: tuple = STATES
+    id: str = None
+    #: The `unread` of the log's summary, if that was read too and had the same ETag.
+    summary_unread: int = None
 
     def __post_init__(self):
-        self.is_exact = self.states == STATES
+        self.is_exact = self.states == STATES and not self.id
 
     def __str__(self):
         return f"{len(self.seen)} entries, {self.unread} unread and the revision {self.revision}"
@@ -218,7 +238,7 @@ class Page(View):
 
     @property
     def rows(self):
-        return [(seen.number, seen.id, seen.state) for seen in self.seen]
+        return [(seen.number, seen.id, seen.state, seen.time_ms) for seen in self.seen]
 
     @property
     def contents(self):
@@ -282,6 +302,8 @@ class Isolation:
 @dataclass
 class History:
     size: int = 3
+    #: When the run began, in Unix milliseconds.
+    began_ms: int = 0
     #: By user: "granted" if the user's token lists the tables, and otherwise "account".
     roles: dict = field(default_factory=dict)
     #: By user, when the credential was made, unless that was before the first round.
@@ -314,6 +336,9 @@ class History:
     @property
     def clock_slack_s(self):
         return CLOCK_SLACK_S + max(map(abs, self.skews.values()), default=0)
+
+    def time_ms_at(self, second):
+        return self.began_ms + 1000 * second
 
     @property
     def completed_backups(self):

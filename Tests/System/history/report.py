@@ -61,6 +61,7 @@ def summary(history):
 
 def summary_of_hooks(history, acknowledged):
     hooked = {(topic, number) for topic, number in acknowledged if table_of(topic) in history.hooks.values()}
+    hooked -= {(one.topic, one.number) for one in history.effects if isinstance(one, Append) and one.is_muted}
     count = len(hooked & {(one.topic, one.number) for one in protected_deliveries(history)})
     return f"tables with hooks: {share_of(count, len(hooked))}"
 

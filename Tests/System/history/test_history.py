@@ -12,6 +12,7 @@ from history.machines import FAKETIME
 from history.mutations import MUTATIONS, Mutator
 from history.plan import BACKUP, DURABLE_WAYS, OPERATIONS, plan_of, plan_with
 from history.readers import SOURCES
+from history.records import IN_THE_FUTURE, TOO_EARLY, Append, Page, is_inbox
 from history.report import explain, summary
 from history.run import record
 from history.schedule import ADDED_FAULTS, LAG_AND_DAMAGE, MEETING_S, SKEW_S, Fault
@@ -85,6 +86,21 @@ def assert_durable_readers_are_judged(history):
     assert any(source.startswith(SOURCES[way]) for source in sources for way in DURABLE_WAYS)
 
 
+def assert_entry_fields_are_judged(history):
+    """The checker accepts an entry without a time, and compares a summary only with a page that has its ETag."""
+    appends = [one for one in history.effects if isinstance(one, Append)]
+    assert {one.time_error for one in appends} == {None, TOO_EARLY, IN_THE_FUTURE}
+    stored = [one for one in appends if one.call.is_acknowledged]
+    assert any(one.time_ms for one in stored) and any(one.state for one in stored)
+    assert any(not one.allows_hooks for one in stored)
+    pages = [view for view in history.views if isinstance(view, Page)]
+    assert any(page.id and page.seen for page in pages), "no page for an id has an entry"
+    assert any(page.summary_unread for page in pages), "no summary has the ETag of a page"
+    posts = [view for view in history.views if view.url and is_inbox(view.topic)]
+    views = [*pages, *posts, *history.devices.values()]
+    assert {view.source for view in views for seen in view.seen if seen.time_ms is None} == set()
+
+
 def judge_seed(seed, faults, without, home):
     __tracebackhide__ = True
     plan = plan_of(seed, faults).without(without)
@@ -105,6 +121,7 @@ def test_three_nodes_with_overlapping_faults(home):
     assert_all_actions_work(history)
     assert_backups_and_hooks_are_judged(history)
     assert_durable_readers_are_judged(history)
+    assert_entry_fields_are_judged(history)
     assert reject_mutations(history, 16) == set(MUTATIONS)
 
 
@@ -115,6 +132,7 @@ def test_one_node_with_restarts(home):
     assert_all_actions_work(history)
     assert_backups_and_hooks_are_judged(history)
     assert_durable_readers_are_judged(history)
+    assert_entry_fields_are_judged(history)
 
 
 @pytest.mark.all

@@ -10,11 +10,15 @@ from harness.resp import Refusal
 from history.records import History, Strike
 
 
+def unix_ms():
+    return time.time_ns() // 1_000_000
+
+
 class Run:
     """The clock, the history and the threads. The first failure in any thread ends the run."""
 
     def __init__(self, size):
-        self.history, self.failure = History(size), None
+        self.history, self.failure = History(size, began_ms=unix_ms()), None
         self._began, self._has_failed = time.monotonic(), threading.Event()
 
     def now(self):

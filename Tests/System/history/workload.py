@@ -32,6 +32,7 @@ from history.records import (
     is_inbox,
     table_of,
 )
+from history.threads import unix_ms
 
 #: A client soon tries again. A volley waits until its node gives the request up, because its outcome matters more.
 CLIENT_TIMEOUT_S, VOLLEY_TIMEOUT_S = 3, 15
@@ -47,7 +48,7 @@ GUARDS = ["rule", "option", "put-hook", "delete-hook", *(action for some in SIGN
 REPEAT_PAUSES_S = [0, 0.5, 1, 2, 3, 3]
 #: A try can take many seconds, and its round waits for it. So no repeat begins later than this after the first try.
 REPEATS_S = 15
-APPENDS = ["append", "batch", "stream-append", "produce"]
+APPENDS = ["append", "batch", "entries", "stream-append", "produce"]
 
 
 class Workload:
@@ -65,7 +66,7 @@ class Workload:
         self.newest_guards = {}
         #: By topic and protocol, the numbers and places of the newest entries.
         self._recent = defaultdict(lambda: deque(maxlen=5))
-        #: By inbox, the job and the offset of each acknowledged append.
+        #: By inbox, the offset of each acknowledged append, with the job that repeats it.
         self._appended = defaultdict(list)
         self._register_counts, self._generation = Counter(), 0
         self._useful = set()
@@ -106,12 +107,15 @@ class Workload:
 
     def job_for(self, step, send):
         """None if there is nothing to do."""
-        job = Job(step, next(self.numbers), is_retried=send.is_retried, date_s=int(time.time()))
+        job = Job(step, next(self.numbers), is_retried=send.is_retried, date_ms=unix_ms())
         if step.ages:
             return self._job_for_earlier(job)
         if step.action == "put-hook":
             job.url = f"{self.hooks_url}/{job.subject}/{job.number}"
             self.history.hooks[job.subject] = step.settings["table"]
+        elif step.action == "entries":
+            steps = [Step("entries", [topic], fields) for topic, fields in zip(step.subjects, step.fields)]
+            job.entries = tuple(Job(one, next(self.numbers), date_ms=job.date_ms) for one in steps)
         elif step.action == "delete-entry":
             with self._lock:
                 recent = self._recent[job.subject, send.protocol]
@@ -145,7 +149,7 @@ class Workload:
                 self.acknowledged_at[call.node] = call.ended
                 self.append_count += 1
                 if is_inbox(subject):
-                    self._appended[subject].append((job, answer.offset))
+                    self._appended[subject].append((job.repeat, answer.offset))
                 if answer.offset:
                     self._recent[subject, "http"].append((job.number, answer.offset))
                 elif answer.result and not is_removable(subject):
@@ -203,15 +207,34 @@ def is_guard(send):
     return len(send.steps) == 1 and send.steps[0].action in GUARDS
 
 
+def append_of(job, subject, call, answer, is_deferred):
+    defaults = job.batch.fields if job.batch else {}
+    fields = defaults | job.fields
+    return Append(
+        call,
+        subject,
+        job.number,
+        answer.offset,
+        is_deferred,
+        answer.is_against_rule,
+        id=fields.get("id"),
+        is_quiet=fields.get("quiet", False),
+        allows_hooks=fields.get("hooks", True),
+        state=fields.get("state"),
+        time_ms=fields.get("time"),
+        batch=job.batch and job.batch.number,
+        error_status=answer.error_status,
+        time_error=answer.time_error,
+    )
+
+
 def effects_of(job, subject, call, answer, is_deferred):
     action, settings = job.step.action, job.step.settings
     if action in APPENDS:
-        settings = dict(settings)
-        naming = settings.pop("id", None), settings.pop("quiet", None) == "true"
-        effects = [Append(call, subject, job.number, answer.offset, is_deferred, answer.is_against_rule, *naming)]
+        effects = [append_of(job, subject, call, answer, is_deferred)]
         effects += [Read(call, subject, A_VALUE)] if answer.result == A_VALUE else []
-        for name, value in settings.items():
-            effects.append(Expiry(call, subject, value) if name == "ttl" else Change(call, subject, name, value))
+        effects += [Change(call, subject, name, settings[name]) for name in ["keep", "keep_for"] if name in settings]
+        effects += [Expiry(call, subject, settings["ttl"])] if "ttl" in settings else []
         return effects
     if any(action in actions for actions in SIGN_OUTS.values()):
         return [Change(call, subject, "signed_in", False)]
@@ -252,6 +275,7 @@ class Client:
         #: The last reply says that the node has not loaded its files yet.
         self.has_met_loading = False
         self.last_call = None
+        self.positions = itertools.count(1)
 
     def perform(self, send, when_connected=lambda: None):
         """Returns the least certain outcome, or None if nothing was sent."""
@@ -308,12 +332,16 @@ class Client:
         (index, protocol, user), (client, connection) = place, self.links[place]
         node = "postgres" if protocol == "outbox" else self.workload.nodes[index].name
         began, outcomes = self.workload.run.now(), set()
+        # A repeat has old numbers, but it comes after all that this connection has sent.
+        positions = {one.number: next(self.positions) for job in jobs for one in job.entries or [job]}
         for job, answers in self.all_answers(place, jobs):
-            ended, request = self.workload.run.now(), client.describe(job)
-            for subject, answer in zip(job.step.subjects, answers):
+            ended = self.workload.run.now()
+            requests = {one.number: client.describe(one) for one in (job.parts if job.entries else [job])}
+            for part, subject, answer in zip(job.parts, job.step.subjects, answers):
+                position, request = positions[part.number], requests[part.number]
                 reply = " ".join(filter(None, [answer.text, answer.offset]))
-                call = Call(began, ended, answer.outcome, node, user, connection, job.number, request, reply)
-                self.workload.record(job, subject, replace(call, is_agreed=answer.is_agreed), answer, protocol)
+                call = Call(began, ended, answer.outcome, node, user, connection, position, request, reply)
+                self.workload.record(part, subject, replace(call, is_agreed=answer.is_agreed), answer, protocol)
                 outcomes.add(answer.outcome)
                 self.last_call = call
                 self.has_met_loading = LOADING in reply or reply.startswith("LOADING")
