@@ -142,8 +142,9 @@ DAY_MS = 86_400_000
 IMPORTED_AGES_MS = [30 * DAY_MS + extra_ms for extra_ms in [0, 0, 1, 2, 20, 500]] + [-DAY_MS]
 RECENT_AGES_MS = [5, 5, 5, 2000, -DAY_MS]
 #: How often a backend sends each request to the inboxes. A backend is a client that gives its entries fields.
-BACKEND_ACTIONS = {"entries": 8, "append": 8, "batch": 1, "repeat": 2, "withdraw": 1}
-BACKENDS = 2
+BACKEND_ACTIONS = {"entries": 8, "muted-pair": 2, "append": 8, "batch": 1, "repeat": 2, "withdraw": 1}
+#: Each node has a backend. A single node has this many, so that their times race.
+BACKENDS_MIN = 2
 PIPELINE_PROTOCOLS = ["http", "websocket", "redis"]
 PIPELINES_PER_ROUND = 12
 SENDS_PER_CLIENT = 100
@@ -448,6 +449,10 @@ def sign_out_of(plan, dice, user, credential, action, fault):
     return sign_out
 
 
+def shuffled_nodes(dice, size, first=None):
+    return sorted(dice.sample(range(size), size), key=lambda index: index != first)
+
+
 def is_removable(topic):
     """A removal excuses the loss of all older entries, so only one key of each table gets any."""
     return topic.endswith("/k0")
@@ -494,8 +499,7 @@ class Author:
         return kind in self.kinds and self.dice.random() < share
 
     def order(self, first=None):
-        order = self.dice.sample(range(self.size), self.size)
-        return sorted(order, key=lambda index: index != first)
+        return shuffled_nodes(self.dice, self.size, first)
 
     def order_around(self, victim):
         return sorted(self.order(), key=lambda index: index == victim)
@@ -900,48 +904,51 @@ class BackendAuthor:
     def write(self):
         if self.inboxes:
             kinds = ["inbox", ENTRY_FIELDS]
-            first = Step("append", [self.imported], {"age_ms": 31 * DAY_MS})
-            self.round.setup.append(Send(kinds, self.order(), [first]))
+            # The second is too early, and the third lies in the future. So even a slow run has both refusals.
+            for age_days in [31, 32, -1]:
+                first = Step("append", [self.imported], {"age_ms": age_days * DAY_MS, "state": READ, "hooks": "false"})
+                self.round.setup.append(Send(kinds, self.order(), [first]))
             self.round.readers.append(Reader(kinds, "follower", ADMIN_USER, self.order(), [self.imported]))
             self.round.readers.append(Reader(kinds, "lookup", ADMIN_USER, self.order(), self.inboxes))
-        for _ in range(BACKENDS):
-            self.round.clients.append([self.any_send() for _ in range(SENDS_PER_CLIENT)])
+        for number in range(max(BACKENDS_MIN, self.size)):
+            self.round.clients.append([self.any_send(number % self.size) for _ in range(SENDS_PER_CLIENT)])
         for fault in self.round.faults:
             self.add_batches_for_victim(fault)
         self.round.volleys.sort(key=lambda volley: volley.at_s)
 
-    def order(self):
-        return self.dice.sample(range(self.size), self.size)
+    def order(self, first=None):
+        return shuffled_nodes(self.dice, self.size, first)
 
     def add_batches_for_victim(self, fault):
         """A client often gives up before the 503 of a node that has just lost its majority. A volley waits for it."""
         for delay_s in [0, 0.2]:
-            send = self.send_of(self.entries_step(self.logs), self.logs)
-            send.is_retried = True
-            send.order.sort(key=lambda index: index != fault.order[0])
+            steps = [self.entries_step(self.logs)]
+            send = Send([ENTRY_FIELDS, ENTRIES_BATCH], self.order(fault.order[0]), steps, is_retried=True)
             self.round.volleys.append(Volley(fault.delay_s + delay_s, [send]))
 
-    def any_send(self):
-        if not self.inboxes or self.dice.random() < 0.3:
+    def any_send(self, index):
+        if self.inboxes and self.dice.random() < 0.7:
+            step, kinds = self.inbox_step(), ["inbox", ENTRY_FIELDS]
+        else:
             step = self.entries_step(self.logs) if self.dice.random() < 0.7 else self.append_step(self.logs)
-            return self.send_of(step, self.logs)
-        return self.send_of(self.inbox_step(), self.inboxes)
-
-    def send_of(self, step, topics):
-        kinds = [ENTRY_FIELDS]
-        kinds += ["inbox"] if topics is self.inboxes else []
+            kinds = [ENTRY_FIELDS]
         kinds += [ENTRIES_BATCH] if step.action == "entries" else []
         is_retried = bool(step.ages) or step.action != "withdraw" and self.dice.random() < 0.6
-        return Send(kinds, self.order(), [step], is_retried=is_retried)
+        return Send(kinds, self.order(index) if is_retried else [index], [step], is_retried=is_retried)
 
     def inbox_step(self):
+        topics = [topic for topic in self.inboxes if topic != self.imported]
         match self.dice.choices(list(BACKEND_ACTIONS), list(BACKEND_ACTIONS.values()))[0]:
             case "entries":
                 return self.entries_step(self.inboxes)
+            case "muted-pair":
+                # A hook has hardly passed the first entry yet, so only the inherited mute keeps the second from it.
+                name = {"id": self.dice.choice(COMMON_IDS)}
+                fields = name | {"hooks": "false"}, name | {"quiet": "true"}
+                return Step("entries", [self.dice.choice(topics)] * 2, fields=fields)
             case "append":
                 return self.append_step(self.inboxes)
             case "batch":
-                topics = [topic for topic in self.inboxes if topic != self.imported]
                 return Step("batch", topics, self.fields_for(topics[0], COMMON_IDS))
             case "repeat":
                 return Step("append", [self.dice.choice(self.inboxes)], ages=(self.dice.randrange(5),))
