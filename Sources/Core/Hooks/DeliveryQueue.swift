@@ -285,7 +285,9 @@ public struct DeliveryQueue {
         guard let state = states[number], let pending = state.deliveries[subject],
             !pending.isSending
         else { return }
-        if !dropEntries(upTo: offset, from: pending, in: state) {
+        // A count that is too high only shows in `owed`. One that is too low would lose a push.
+        let counted = pending.event.entries?.mayHaveMuted == true ? 0 : 1
+        if !dropEntries(upTo: offset, counted: counted, from: pending, in: state) {
             removeDelivery(pending, from: state)
         }
         reschedule(state, atMs: nowMs)

@@ -12,13 +12,18 @@ public struct HookEvent: Equatable, Sendable {
         public var count: Int
         /// Whether `Closed` follows them.
         public var closes: Bool
+        /// Muted entries may lie among them, so not every offset names one that `count` includes.
+        public var mayHaveMuted: Bool
         public var skipped = SkippedEntries()
 
-        public init(after: LogOffset, end: LogOffset, count: Int, closes: Bool) {
+        public init(
+            after: LogOffset, end: LogOffset, count: Int, closes: Bool, mayHaveMuted: Bool = false
+        ) {
             self.after = after
             self.end = end
             self.count = count
             self.closes = closes
+            self.mayHaveMuted = mayHaveMuted
         }
 
         /// Drops the entries up to an offset, of which `counted` are in `count`. False: nothing is left.
@@ -55,7 +60,10 @@ public struct HookEvent: Equatable, Sendable {
             count: earlier.count
                 + (next.end > earlier.end || next.after < earlier.after
                     ? next.count : 0),
-            closes: next.closes || (earlier.closes && next.count == 0))
+            closes: next.closes || (earlier.closes && next.count == 0),
+            // A change with only muted entries has no trigger, and so leaves a gap.
+            mayHaveMuted: earlier.mayHaveMuted || next.mayHaveMuted || next.after > earlier.end
+                || earlier.after > next.end)
         entries?.skipped = earlier.skipped
     }
 }

@@ -53,7 +53,9 @@ public final class PendingDelivery: Scheduled {
             packer.put(offset: entries.after)
             packer.put(offset: entries.end)
             packer.put(varint: entries.count)
-            packer.put(entries.closes)
+            packer.put(
+                (entries.closes ? Self.closesFlag : 0) | (entries.mayHaveMuted ? Self.mutedFlag : 0)
+            )
         }
         packer.put(varint: tenant.number)
         for offset in event.entries?.skipped.offsets ?? [] { packer.put(offset: offset) }
@@ -75,9 +77,12 @@ public final class PendingDelivery: Scheduled {
         guard let kind = Change.Kind(rawValue: reader.readVarint()) else { return nil }
         var event = HookEvent(kind, revision: reader.readVarint(), version: reader.readVarint())
         if reader.readFlag() {
+            let (after, end) = (reader.readOffset(), reader.readOffset())
+            let count: Int = reader.readVarint()
+            let flags = reader.read(UInt8.self)
             event.entries = HookEvent.Entries(
-                after: reader.readOffset(), end: reader.readOffset(), count: reader.readVarint(),
-                closes: reader.readFlag())
+                after: after, end: end, count: count, closes: flags & Self.closesFlag != 0,
+                mayHaveMuted: flags & Self.mutedFlag != 0)
         }
         let tenant = reader.remainingBytes == 0 ? nil : Tenant(number: reader.readVarint())
         var skipped: [LogOffset] = []
@@ -140,4 +145,10 @@ public struct HookStatus: Equatable, Sendable {
         if reader.remainingBytes > 0 { missed = MissedChanges(from: &reader) }
         guard reader.isValid else { return nil }
     }
+}
+
+/// The flags of a log's delivery in its record.
+extension PendingDelivery {
+    fileprivate static var closesFlag: UInt8 { 1 }
+    fileprivate static var mutedFlag: UInt8 { 2 }
 }

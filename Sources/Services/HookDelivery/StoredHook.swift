@@ -114,7 +114,9 @@ extension Store {
         let key = change.key
         let subject = unsafe Subject(table: tableName(change.table).bytes, key: key.bytes)
         let entries = change.entries.map {
-            HookEvent.Entries(after: $0.after, end: $0.end, count: $0.count, closes: $0.closes)
+            HookEvent.Entries(
+                after: $0.after, end: $0.end, count: $0.count, closes: $0.closes,
+                mayHaveMuted: $0.hasMuted)
         }
         var trigger = HookTrigger(
             subject,

@@ -72,6 +72,20 @@ def test_a_muted_replacement_of_a_pending_entry_leaves_nothing_to_send(start_hoo
     assert hook.sent() == [4]
 
 
+def test_a_page_that_has_seen_a_muted_entry_takes_no_later_one_away(start_hook):
+    hook = start_hook()
+    first = hook.notify(1)
+    append_all(hook, {"hooks": False})
+    muted = hook.site.entries(hook.key)[-1]["offset"]
+    hook.notify(2)
+    hook.notify(3)
+    hook.wait_for(lambda: hook.shown()["owed"] == 3, "the loud entries are not pending")
+    for offset in first, muted:
+        seen = {"seen": f"{hook.site.table}/{hook.key}", "offset": offset}
+        assert hook.site.node.request("POST", hook.path, seen, ROOT).status < 300
+    assert hook.sent() == [2, 3]
+
+
 @pytest.mark.parametrize(("muted_count", "keep"), [(150, INBOX_ENTRIES_MAX), (25_000, 0)], ids=["inbox", "long log"])
 @pytest.mark.parametrize("is_killed", [False, True], ids=["running", "killed"])
 def test_muted_entries_are_not_owed_and_push_no_pending_entry_out(start_hook, muted_count, keep, is_killed):

@@ -12,6 +12,7 @@ public struct HookedChange {
         /// Muted entries don't count.
         public var count: Int
         public var closes: Bool
+        public var hasMuted = false
         /// When the first of them was written.
         var firstMs = Int64.max
     }
@@ -212,7 +213,10 @@ extension Store {
                 break
             }
             if let since = entry.quietSince, !isNew(since) { found.after = max(found.after, since) }
-            if entry.isMuted { continue }
+            if entry.isMuted {
+                found.hasMuted = true
+                continue
+            }
             found.count += 1
             found.firstMs = entry.offset.stamp.milliseconds
         }
