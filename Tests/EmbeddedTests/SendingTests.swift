@@ -92,6 +92,19 @@ import Testing
         #expect(admin.call("GET /inbox/entries/a")?.entries == [0, 1, 2, 3])
     }
 
+    @Test func `a repeat after a 507 does not put an older entry over a newer one`() {
+        let node = TestNode(options: ["quota-bytes": "20000"])
+        let (alice, headers) = (node.connect(as: "alice"), ["Idempotency-Key": "k"])
+        alice.require("PUT /notes/key/ballast", value(ofBytes: 15_000))
+        let long = #""id":"x","value":"\#(String(repeating: "x", count: 10_000))""#
+        let body = #"{"entries":[{"key":"a",\#(long)},{"key":"a","id":"x","value":2}]}"#
+        let first = alice.require("POST /inbox/append?keep=9", body, headers: headers)?.json
+        #expect(["0", "1"].map { first?["errors"]?[$0]?["status"]?.int } == [507, 507])
+        alice.require("DELETE /notes/key/ballast")
+        alice.require("POST /inbox/append?keep=9", body, headers: headers)
+        #expect(alice.call("GET /inbox/entries/a")?.entries == [2])
+    }
+
     @Test func `a repeat may leave other keys out, and equal entries of a key stay apart`() {
         let node = TestNode()
         let (admin, headers) = (node.connect(as: .admin), ["Idempotency-Key": "k"])

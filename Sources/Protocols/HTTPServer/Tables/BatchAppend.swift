@@ -184,7 +184,7 @@ final class BatchAppend {
             self.body = body
             return
         }
-        progress = BatchProgress(body)
+        progress = BatchProgress(body, isRepeatable: parameters.idempotencyKey != nil)
         try countAgainstRate(
             shard.accounts.rates.buckets, in: &shard.store, atNs: shard.turn.startNs)
     }

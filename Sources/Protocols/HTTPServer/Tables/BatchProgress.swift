@@ -7,10 +7,12 @@ import Wire
 /// Which entries of a batch may be appended now, and what has become of the others.
 ///
 /// An entry waits until the previous one of its key has its result. So a key's entries keep their
-/// order on every path, and none is stored behind one whose outcome is unknown: a retry could no
-/// longer put that one in its place.
+/// order on every path, and none is stored behind one that a retry may still append: the retry
+/// could no longer put that one in its place.
 struct BatchProgress {
     let body: BatchBody
+    /// It has an `Idempotency-Key`, so a repeat appends the entries that have failed.
+    private let isRepeatable: Bool
     /// The positions of the entries that wait for no other, in the order in which they are taken. It
     /// begins with the first entry of each key.
     private var ready: [Int]
@@ -20,8 +22,9 @@ struct BatchProgress {
     private var errors: [UInt8] = []
 
     /// The body has been read to its end.
-    init(_ body: BatchBody) {
+    init(_ body: BatchBody, isRepeatable: Bool) {
         self.body = body
+        self.isRepeatable = isRepeatable
         ready = body.entries.indices.filter { body.entries[$0].number == 0 }
         offsets = Array(repeating: nil, count: body.entries.count)
     }
@@ -49,11 +52,15 @@ struct BatchProgress {
     mutating func didFail(at position: Int, status: HTTPStatus, error: ErrorText) {
         addError(at: position, status: status, bodyOfError: error.body)
         var next = body.entries[position].next
-        guard status == .serviceUnavailable else {
+        let mayComeLater =
+            status == .serviceUnavailable || status == .insufficientStorage && isRepeatable
+        guard mayComeLater else {
             if let next { ready.append(next) }
             return
         }
-        let leftOut = ErrorText("An earlier entry of this key got 503: send them all again").body
+        let reason: ErrorText =
+            "An earlier entry of this key got \(Int(status.rawValue)): send them all again"
+        let leftOut = reason.body
         while let later = next {
             addError(at: later, status: status, bodyOfError: leftOut)
             next = body.entries[later].next
