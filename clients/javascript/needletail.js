@@ -26,6 +26,8 @@ const ATTEMPT_MS_MIN = 5000
 const ATTEMPT_MS_MAX = 15_000
 /** A node takes ten times as many, but a busy cluster would not store those within one attempt. */
 const BATCH_ENTRIES_MAX = 1000
+/** A cluster stores one log's entries in turn, and each attempt begins with the first again. */
+const RUN_ENTRIES_MAX = 100
 /** A node refuses a batch whose keys times the value's size is more. */
 const BATCH_BYTES_MAX = 16 * 1024 * 1024
 /** A batch of different entries stays within the 1 MiB that many proxies allow for a body. */
@@ -459,6 +461,7 @@ function isRefusal(error) {
 class Appender {
   constructor(url, options) {
     const { id, quiet, hooks, state, time, ifVersion, idempotencyKey, retryFor = 60 } = options
+    refuseMisplacedOptions(options)
     // `fetch` would report a bad key like a failure of the network.
     if (/[^ -~]/.test(idempotencyKey ?? '')) throw new Error('idempotencyKey must be ASCII')
     const parameters = { id, quiet: quiet || undefined, hooks, state, time: millisecondsOf(time) }
@@ -490,6 +493,18 @@ class Appender {
     if (isRetry) headers.Connection = 'close'
     const init = { method: 'POST', signal, headers, body }
     return readJSON(await request(this.href, this.options, init))
+  }
+}
+
+/** These are options in Python. Ignoring them would drop a limit or a condition without a word. */
+function refuseMisplacedOptions(options) {
+  for (const name of Object.keys(options)) {
+    if (/^(keep|ttl$)/.test(name)) {
+      throw new TypeError(`${name} is no option: put limits into the URL, as in ?keep=50&ttl=30d`)
+    }
+    if (name.includes('_')) {
+      throw new TypeError(`${name} is no option: names are in camel case, such as ifVersion`)
+    }
   }
 }
 
@@ -598,8 +613,11 @@ class KeysBatch extends Batch {
  */
 class EntriesBatch extends Batch {
   bytesMax = ENTRIES_BYTES_MAX
-  /** The keys that have an entry of unknown outcome. Their later entries must not overtake it. */
-  stoppedKeys = new Set()
+  /**
+   * The keys with an entry that may still arrive, or that a repeat may store, each with that entry's
+   * status. Their later entries must not overtake it.
+   */
+  stoppedKeys = new Map()
 
   async appendAll(entries) {
     const runs = runsOf(entries)
@@ -635,12 +653,14 @@ class EntriesBatch extends Batch {
   async appendUnlessStopped(part) {
     const runs = []
     for (const run of part) {
-      if (this.stoppedKeys.has(run.key)) this.giveUp(run, 'An earlier entry was not confirmed')
+      const status = this.stoppedKeys.get(run.key)
+      if (status) this.giveUp(run, status, `An earlier entry of this log got ${status}`)
       else runs.push(run)
     }
     if (runs.length > 0) await this.appendPart(runs)
     for (const run of runs) {
-      if (this.isUnconfirmed(run)) this.stoppedKeys.add(run.key)
+      const status = [503, 507].find((status) => this.hasError(run, status))
+      if (status) this.stoppedKeys.set(run.key, status)
     }
   }
 
@@ -652,15 +672,15 @@ class EntriesBatch extends Batch {
     }
     if (run.unconfirmedAttempts > 0) {
       // A node with a higher limit may have stored it. Under another key, half would come twice.
-      this.giveUp(run, `An attempt was not confirmed, and the next was refused: ${message}`)
+      this.giveUp(run, 503, `An attempt was not confirmed, and the next was refused: ${message}`)
       return []
     }
     return run.halves()
   }
 
-  giveUp(run, error) {
-    this.stoppedKeys.add(run.key)
-    for (const { position } of run.entries) this.recordError(position, { status: 503, error })
+  giveUp(run, status, error) {
+    this.stoppedKeys.set(run.key, status)
+    for (const { position } of run.entries) this.recordError(position, { status, error })
   }
 
   async attempt(runs, send) {
@@ -683,7 +703,11 @@ class EntriesBatch extends Batch {
   }
 
   isUnconfirmed(run) {
-    return run.entries.some(({ position }) => this.errors.get(position)?.status === 503)
+    return this.hasError(run, 503)
+  }
+
+  hasError(run, status) {
+    return run.entries.some(({ position }) => this.errors.get(position)?.status === status)
   }
 }
 
@@ -704,7 +728,7 @@ class Run {
   }
 
   hasRoomFor({ bytes }) {
-    return this.entries.length < BATCH_ENTRIES_MAX && this.bytes + bytes <= ENTRIES_BYTES_MAX
+    return this.entries.length < RUN_ENTRIES_MAX && this.bytes + bytes <= ENTRIES_BYTES_MAX
   }
 
   add(entry) {
@@ -732,7 +756,8 @@ function runsOf(entries) {
     }
     run.add(entry)
   }
-  return runs
+  // Only runs with the same start can share a request.
+  return runs.sort((one, other) => one.start - other.start)
 }
 
 /** Unknown fields are passed on, so that the node names a misspelled one. */

@@ -812,6 +812,24 @@ const tests = {
     same(world.requests, [])
   },
 
+  async 'refuses an option of the Python client, instead of ignoring it'(world) {
+    for (const options of [{ keep: 2 }, { ttl: '30s' }, { if_version: 1 }]) {
+      await rejects(world.client.append(`${HTTP}/t/append/k`, 1, options), { name: 'TypeError' })
+    }
+    same(world.requests, [])
+  },
+
+  async 'sends 100 entries of a key at a time, and none behind one that got 507'(world) {
+    world.answer = (request) => {
+      const offsets = Array(100).fill('07').fill(null, 99)
+      request.reply({ offsets, errors: { 99: { status: 507, error: 'Full' } } })
+    }
+    const entries = Array(101).fill({ key: 'k', value: 1 })
+    const { errors } = await world.client.appendEntries(`${HTTP}/t/append`, entries)
+    same(world.requests.map(({ body }) => JSON.parse(body).entries.length), [100])
+    same(Object.values(errors).map(({ status }) => status), [507, 507])
+  },
+
   async 'sends hooks, state and time with each kind of append'(world) {
     world.answer = (request) => request.reply({ offsets: ['07'], errors: {} })
     const client = world.client.createClient(HTTP, { hooks: false, state: 'read', time: new Date(5000) })

@@ -245,6 +245,17 @@ def test_writes_and_reads_a_time_as_a_datetime(kind):
         assert refusal(client.append, "t", "k", 3, time=noon).status == 409
         with pytest.raises(ValueError, match="time zone"):
             client.append("t", "k", 3, time=datetime(2025, 1, 1))
+        with pytest.raises(ValueError, match="needs a key"):
+            client.append_entries("t", [{"key": None, "value": 1}])
+
+
+def test_no_entry_is_sent_behind_one_that_got_507(kind):
+    with Node("--shards", "1", "--quota-bytes", "20000", JWT_SECRET=SECRET) as node:
+        client = kind(address(node), sign("alice"))
+        # The last entry goes into a request of its own, and would fit the quota.
+        values = ["x" * 30_000, *[1] * 100]
+        result = client.append_entries("t", [{"key": "k", "value": value} for value in values])
+        assert [error["status"] for error in result["errors"].values()] == [507] * 101
 
 
 def test_appends_without_hooks(kind):

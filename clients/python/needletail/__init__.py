@@ -91,6 +91,8 @@ _ATTEMPT_SECONDS_MIN = 5
 _ATTEMPT_SECONDS_MAX = 15
 # A node takes ten times as many, but a busy cluster would not store those within one attempt.
 _BATCH_ENTRIES_MAX = 1000
+# A cluster stores the entries of one log one after the other, and each attempt begins with the first again.
+_RUN_ENTRIES_MAX = 100
 # A node refuses a batch whose keys times the value's size is more.
 _BATCH_VALUES_BYTES_MAX = 16 << 20
 # This fits a node's default --max-value, and a slow link sends it within one attempt.
@@ -604,8 +606,8 @@ class _Batch(Generic[_T]):
         self.runs: list[_Run] = []
         #: By the caller's positions.
         self.outcomes: dict[int, _Outcome] = {}
-        #: The logs with an entry that may still arrive. A later entry could overtake it.
-        self.unconfirmed_keys: set[str] = set()
+        #: The logs with an entry that may still arrive, or that a repeat may store. A later entry would overtake it.
+        self.stopped_keys: dict[str, BatchError] = {}
 
     def body(self, items: bytes) -> bytes:
         raise NotImplementedError
@@ -633,10 +635,9 @@ class _Batch(Generic[_T]):
         count = size_bytes = 0
         while self.unsent:
             run = self.unsent[0]
-            if run.key in self.unconfirmed_keys:
-                reason = "Not sent, because an earlier entry of this log was not confirmed"
+            if stop := self.stopped_keys.get(run.key):
                 for position in self.unsent.popleft().positions:
-                    self.outcomes[position] = {"status": 503, "error": reason}
+                    self.outcomes[position] = stop
                 continue
             count += len(run.items)
             size_bytes += run.size_bytes
@@ -659,10 +660,14 @@ class _Batch(Generic[_T]):
         """The caller's position of each entry of the request."""
         return [position for run in self.runs for position in run.positions]
 
-    def unconfirmed_error(self, run: _Run) -> BatchError | None:
+    def stop(self, run: _Run, status: int) -> None:
+        reason = f"Not sent, because an earlier entry of this log got {status}"
+        self.stopped_keys[run.key] = {"status": status, "error": reason}
+
+    def first_error(self, run: _Run, status: int) -> BatchError | None:
         for position in run.positions:
             outcome = self.outcomes[position]
-            if not isinstance(outcome, str) and outcome["status"] == 503:
+            if not isinstance(outcome, str) and outcome["status"] == status:
                 return outcome
         return None
 
@@ -672,8 +677,11 @@ class _Batch(Generic[_T]):
             # An entry that has its offset is stored, even if its run's retry gets 503.
             if not isinstance(self.outcomes.get(position), str):
                 self.outcomes[position] = outcome
-        self.runs = [run for run in self.runs if self.unconfirmed_error(run)]
-        if self.runs and (error := self.unconfirmed_error(self.runs[0])):
+        for run in self.runs:
+            if self.first_error(run, 507):
+                self.stop(run, 507)
+        self.runs = [run for run in self.runs if self.first_error(run, 503)]
+        if self.runs and (error := self.first_error(self.runs[0], 503)):
             self.retries.call = self.call()
             return self.pause_after_error(Refused(error["error"], 503))
         return 0
@@ -692,7 +700,8 @@ class _Batch(Generic[_T]):
             # Entries that an earlier reply has answered keep that outcome.
             if any(position not in self.outcomes for position in self.positions()):
                 raise
-        self.unconfirmed_keys.update(run.key for run in self.runs)
+        for run in self.runs:
+            self.stop(run, 503)
         self.runs = []
         return 0
 
@@ -750,6 +759,8 @@ class _EntriesBatch(_Batch[EntriesResult]):
     def __init__(self, path: str, entries: Iterable[NewEntry], idempotency_key: str | None) -> None:
         logs: dict[str, _Run] = {}
         for position, entry in enumerate(entries):
+            if entry.get("key") is None:
+                raise ValueError(f"entries[{position}] needs a key")
             key = str(entry["key"])
             fields = {**entry, "key": key}
             if "time" in entry:
@@ -759,11 +770,12 @@ class _EntriesBatch(_Batch[EntriesResult]):
             logs[key].positions.append(position)
             logs[key].items.append(_json(fields))
         runs = (run for log in logs.values() for run in self.halve_to_fit(log))
-        super().__init__(path, runs, idempotency_key, _BATCH_ENTRIES_MAX)
+        # Only runs with the same start can share a request.
+        super().__init__(path, sorted(runs, key=lambda run: run.start), idempotency_key, _BATCH_ENTRIES_MAX)
 
     def halve_to_fit(self, run: _Run) -> Iterator[_Run]:
         count = len(run.items)
-        if count > 1 and (count > _BATCH_ENTRIES_MAX or run.size_bytes > _BATCH_BODY_BYTES_MAX):
+        if count > 1 and (count > _RUN_ENTRIES_MAX or run.size_bytes > _BATCH_BODY_BYTES_MAX):
             for half in run.halves():
                 yield from self.halve_to_fit(half)
         else:
