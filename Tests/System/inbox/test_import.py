@@ -222,6 +222,15 @@ def test_entries_with_the_same_time_are_kept_a_millisecond_apart(site, import_li
     assert import_lines(site, lines).counts == {"already there": 5}
 
 
+def test_a_new_line_with_the_same_time_does_not_reset_an_imported_entry(site, import_lines):
+    first, second, known = history("u", 3, time=START_MS, state="unread")
+    assert import_lines(site, [known]).code == 0
+    site.mark("u", [site.entries("u")[0]["offset"]])
+    ended = import_lines(site, [first, second, known])
+    assert (ended.counts, ended.named_lines) == ({"imported": 1, "already there": 1, "no longer there": 1}, [1]), ended
+    assert [(entry["id"], entry["state"]) for entry in site.entries("u")] == [("n2", "read"), ("n1", "unread")]
+
+
 def test_lines_that_the_inbox_would_not_keep_are_counted_apart(site, import_lines):
     site.set_rules(keep=3, keep_for="30d")
     lines = [*history("full", 5), *history("old", 1, time=START_MS - 30 * DAY_MS), *history("same", 2, id="x")]
@@ -239,13 +248,15 @@ def test_a_malformed_file_names_its_lines_and_sends_nothing(site, import_lines):
         ({"key": "u", "value": 1}, "time is missing"),
         (good | {"read_at": 1}, '"read_at" is unknown'),
         (good | {"time": "2024-05-01 10:00"}, "time must be"),
+        (good | {"time": START_MS // 1000}, "time must be milliseconds, but this looks like seconds"),
+        (good | {"value": json.loads("[" * 127 + "]" * 127)}, "value may be nested 126 levels"),
         (good | {"state": "seen"}, "state must be"),
         (good | {"key": ""}, "key must be"),
         (good | {"id": "x" * 129}, "id must be"),
         ('{"key":"u","key":"v","value":1,"time":1}', "key is given twice"),
     ]
     ended = import_lines(site, [good, "", *(line for line, _ in faults)])
-    assert ended.code == 1 and "8 malformed lines, so nothing was imported" in ended.errors
+    assert ended.code == 1 and "10 malformed lines, so nothing was imported" in ended.errors
     for number, (_, reason) in enumerate(faults, 3):
         assert f"lines.jsonl, line {number}: {reason}" in ended.errors
     assert records(site) == {}
@@ -294,6 +305,13 @@ def test_the_backend_and_the_user_go_on_under_the_default_rules(home, import_lin
         assert site.mark("17", [oldest["offset"]], token=page) == {"unread": 1}
 
 
+def test_a_key_that_another_user_has_taken_stops_no_other(home, import_lines):
+    with Node(binary(), home + "/node", env=SECRETS, shards=2) as node, Site(node.wait_ready(), keep=KEEP) as site:
+        site.request(201, "POST", site.path("append", "u7"), {"value": 1}, make_token("mallory"))
+        ended = import_lines(site, [line for user in range(20) for line in history(f"u{user}", 2)], env=SECRETS)
+        assert (ended.code, ended.counts, ended.named_lines) == (3, {"imported": 38, "not stored": 2}, [15, 16]), ended
+
+
 def test_without_a_key_it_logs_in_as_the_admin(site, import_lines):
     # The folder `data` has no key, because the node has a JWT_SECRET.
     refused = import_lines(site, history("u", 1), env={})
@@ -320,7 +338,8 @@ def test_a_repeat_changes_nothing_whatever_has_happened_since(site, import_lines
     before = records(site)
     ended = import_lines(site, lines)
     expected = {"already there": 20, "no longer there": 5, "beyond keep or keep_for": 7}
-    assert (ended.code, ended.counts, ended.named_lines) == (0, expected, []), ended
+    # The emptied inbox does not show whose entries it has had.
+    assert (ended.code, ended.counts, ended.named_lines) == (0, expected, [21, 22, 23, 24]), ended
     assert records(site) == before
 
 
@@ -332,7 +351,7 @@ def test_history_that_a_newer_notification_has_shut_out_is_named(site, import_li
     ended = import_lines(site, lines)
     assert (ended.code, ended.counts) == (3, {"imported": 1, "already there": 2, "not stored": 6}), ended
     assert ended.named_lines == [1, 2, 4, 5, 6, 7]
-    assert 'line 1: not stored: the inbox "late" got a newer notification first' in ended.errors
+    assert 'line 1: not stored: the inbox "late" already has a later entry' in ended.errors
 
 
 def test_a_line_whose_fate_the_inbox_does_not_show_is_named(site, import_lines):

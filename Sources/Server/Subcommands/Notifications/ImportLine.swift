@@ -14,6 +14,8 @@ struct ImportLine {
     static let bytesMax = 16 << 20
     /// The end of the year 9999, where RFC 3339 ends too.
     private static let timeMsMax: Int64 = 253_402_300_799_999
+    /// As seconds these are the years 2001 to 2286, and as milliseconds the first months of 1970.
+    private static let likelySeconds: Range<Int64> = 1_000_000_000..<10_000_000_000
 
     private enum Field: String, CaseIterable { case key, value, time, id, state }
 
@@ -32,6 +34,12 @@ struct ImportLine {
             throw Fault(reason: "\(missing.rawValue) is missing")
         }
         self.key = try Self.parseName(key, of: .key, bytesMax: Key.bytesMax)
+        // A batch has the value in an object in a list.
+        let nested = Array("[[".utf8) + value.bytes + "]]".utf8
+        if case .invalid = JSONValidator.validate(nested.bytes) {
+            throw Fault(
+                reason: "value may be nested \(JSONValidator.depthMax - 2) levels deep at most")
+        }
         self.value = value
         timeMs = try Self.parseTimeMs(time)
         id = try fields[.id].map { text throws(Fault) in
@@ -103,6 +111,11 @@ struct ImportLine {
             throw Fault(
                 reason: "time must be whole milliseconds since 1970, or a string with a time zone, "
                     + "such as \"2026-11-02T09:30:00Z\"")
+        }
+        guard !likelySeconds.contains(timeMs) else {
+            throw Fault(
+                reason:
+                    "time must be milliseconds, but this looks like seconds: multiply it by 1000")
         }
         return timeMs
     }

@@ -17,7 +17,11 @@ final class ImportNode {
         let reason: String
 
         /// A repeat may succeed without anybody's help.
-        var isTemporary: Bool { [0, 401, 408, 429, 502, 503, 504].contains(status) }
+        var isTemporary: Bool {
+            [0, 401, 408, 429, 502, 503, 504].contains(status) && !isOthersKey
+        }
+        /// One such key makes the node refuse its whole batch.
+        var isOthersKey: Bool { status == 401 && reason.hasPrefix("Another user owns") }
         var isTooLarge: Bool { status == 413 }
         var isOutOfSpace: Bool { status == 507 }
         /// The inbox has had an entry of this time, or a later one.
@@ -74,7 +78,9 @@ final class ImportNode {
         let reply: JSONText
         do {
             reply = try send("POST", "/\(request.table)/append", body: body)
-        } catch let refusal as Refusal where refusal.status == 401 && !wasAuthorized {
+        } catch let refusal as Refusal
+            where refusal.status == 401 && !refusal.isOthersKey && !wasAuthorized
+        {
             throw LoadFailure("\(refusal)")
         }
         wasAuthorized = true

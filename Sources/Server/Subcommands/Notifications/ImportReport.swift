@@ -50,7 +50,7 @@ struct ImportReport {
         case .missing:
             addFailure(
                 of: entry,
-                reason: "the inbox \(JSONText(string: key)) got a newer notification first"
+                reason: "the inbox \(JSONText(string: key)) already has a later entry"
             )
         }
     }

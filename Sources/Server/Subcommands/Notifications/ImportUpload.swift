@@ -15,6 +15,9 @@ final class ImportUpload {
         var position: Int
         /// The entry that was sent again, because the node's copy of the inbox may have been behind.
         var repeatedPosition: Int?
+        /// Later entries that the inbox has already, with an earlier time. A new line with the same
+        /// time has moved them, so the node would take them again, and reset their states.
+        var presentPositions: Set<Int> = []
     }
 
     /// Many times what a node has in flight, and still about a second's work for a cluster.
@@ -33,6 +36,8 @@ final class ImportUpload {
     private var waiting: ArraySlice<ImportPlan.Inbox>
     /// Shrinks if the node's `--max-value` is less.
     private var batchBytesMax = 2 << 20
+    /// Shrinks until it has found a key that another user owns, and then grows again.
+    private var batchCountMax = batchEntriesMax
 
     init(_ plan: ImportPlan, from file: ImportFile, to node: ImportNode, tableLimits: InboxLimits) {
         self.plan = plan
@@ -68,6 +73,13 @@ final class ImportUpload {
 
     /// False: all inboxes are done.
     private func refillCursors() -> Bool {
+        for index in cursors.indices {
+            while cursors[index].presentPositions.remove(cursors[index].position) != nil {
+                let cursor = cursors[index]
+                report.add(.present, of: plan.entries[cursor.position], key: cursor.inbox.key)
+                cursors[index].position += 1
+            }
+        }
         cursors.removeAll { $0.position == $0.inbox.positions.upperBound }
         while cursors.count < Self.batchEntriesMax, let inbox = waiting.popFirst() {
             cursors.append(Cursor(inbox: inbox, position: inbox.positions.lowerBound))
@@ -79,7 +91,7 @@ final class ImportUpload {
     private func sendBatch() throws {
         var batch: [JSONText] = []
         var bytes = 0
-        for cursor in cursors {
+        for cursor in cursors.prefix(batchCountMax) {
             let entry = plan.entries[cursor.position]
             guard batch.isEmpty || bytes + Int(entry.place.byteCount) <= batchBytesMax else {
                 break
@@ -90,6 +102,13 @@ final class ImportUpload {
         let refusals: [Int: ImportNode.Refusal]
         do {
             refusals = try node.append(batch)
+            batchCountMax = min(2 * batchCountMax, Self.batchEntriesMax)
+        } catch let refusal as ImportNode.Refusal where refusal.isOthersKey {
+            guard batch.count == 1 else {
+                batchCountMax = batch.count / 2
+                return
+            }
+            refusals = [0: refusal]
         } catch let refusal as ImportNode.Refusal where refusal.isTooLarge {
             guard batch.count == 1 else {
                 batchBytesMax = bytes / 2
@@ -113,9 +132,7 @@ final class ImportUpload {
             } else if refusal.isOutOfSpace {
                 throw LoadFailure("\(file.name), line \(entry.place.line): \(refusal)")
             } else if refusal.isTooOld {
-                if try !skipOldEntries(of: &cursors[index]) {
-                    temporary = ImportNode.Refusal(status: 0, reason: "the node is catching up")
-                }
+                try skipOldEntries(of: &cursors[index])
             } else {
                 report.addFailure(of: entry, reason: "\(refusal)")
                 cursors[index].position += 1
@@ -125,8 +142,8 @@ final class ImportUpload {
     }
 
     /// Reads an inbox that has refused an entry as too old, and reports on all entries that it would
-    /// refuse too. False: the entry has to be sent again first.
-    private func skipOldEntries(of cursor: inout Cursor) throws -> Bool {
+    /// refuse too. If the page may be stale, it leaves the entry for the next batch.
+    private func skipOldEntries(of cursor: inout Cursor) throws {
         let contents = try node.fetchContents(of: cursor.inbox.key)
         let refusedMs = plan.entries[cursor.position].timeMs
         let newestMs = contents.entries.first?.timeMs ?? 0
@@ -143,12 +160,13 @@ final class ImportUpload {
             cursor.repeatedPosition != cursor.position
         {
             cursor.repeatedPosition = cursor.position
-            return false
+            return
         }
         for (position, verdict) in zip(lines.indices, verdicts) where position >= cursor.position {
             report.add(verdict, of: lines[position], key: cursor.inbox.key)
         }
         cursor.position = lines.endIndex
-        return true
+        let later = lines.endIndex..<cursor.inbox.positions.upperBound
+        cursor.presentPositions = Set(later.filter { contents.has(plan.entries[$0]) })
     }
 }

@@ -47,7 +47,7 @@ struct InboxContents {
             if has(line) { return .present }
             let newerCount = entries.count { $0.timeMs > line.timeMs }
             if limits.drops(timeMs: line.timeMs, newerCount: newerCount) { return .dropped }
-            return line.timeMs < reachedMs || newerCount == 0 ? .removed : .unknown
+            return line.timeMs < reachedMs ? .removed : .unknown
         }
         let goneCount = verdicts.count { $0 == .removed || $0 == .unknown }
         // Each took an append and a removal. Only a full inbox loses entries without a removal.
