@@ -60,7 +60,7 @@ def inbox_summaries(node_url, token):
 
 def send_digests(backend, summaries, mailed_up_to, send_email):
     for user_id, summary in summaries:
-        mailed = mailed_up_to.get(user_id, "")
+        mailed = mailed_up_to.get(user_id) or ""
         if not summary.get("unread") or summary["last"] <= mailed:
             continue
         entries = backend.entries("inbox", user_id, limit=1000)["entries"]
