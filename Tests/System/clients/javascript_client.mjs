@@ -771,10 +771,10 @@ const tests = {
   },
 
   async 'splits different entries by count and by bytes, and keeps those of one key together'(world) {
-    const keys = numbers(1500).map((number) => number % 5)
+    const keys = numbers(1500).map((number) => number % 20)
     const { sizes, statuses } = await world.appendEntries(keys, storeAll)
-    same([sizes, statuses], [['900#0', '600#0'], storeAll(keys)])
-    same((await world.appendEntries('k'.repeat(2001), storeAll)).sizes, ['1000#0', '1000#1000', '1#2000'])
+    same([sizes, statuses], [['975#0', '525#0'], storeAll(keys)])
+    same((await world.appendEntries('k'.repeat(201), storeAll)).sizes, ['100#0', '100#100', '1#200'])
     const large = { id: 'é'.repeat(200_000) }
     same((await world.appendEntries('abccc', storeAll, large)).sizes, ['2#0', '2#0', '1#2'])
     same((await world.appendEntries([], storeAll)).sent, [])

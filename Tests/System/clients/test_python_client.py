@@ -422,8 +422,9 @@ def test_keeps_each_request_of_entries_within_the_limits(kind):
 
     assert requests(range(2001)) == ([1000, 1000, 1], 1)
     assert requests(range(5), "x" * 400_000) == ([2, 2, 1], 1)
-    assert requests("ab" * 600) == ([600, 600], 1)
-    assert requests("a" * 2400) == ([600] * 4, 4)
+    assert requests("abcdefghijk" * 100) == ([1000, 100], 1)
+    assert requests("ab" * 120) == ([120, 120], 2)
+    assert requests("a" * 240) == ([60] * 4, 4)
     assert requests("a" * 4, "x" * 400_000) == ([2, 2], 2)
 
 
@@ -469,7 +470,8 @@ def test_repeats_all_entries_of_a_log_with_503_and_keeps_the_offsets_that_it_has
 
 def test_sends_no_entry_that_could_overtake_an_unconfirmed_one(kind):
     entries = [{"key": key, "value": number} for number, key in enumerate("aaaab")]
-    with mock.patch.object(needletail, "_BATCH_ENTRIES_MAX", 2), Receiver() as node:
+    limits = mock.patch.multiple(needletail, _BATCH_ENTRIES_MAX=2, _RUN_ENTRIES_MAX=2)
+    with limits, Receiver() as node:
         node.replies["/t/append"] = partial(entries_reply, failures=[1])
         result = kind(node.url, retry_for=0).append_entries("t", entries)
         assert result["offsets"] == ["0", None, None, None, "4"]

@@ -227,7 +227,7 @@ def test_a_new_line_with_the_same_time_does_not_reset_an_imported_entry(site, im
     assert import_lines(site, [known]).code == 0
     site.mark("u", [site.entries("u")[0]["offset"]])
     ended = import_lines(site, [first, second, known])
-    assert (ended.counts, ended.named_lines) == ({"imported": 1, "already there": 1, "no longer there": 1}, [1]), ended
+    assert (ended.counts, ended.named_lines) == ({"imported": 1, "already there": 1, "not stored": 1}, [1]), ended
     assert [(entry["id"], entry["state"]) for entry in site.entries("u")] == [("n2", "read"), ("n1", "unread")]
 
 
