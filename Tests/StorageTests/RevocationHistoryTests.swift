@@ -91,8 +91,14 @@ struct RevocationHistoryTests {
     @Test func `a node is behind for a user only if the user was revoked after its position`() {
         history.recordAgreement(on: logout(10, of: ada), at: Stamp(rawValue: 20))
         history.recordAgreement(on: logout(20, of: ada), at: Stamp(rawValue: 15))
-        #expect(history.hasAgreedRevocation(of: ada, after: Stamp(rawValue: 19)))
-        #expect(!history.hasAgreedRevocation(of: ada, after: Stamp(rawValue: 20)))
-        #expect(!history.hasAgreedRevocation(of: bob, after: Stamp(rawValue: 0)))
+        #expect(history.mayHaveAgreedRevocation(of: ada, after: Stamp(rawValue: 19)))
+        #expect(!history.mayHaveAgreedRevocation(of: ada, after: Stamp(rawValue: 20)))
+        #expect(!history.mayHaveAgreedRevocation(of: bob, after: Stamp(rawValue: 0)))
+    }
+
+    @Test func `a node is behind for every user if the history begins after its position`() {
+        history.recordUnknownAgreements(upTo: Stamp(rawValue: 20))
+        #expect(history.mayHaveAgreedRevocation(of: bob, after: Stamp(rawValue: 19)))
+        #expect(!history.mayHaveAgreedRevocation(of: bob, after: Stamp(rawValue: 20)))
     }
 }

@@ -32,6 +32,9 @@ public final class ClusterExchange: @unchecked Sendable {
         case fence(UInt64, stamp: Stamp)
         /// `appliedGuardBatches` has grown. It overtakes the other messages.
         case guardsApplied
+        /// This process has not read the strong log up to this stamp. It has those records from its
+        /// disk, or from a copy.
+        case skippedLog(upTo: Stamp)
         /// The shard has got the strong log up to this stamp, and the log has confirmed this time.
         case logProgress(Stamp, timeMs: Int64)
         /// Later messages wait until `fileWriter` has ended the write of this version.

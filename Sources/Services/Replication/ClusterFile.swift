@@ -326,6 +326,8 @@ struct ReplicaJournal: Records {
     private var guards: [Entry] = []
     /// A stamp of the strong log that covers all guards of this node. See `GuardOrder`.
     private(set) var guardStamp: Stamp
+    /// The stamp up to which the strong log was last skipped, until the shards are told.
+    private var skippedStamp: Stamp?
     /// A proposal has brought a record that is no guard.
     private var hasStrongWrites = false
     /// The time of day in the last proposal; 0: this run has seen none.
@@ -354,6 +356,7 @@ struct ReplicaJournal: Records {
         written = file
         latest = file
         guardStamp = file.committedStamp
+        skippedStamp = guardStamp
         merges = Array(repeating: [], count: shards)
     }
 
@@ -478,8 +481,16 @@ struct ReplicaJournal: Records {
     mutating func endRegrouping(after stamps: [Stamp]) {
         next.isRegrouping = false
         next.committedStamp = stamps.reduce(next.committedStamp, max)
-        guardStamp = next.committedStamp
+        didSkipLog()
     }
+
+    /// The log's position has moved without proposals, so any guard may lie before it.
+    private mutating func didSkipLog() {
+        guardStamp = next.committedStamp
+        skippedStamp = guardStamp
+    }
+
+    mutating func takeSkippedStamp() -> Stamp? { skippedStamp.take() }
 
     // MARK: The file
 
@@ -601,7 +612,7 @@ extension ReplicaJournal: GroupRecords {
     mutating func replace(with copy: GroupCopy) {
         advance(to: copy.position, stamp: copy.entries.last?.stamp)
         next.history = copy.history
-        guardStamp = next.committedStamp
+        didSkipLog()
     }
 
     private mutating func advance(to position: LogPosition, stamp: Stamp?) {

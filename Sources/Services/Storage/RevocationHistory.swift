@@ -69,6 +69,8 @@ public final class RevocationHistory: Sendable {
         var sweepAtCount = 1024
         /// The number of the last `recordWithdrawnKey`.
         var withdrawnKey = 0
+        /// Up to this stamp, the strong log may have revocations of any user that are not here.
+        var unknownUpTo = Stamp(rawValue: 0)
     }
 
     private let state = Guarded(State())
@@ -106,6 +108,12 @@ public final class RevocationHistory: Sendable {
             let former = state.users[event.user]?.agreed ?? stamp
             state.users[event.user]?.agreed = max(former, stamp)
         }
+    }
+
+    /// The history lacks what the cluster has agreed on up to this stamp: the node has restarted since,
+    /// or has got those guards in a copy, which does not say whose API keys were deleted.
+    public func recordUnknownAgreements(upTo stamp: Stamp) {
+        state.withLock { $0.unknownUpTo = max($0.unknownUpTo, stamp) }
     }
 
     /// One of the keys in `--token-keys` was withdrawn. The node does not track which key has signed
@@ -152,9 +160,9 @@ public final class RevocationHistory: Sendable {
         }
     }
 
-    /// Whether the user has lost a credential that a node at `stamp` of the strong log still accepts.
-    public func hasAgreedRevocation(of user: Identifier, after stamp: Stamp) -> Bool {
-        state.withLock { $0.users[user].map { $0.agreed > stamp } ?? false }
+    /// Whether the user may have lost a credential that a node at `stamp` of the strong log still accepts.
+    public func mayHaveAgreedRevocation(of user: Identifier, after stamp: Stamp) -> Bool {
+        state.withLock { max($0.users[user]?.agreed ?? stamp, $0.unknownUpTo) > stamp }
     }
 }
 

@@ -1,7 +1,11 @@
 """Requests wait for other nodes while their credential is revoked."""
 
+import signal
+
 import pytest
 
+from harness.http1 import Connection, encode_request
+from harness.members import LONG_TIMEOUT_S
 from harness.node import binary
 from harness.spread import Spread
 from revocation import table, users, waits
@@ -39,3 +43,29 @@ def test_a_forwarded_request_ends_with_its_credential(home):
         admin = users.Admin(spread.nodes[0])
         new_wait = lambda: waits.ForwardedKey(spread, admin, "notes")
         check(ROWS, users.Ban, new_wait().replica, admin, new_wait)
+
+
+def test_a_replica_that_has_restarted_refuses_what_a_lagging_node_forwards(home):
+    """The replica has the deletion of the key on its disk, but no longer knows whose key that was."""
+    with Spread(binary(), home, 3, *OPTIONS, replicas=2) as spread:
+        admin = users.Admin(spread.nodes[0]).token
+        users.call(spread.nodes[0], admin, "PUT", "/inbox", {"spread": True})
+        replicas, [late] = spread.holders("k", "inbox"), spread.non_holders("k", "inbox")
+        key = users.call(late, admin, "POST", "/apikeys", {"name": "reader", "scopes": ["read"]}).json
+        users.call(late, admin, "POST", "/inbox/append/k", {"value": "public"})
+        paths = ["/inbox/log/k?offset=-1", "/inbox/entries/k"] * 4
+        connections = [Connection(late, LONG_TIMEOUT_S) for _ in paths]
+        for connection, path in zip(connections, paths, strict=True):
+            assert b"public" in connection.expect(200, "GET", path, token=key["key"]).body
+        late.freeze()
+        users.call(replicas[0], admin, "DELETE", f"/apikeys/{key['id']}")
+        users.call(replicas[0], admin, "POST", "/inbox/append/k", {"value": "secret"})
+        for replica in replicas:
+            replica.kill()
+            replica.start().wait_ready()
+        for connection, path in zip(connections, paths, strict=True):
+            connection.send(encode_request("GET", path, token=key["key"]))
+        late.signal(signal.SIGCONT)
+        for connection in connections:
+            assert b"secret" not in connection.read().body
+            connection.close()

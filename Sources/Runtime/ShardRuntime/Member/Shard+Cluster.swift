@@ -138,6 +138,7 @@ extension Shard {
         case .open(let stamp): finishInitialSync(after: stamp)
         case .merge(let entries): return mergeRemoteEntries(entries, until: endNs)
         case .guards(let entries, let stamp): return mergeGuards(entries, at: stamp, until: endNs)
+        case .skippedLog(let stamp): store.revocationHistory.recordUnknownAgreements(upTo: stamp)
         case .fence(let number, let stamp): return passFence(number, at: stamp)
         case .logProgress(let stamp, let timeMs):
             peers.merging.didMergeLog(upTo: stamp)

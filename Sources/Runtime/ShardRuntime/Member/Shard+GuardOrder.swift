@@ -16,8 +16,12 @@ extension Shard {
         // The merge forgets whose a deleted API key was.
         if !peers.merging.hasBegunRecords {
             for entry in entries where entry.isTombstone {
-                if let name = store.recordName(of: entry) {
-                    recordRevocation(ifAPIKey: name, at: stamp)
+                guard let name = store.recordName(of: entry) else { continue }
+                let isKnown = recordRevocation(ifAPIKey: name, at: stamp)
+                // After a restart, the journal may have had this deletion already. A later stamp comes
+                // from a copy, and other nodes need not ever reach it.
+                if name.table == ReservedTable.apiKeys, !isKnown, entry.stamp < stamp {
+                    store.revocationHistory.recordUnknownAgreements(upTo: entry.stamp)
                 }
             }
         }
@@ -54,12 +58,14 @@ extension Shard {
         return false
     }
 
-    /// Call before the record is deleted.
-    mutating func recordRevocation(ifAPIKey name: RecordName, at stamp: Stamp) {
+    /// Call before the record is deleted. False: it is no API key that this node has.
+    @discardableResult
+    mutating func recordRevocation(ifAPIKey name: RecordName, at stamp: Stamp) -> Bool {
         guard name.table == ReservedTable.apiKeys, let id = Identifier(name.key.bytes),
             let key = accounts.keyRing.key(id)
-        else { return }
+        else { return false }
         store.revocationHistory.recordAgreement(on: .init(deleting: key), at: stamp)
+        return true
     }
 
     /// A ban and a new password end the user's logins by a revocation of their own.

@@ -50,13 +50,13 @@ extension Shard {
     }
 
     /// Takes a caller that another node has found valid at `stamp` of the strong log. From here on,
-    /// this node's revocations end it. nil: its user has lost a credential since.
+    /// this node's revocations end it. nil: its user may have lost a credential since.
     mutating func admitAuthor(_ caller: Caller, validAt stamp: Stamp) -> Caller? {
         guard caller.isSignedIn else { return caller }
         let history = store.revocationHistory
         let admitted = caller.with(login: .unknown, checkedAt: history.count)
         let user = store.owners.identifier(of: caller.principal.rawValue)
-        return history.hasAgreedRevocation(of: user, after: stamp) ? nil : admitted
+        return history.mayHaveAgreedRevocation(of: user, after: stamp) ? nil : admitted
     }
 
     package mutating func releaseGrants(of flow: Flow) {

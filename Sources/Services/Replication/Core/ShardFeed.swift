@@ -89,6 +89,9 @@ final class ShardFeed: Hosted {
 
     /// Sends each new guard to the shard of its record, and a fence to all shards.
     private func sendGuards() {
+        if let skipped = local.journal.takeSkippedStamp() {
+            exchange.sendToAllShards(.skippedLog(upTo: skipped))
+        }
         let guards = local.journal.takeGuards()
         let committed = local.journal.next.committedStamp
         guard !guards.isEmpty else { return guardOrder.didSendLog(upTo: committed, fence: nil) }
