@@ -179,7 +179,7 @@ import Testing
         for shard in [1, 0, 1] {
             packer.put(node.key(onShard: shard, in: "inbox"))
             // The rest of a `LogExpectation`.
-            packer.bytes += [UInt8](repeating: 0, count: 64)
+            packer.bytes += [UInt8](repeating: 0, count: 72)
         }
         #expect(
             post(packer.bytes, query: "?check=1", to: node).reply?.text == #"{"missing":[0,1,2]}"#)

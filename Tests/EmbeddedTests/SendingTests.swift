@@ -183,10 +183,11 @@ import Testing
         let times = [-5000, 5000, 700_000].map { #""time":\#(nowMs - Self.dayMs + $0)"# }
         admin.require("POST /inbox/append", batch((0..<3).map { ("a", $0, times[$0]) }))
         #expect(admin.call("GET /inbox/entries/a")?.entries == [1, 2])
+        // The node closes a connection that is idle for so long.
         node.run(forMs: 600_000)
-        #expect(admin.call("GET /inbox/entries/a")?.entries == [2])
+        #expect(node.connect(as: .admin).call("GET /inbox/entries/a")?.entries == [2])
         node.run(forMs: 700_000)
-        #expect(admin.call("GET /inbox/entries/a")?.status == 404)
+        #expect(node.connect(as: .admin).call("GET /inbox/entries/a")?.status == 404)
     }
 
     @Test func `a reader resumes at an imported entry that was removed`() {
