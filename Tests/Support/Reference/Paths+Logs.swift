@@ -114,7 +114,7 @@ extension Paths {
                 body: Body(
                     text:
                         "Up to 10,000 `keys`, each named once, and any JSON as `value`. Or up to 10,000 `entries`, each with its `key` and `value`.",
-                    schema: Schemas.reference("Batch")),
+                    schema: Schemas.reference("AnyBatch")),
                 replies: [
                     Reply(
                         status: 200,

@@ -37,11 +37,11 @@ enum Schemas {
             #"{"type":"object","maxProperties":100000,"propertyNames":{"minLength":1,"maxLength":1024},"additionalProperties":{}}"#
         ),
         (
-            "Batch",
-            ##"{"oneOf":[{"$ref":"#/components/schemas/BatchOfKeys"},{"$ref":"#/components/schemas/BatchOfEntries"}]}"##
+            "AnyBatch",
+            ##"{"oneOf":[{"$ref":"#/components/schemas/Batch"},{"$ref":"#/components/schemas/BatchOfEntries"}]}"##
         ),
         (
-            "BatchOfKeys",
+            "Batch",
             #"{"type":"object","required":["keys","value"],"properties":{"keys":{"type":"array","maxItems":10000,"uniqueItems":true,"items":{"type":"string","minLength":1,"maxLength":1024}},"value":{}},"additionalProperties":false}"#
         ),
         (
