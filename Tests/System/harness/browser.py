@@ -19,6 +19,20 @@ ROOT = pathlib.Path(TOP)
 #: Screenshots are left here, to be looked at.
 SHOTS = ROOT / ".build" / "clients"
 LIMIT = 20
+#: The keys that `press` knows. Each has a virtual key code for Chromium, and a character for WebDriver.
+KEYS = {
+    "Tab": (9, "\ue004"),
+    "Enter": (13, "\ue006"),
+    "Shift": (16, "\ue008"),
+    "Escape": (27, "\ue00c"),
+    " ": (32, "\ue00d"),
+    "End": (35, "\ue010"),
+    "Home": (36, "\ue011"),
+    "ArrowLeft": (37, "\ue012"),
+    "ArrowUp": (38, "\ue013"),
+    "ArrowRight": (39, "\ue014"),
+    "ArrowDown": (40, "\ue015"),
+}
 
 
 class Browser:
@@ -164,6 +178,88 @@ class Page:
         raise AssertionError(f"never so: {script}; {await self.run('document.body.innerText')}")
 
     async def shoot(self, name):
-        shot = await self.browser.call("Page.captureScreenshot", self.session, format="png")
         SHOTS.mkdir(parents=True, exist_ok=True)
-        (SHOTS / f"{name}.png").write_bytes(base64.b64decode(shot["data"]))
+        (SHOTS / f"{name}.png").write_bytes(base64.b64decode(await self.screenshot()))
+
+    async def screenshot(self):
+        """A PNG of the viewport, in Base64."""
+        return (await self.call("Page.captureScreenshot", format="png"))["data"]
+
+    async def call(self, method, **parameters):
+        return await self.browser.call(method, self.session, **parameters)
+
+    async def go(self, url):
+        """Shows this address, and waits until it has loaded."""
+        reply = await self.call("Page.navigate", url=url)
+        assert "errorText" not in reply, reply
+        await self.until("document.readyState === 'complete'")
+
+    async def resize(self, width, height):
+        """Sets the size of the viewport."""
+        await self.call(
+            "Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False
+        )
+        await self.until(f"innerWidth === {width} && innerHeight === {height}")
+
+    async def point(self, x, y):
+        """Moves the mouse to this point of the viewport."""
+        await self.call("Input.dispatchMouseEvent", type="mouseMoved", x=x, y=y)
+
+    async def click(self, x, y, button=0):
+        """The buttons have the numbers of `MouseEvent.button`."""
+        await self.point(x, y)
+        name = ("left", "middle", "right")[button]
+        for kind in ("mousePressed", "mouseReleased"):
+            await self.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, button=name, clickCount=1)
+
+    async def wheel(self, x, y, delta_y):
+        """The page may still scroll when this returns."""
+        await self.point(x, y)
+        await self.call("Input.dispatchMouseEvent", type="mouseWheel", x=x, y=y, deltaX=0, deltaY=delta_y)
+
+    async def press(self, key):
+        """Presses and releases one of `KEYS`. Its name may follow "Shift+"."""
+        name = key.removeprefix("Shift+")
+        event = {
+            "key": name,
+            "code": "Space" if name == " " else name,
+            "windowsVirtualKeyCode": KEYS[name][0],
+            "modifiers": 0 if name == key else 8,
+        }
+        # Without its text, a key fires no `keypress`, and Enter activates no button.
+        text = {"Enter": "\r", " ": " "}.get(name, "")
+        await self.call("Input.dispatchKeyEvent", type="keyDown", text=text, **event)
+        await self.call("Input.dispatchKeyEvent", type="keyUp", **event)
+
+    async def emulate_touch(self, enabled=True):
+        """Replaces the mouse with a touch screen, also for media queries. Only Chromium can do this."""
+        await self.call("Emulation.setTouchEmulationEnabled", enabled=enabled)
+
+    async def tap(self, x, y):
+        """Call `emulate_touch` first."""
+        await self.call("Input.dispatchTouchEvent", type="touchStart", touchPoints=[{"x": x, "y": y}])
+        await self.call("Input.dispatchTouchEvent", type="touchEnd", touchPoints=[])
+
+
+class WebDriverPage(Page):
+    """Input as the actions of W3C WebDriver, which its successor BiDi has too. A subclass sends them in `perform`."""
+
+    async def act(self, device, *actions):
+        await self.perform([{"type": device, "id": device, "actions": actions}])
+
+    async def point(self, x, y):
+        await self.act("pointer", {"type": "pointerMove", "x": round(x), "y": round(y)})
+
+    async def click(self, x, y, button=0):
+        await self.point(x, y)
+        await self.act("pointer", {"type": "pointerDown", "button": button}, {"type": "pointerUp", "button": button})
+
+    async def wheel(self, x, y, delta_y):
+        await self.point(x, y)
+        await self.act("wheel", {"type": "scroll", "x": round(x), "y": round(y), "deltaX": 0, "deltaY": delta_y})
+
+    async def press(self, key):
+        values = [KEYS[name][1] for name in key.split("+")]
+        downs = [{"type": "keyDown", "value": value} for value in values]
+        ups = [{"type": "keyUp", "value": value} for value in reversed(values)]
+        await self.act("key", *downs, *ups)
