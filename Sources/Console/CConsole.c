@@ -19,6 +19,9 @@ static const unsigned char docs_html[] = {
 static const unsigned char needletail_js[] = {
 #embed "../../clients/javascript/needletail.js"
 };
+static const unsigned char needletail_inbox_js[] = {
+#embed "../../clients/javascript/needletail-inbox.js"
+};
 static const unsigned char openapi_json[] = {
 #embed "../../docs/reference/openapi.json"
 };
@@ -202,6 +205,12 @@ static const unsigned char push_from_postgresql_md[] = {
 static const unsigned char concepts_md[] = {
 #embed "../../docs/guides/concepts.md"
 };
+static const unsigned char bell_md[] = {
+#embed "../../docs/guides/bell.md"
+};
+static const unsigned char inbox_element_md[] = {
+#embed "../../docs/reference/inbox-element.md"
+};
 static const unsigned char web_push_md[] = {
 #embed "../../docs/guides/web-push.md"
 };
@@ -370,6 +379,7 @@ static const struct ConsoleFile files[] = {
     FILE("/client", HTML, client_html),
     FILE("/docs", HTML, docs_html),
     FILE("/needletail.js", SCRIPT, needletail_js),
+    FILE("/needletail-inbox.js", SCRIPT, needletail_inbox_js),
     FILE("/openapi.json", JSON, openapi_json),
     FILE("/assets/needletail.d.ts", TEXT, needletail_d_ts),
     FILE("/assets/service-worker.js", TEXT, service_worker_js),
@@ -434,6 +444,8 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/docs/pusher.md", MARKDOWN, pusher_md),
     FILE("/assets/docs/push-from-postgresql.md", MARKDOWN, push_from_postgresql_md),
     FILE("/assets/docs/concepts.md", MARKDOWN, concepts_md),
+    FILE("/assets/docs/bell.md", MARKDOWN, bell_md),
+    FILE("/assets/docs/inbox-element.md", MARKDOWN, inbox_element_md),
     FILE("/assets/docs/web-push.md", MARKDOWN, web_push_md),
     FILE("/assets/docs/phones.md", MARKDOWN, phones_md),
     FILE("/assets/docs/hooks.md", MARKDOWN, hooks_md),

@@ -136,7 +136,7 @@ struct Led: Equatable {
         "subscribe", "ws", "client", "membership", "health", "ready", "metrics", "stats",
         "admin", "dashboard", "cluster", "store", "openapi.json", "assets",
         "docs", "password", "file", "hooks", "push-key", "needletail.js", "favicon.ico",
-        "robots.txt",
+        "robots.txt", "needletail-inbox.js",
     ])
     func `a reserved name is no table`(_ name: String) {
         for path in ["/\(name)", "/\(name)/store", "/\(name)/key/k", "/\(name)/subscribe/k"] {

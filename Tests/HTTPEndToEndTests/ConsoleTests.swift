@@ -8,7 +8,7 @@ import Testing
     ) throws {
         let server = try Server.start(io: io)
         let client = try server.connect()
-        var waiting = ["/", "/client", "/login", "/needletail.js", "/assets/needletail.py"]
+        var waiting = ["/", "/client", "/login", "/needletail-inbox.js", "/assets/needletail.py"]
         var seen: Set<String> = []
         while let target = waiting.popLast() {
             guard seen.insert(target).inserted else { continue }
@@ -24,6 +24,7 @@ import Testing
         #expect(
             seen.isSuperset(of: ["/assets/style.css", "/assets/landing.js", "/assets/client.js"]))
         #expect(seen.isSuperset(of: ["/signup", "/dashboard", "/assets/console/views/keys.js"]))
+        #expect(seen.contains("/needletail.js"))
         #expect(try client.request("POST", "/client").status == 405)
         #expect(try client.request("GET", "/assets/none").status == 404)
     }

@@ -54,7 +54,7 @@ import Testing
         let reserved = """
             auth signup login logout token apikeys usage v1 subscribe ws client membership \
             health ready metrics stats admin dashboard cluster store openapi.json assets \
-            docs password file hooks push-key needletail.js favicon.ico robots.txt
+            docs password file hooks push-key needletail.js favicon.ico robots.txt needletail-inbox.js
             """
         for name in reserved.split(separator: " ") {
             // Below /file these paths name other users' folders.

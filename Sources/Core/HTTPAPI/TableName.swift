@@ -44,7 +44,7 @@ public enum TableName {
     @inlinable @inline(__always)
     static func isReserved(_ name: RawSpan, tail: UInt64) -> Bool {
         if name.count <= 8 { return isReservedShortName(tail) }
-        if name.count > 13 { return false }
+        if name.count > 19 { return false }
         return isReservedLongName(name)
     }
 
@@ -65,7 +65,7 @@ public enum TableName {
         name.equals("subscribe") || name.equals("dashboard")
             || name.equals("membership") || name.equals("openapi.json")
             || name.equals("needletail.js") || name.equals("favicon.ico")
-            || name.equals("robots.txt")
+            || name.equals("robots.txt") || name.equals("needletail-inbox.js")
     }
 
     /// Up to eight bytes as one integer, the last one lowest; a constant at -O.

@@ -27,9 +27,13 @@ static const unsigned char muted_entries[] = {
 #embed "../../../deploy/migrations/outbox/0005-muted-entries.sql"
     , 0};
 
+static const unsigned char reserved_name[] = {
+#embed "../../../deploy/migrations/outbox/0006-reserved-name.sql"
+    , 0};
+
 // A null pointer ends each series.
-static const unsigned char *const migrations[][6] = {
-    {accounts}, {outbox, mirror_guards, one_cluster, entry_ids, muted_entries}};
+static const unsigned char *const migrations[][7] = {
+    {accounts}, {outbox, mirror_guards, one_cluster, entry_ids, muted_entries, reserved_name}};
 
 int postgres_series_length(int series) {
     int count = 0;

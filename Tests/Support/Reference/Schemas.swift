@@ -11,7 +11,7 @@ enum Schemas {
 
     private static let namePattern = "[A-Za-z0-9-][A-Za-z0-9._-]{0,127}"
     private static let reservedNames =
-        "key|auth|signup|login|logout|token|apikeys|usage|v1|subscribe|ws|client|membership|health|ready|metrics|stats|admin|dashboard|cluster|store|docs|password|file|hooks|push-key|needletail.js|openapi.json|assets|favicon.ico|robots.txt"
+        "key|auth|signup|login|logout|token|apikeys|usage|v1|subscribe|ws|client|membership|health|ready|metrics|stats|admin|dashboard|cluster|store|docs|password|file|hooks|push-key|needletail.js|needletail-inbox.js|openapi.json|assets|favicon.ico|robots.txt"
 
     static func reference(_ name: String) -> String {
         ##"{"$ref":"#/components/schemas/\##(name)"}"##

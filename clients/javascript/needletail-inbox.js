@@ -1,0 +1,804 @@
+// <needletail-inbox>: a bell with a user's notifications. See /docs/bell on any node.
+// Every visitor loads these comments, so the longer reasons are in decision 0080.
+import { createClient } from './needletail.js'
+
+const TABS = { all: ['unread', 'read'], unread: ['unread'], archived: ['archived'] }
+const PAGE_ENTRIES = 30
+const STEP_ROWS = 20
+const NEAR_END_PX = 600
+const TEXT_LENGTH_MAX = 2000
+const ECHO_MS_MAX = 5000
+const SHEET_MEDIA = '(max-width: 520px), (max-height: 420px)'
+
+const WORDS = {
+  title: 'Notifications',
+  count: (unread) => `${unread} unread`,
+  untitled: 'You have news',
+  all: 'All',
+  unread: 'Unread',
+  archived: 'Archived',
+  markAllRead: 'Mark all read',
+  markRead: 'Mark read',
+  markUnread: 'Mark unread',
+  archive: 'Archive',
+  restore: 'Restore',
+  more: 'More actions',
+  close: 'Close',
+  loading: 'Loading…',
+  allEmpty: 'No notifications yet',
+  unreadEmpty: 'No unread notifications',
+  archivedEmpty: 'No archived notifications',
+  offline: 'No connection. Trying again…',
+  signedOut: 'Sign in to see your notifications',
+  refused: 'Notifications are not available',
+  failed: 'That change could not be saved',
+  push: 'Notify me on this device',
+  pushDenied: 'Allow notifications for this site in your browser’s settings.',
+  pushUnsupported: 'Not available in this browser. On an iPhone, add this site to your home screen.',
+}
+
+const ICONS = {
+  bell: 'M4 17h16l-2-3v-4a6 6 0 0 0-12 0v4zM10 20.5h4',
+  more: 'M5 12h0M12 12h0M19 12h0',
+  close: 'M6 6l12 12M18 6L6 18',
+}
+
+/** One user's entries. A mark shows at once, and is undone if its request fails. */
+class Mailbox {
+  /** Each tab gets a subscription when it is first shown. */
+  #lists = new Map()
+  /** The marks that the node has not echoed yet. */
+  #marks = []
+  #token
+  /** Why the node has ended the subscription: `signedOut` or `refused`. */
+  ending
+
+  constructor(topic, node, token, onChange) {
+    const [table, ...key] = topic.split('/')
+    this.address = { table, key: key.join('/') }
+    this.topic = topic
+    this.onChange = onChange
+    this.#token = token
+    const getToken = async () => this.#token = await token()
+    this.client = createClient(node, { token: typeof token === 'function' ? getToken : token })
+  }
+
+  #list(tab) {
+    if (this.#lists.has(tab)) return this.#lists.get(tab)
+    const list = {}
+    const onView = (view) => {
+      list.view = view
+      this.#dropEchoed()
+    }
+    const onState = (state, error) => {
+      if (state === 'refused') this.close(error.status === 401 ? 'signedOut' : 'refused')
+      if (state === 'live' || error) list.isOffline = state !== 'live'
+      this.onChange()
+    }
+    list.inbox = this.client.inbox(this.topic, onView, { states: TABS[tab], limit: PAGE_ENTRIES, onState })
+    this.#lists.set(tab, list)
+    return list
+  }
+
+  close(ending) {
+    this.ending = ending
+    for (const list of this.#lists.values()) list.inbox.close()
+  }
+
+  view(tab) {
+    if (this.ending) return { entries: [], unread: 0, status: this.ending }
+    const { view, isOffline } = this.#list(tab)
+    // Until a tab has its own entries, it shows those of the first tab.
+    const known = view ?? this.#list('all').view ?? { entries: [], unread: 0 }
+    const { entries, unread, more } = this.#marks.reduce(withMark, known)
+    return {
+      entries: entries.filter((entry) => TABS[tab].includes(entry.state)),
+      unread,
+      more: more && (tab !== 'unread' || unread > 0),
+      oldest: view?.entries.at(-1)?.offset,
+      status: isOffline ? 'offline' : view ? 'live' : 'loading',
+    }
+  }
+
+  async showOlder(tab) {
+    const list = this.#list(tab)
+    if (list.isReading) return
+    list.isReading = true
+    await list.inbox.showOlder().catch(warn)
+    list.isReading = false
+    this.onChange()
+  }
+
+  mark(tab, offset, state) {
+    return this.#send({ offset, state }, () => this.#list(tab).inbox.mark(offset, state))
+  }
+
+  /** The page may be leaving, so this request outlives it, and waits for no new token. */
+  markClicked(tab, offset) {
+    const { table, key } = this.address
+    const options = { token: this.#token, fetch: (url, init) => fetch(url, { ...init, keepalive: true }) }
+    return this.#send({ offset, state: 'read' }, () => {
+      return this.client.mark(table, key, offset, 'read', options)
+        .catch(() => this.#list(tab).inbox.mark(offset, 'read'))
+    })
+  }
+
+  markAllRead() {
+    const { inbox, view } = this.#list('all')
+    return this.#send({ upTo: view?.entries[0]?.offset, state: 'read' }, () => inbox.markAllRead())
+  }
+
+  async #send(mark, request) {
+    // The marks of one entry must not overtake each other.
+    const earlier = this.#marks.filter(({ offset }) => !offset || !mark.offset || offset === mark.offset)
+    mark.reply = Promise.allSettled(earlier.map((other) => other.reply)).then(request)
+    this.#marks.push(mark)
+    this.onChange()
+    const drop = () => {
+      this.#marks = this.#marks.filter((other) => other !== mark)
+      this.#dropEchoed()
+    }
+    await mark.reply.catch((error) => {
+      drop()
+      throw error
+    })
+    mark.isStored = true
+    this.#dropEchoed()
+    // No echo comes if another device has changed the entry since.
+    setTimeout(drop, ECHO_MS_MAX)
+  }
+
+  #dropEchoed() {
+    const isEchoed = (mark) => [...this.#lists.values()].every(({ view }) => !view || withMark(view, mark) === view)
+    while (this.#marks[0]?.isStored && isEchoed(this.#marks[0])) this.#marks.shift()
+    this.onChange()
+  }
+}
+
+const isUnread = (entry) => entry.state === 'unread'
+const warn = (error) => console.warn('needletail-inbox:', error)
+
+/** Returns the same view if the mark changes nothing. */
+function withMark(view, { offset, upTo, state }) {
+  const changes = (entry) => entry.state !== state
+    && (offset ? entry.offset === offset : isUnread(entry) && entry.offset <= upTo)
+  const entries = view.entries.map((entry) => changes(entry) ? { ...entry, state } : entry)
+  const unreadOlder = offset ? view.unread - view.entries.filter(isUnread).length : 0
+  const unread = unreadOlder + entries.filter(isUnread).length
+  return unread === view.unread && !view.entries.some(changes) ? view : { ...view, entries, unread }
+}
+
+async function fetchToken(url) {
+  const response = await fetch(url, { credentials: 'include', cache: 'no-store' })
+  const isSignInPage = response.redirected && response.headers.get('Content-Type')?.includes('html')
+  if (isSignInPage || response.status === 401 || response.status === 403) return null
+  if (!response.ok) throw new Error(`${url}: ${response.status}`)
+  return (await response.json())?.token
+}
+
+function fieldsOf(value) {
+  const fields = value && typeof value === 'object' ? value.notification ?? value : { title: value }
+  const { title, body, navigate, icon } = fields
+  return { title: textOf(title), body: textOf(body), url: safeURL(navigate), icon: safeURL(icon) }
+}
+
+function textOf(value) {
+  return typeof value === 'string' || typeof value === 'number' ? `${value}`.slice(0, TEXT_LENGTH_MAX) : ''
+}
+
+function safeURL(value) {
+  if (!value || typeof value !== 'string' || !URL.canParse(value, document.baseURI)) return
+  const { href } = new URL(value, document.baseURI)
+  if (/^https?:/.test(href)) return href
+}
+
+/** A browser has one subscription to Web Push, so all bells share this. */
+const push = new class {
+  #hook
+  #lastStep = Promise.resolve()
+
+  get obstacle() {
+    if (!globalThis.PushManager || !globalThis.Notification) return 'pushUnsupported'
+    if (Notification.permission === 'denied') return 'pushDenied'
+  }
+
+  /** The topic that the user has switched on. */
+  get topic() {
+    return !this.obstacle && Notification.permission === 'granted' && localStorage.needletailInbox
+  }
+
+  turn(isOn, { client, topic }, worker) {
+    const notify = () => client.notify([topic], { body: 'event', worker })
+    return this.#inTurn(async () => {
+      if (isOn) {
+        this.#hook = { ...await notify(), topic }
+        localStorage.needletailInbox = topic
+      } else {
+        // This also ends a subscription of another tab or user.
+        this.#hook ??= await notify()
+        await this.#stop()
+        delete localStorage.needletailInbox
+      }
+    })
+  }
+
+  stopUnless(topic) {
+    return this.#inTurn(() => this.#hook?.topic !== topic && this.#stop())
+  }
+
+  reportSeen({ topic, address }, { offset }) {
+    if (this.#hook?.topic !== topic || this.#hook.offset >= offset) return
+    this.#hook.offset = offset
+    this.#hook.seen({ ...address, offset }).catch(warn)
+  }
+
+  async #stop() {
+    // Even if this fails to reach the node, the subscription has ended.
+    await this.#hook?.stop().catch(warn)
+    this.#hook = undefined
+  }
+
+  #inTurn(step) {
+    this.#lastStep = this.#lastStep.then(step, step)
+    return this.#lastStep
+  }
+}()
+
+/** Text never becomes markup, so a page's security policy needs no exception. */
+function h(tag, attributes, ...children) {
+  const namespace = tag === 'svg' || tag === 'path' ? '2000/svg' : '1999/xhtml'
+  const element = document.createElementNS(`http://www.w3.org/${namespace}`, tag)
+  for (const name in attributes) element.setAttribute(name, attributes[name])
+  element.append(...children)
+  return element
+}
+
+function icon(name) {
+  return h('svg', { viewBox: '0 0 24 24', 'aria-hidden': true }, h('path', { d: ICONS[name] }))
+}
+
+/** A screen reader would repeat a text that is set again. */
+function setText(element, text) {
+  if (element.textContent !== text) element.textContent = text
+}
+
+function timeFormat(language) {
+  const relative = new Intl.RelativeTimeFormat(language, { numeric: 'auto' })
+  const absolute = new Intl.DateTimeFormat(language, { dateStyle: 'medium' })
+  return (time) => {
+    const minutes = Math.floor((Date.now() - time) / 60_000)
+    const hours = Math.floor(minutes / 60)
+    const days = Math.ceil((new Date().setHours(0, 0, 0, 0) - time) / 86_400_000)
+    if (minutes < 1) return relative.format(0, 'second')
+    if (hours < 1) return relative.format(-minutes, 'minute')
+    if (hours < 24) return relative.format(-hours, 'hour')
+    return days < 7 ? relative.format(-days, 'day') : absolute.format(time)
+  }
+}
+
+class Row {
+  #state = h('span', { class: 'spoken' })
+  #title = h('span', { part: 'title', dir: 'auto' })
+  #time = h('time', { part: 'time' })
+  #read = h('button', { part: 'button' })
+  #archive = h('button', { part: 'button' })
+  #more = h('button', { class: 'more', 'aria-expanded': false }, icon('more'))
+  #content
+  #link
+  #fields
+  #entry
+  #look
+  #custom
+
+  constructor({ offset, time, value }, { mark, follow }) {
+    this.#fields = fieldsOf(value)
+    const { body, url, icon: src } = this.#fields
+    const image = src && h('img', { alt: '', loading: 'lazy', referrerpolicy: 'no-referrer', src })
+    if (image) image.onerror = () => image.replaceWith(icon('bell'))
+    this.#content = h('span', { class: 'content' }, h('span', { part: 'icon' }, image ?? icon('bell')),
+      this.#state, this.#title, h('span', { part: 'text', dir: 'auto' }, body), this.#time)
+    this.#link = url ? h('a', { class: 'link', href: url }) : h('button', { class: 'link' })
+    this.element = h('li', { class: Date.now() - time < 2000 ? 'new' : '' },
+      this.#link, h('slot', { name: offset, id: offset }), this.#more,
+      h('div', { class: 'actions' }, this.#read, this.#archive))
+
+    this.#link.onclick = this.#link.onauxclick = (event) => follow(this.#entry, url, event)
+    this.#read.onclick = () => mark(offset, isUnread(this.#entry) ? 'read' : 'unread')
+    this.#archive.onclick = () => mark(offset, this.#entry.state === 'archived' ? 'read' : 'archived')
+    this.#more.onclick = () => this.#more.ariaExpanded = this.#more.ariaExpanded === 'false'
+    this.element.onmouseleave = () => this.#more.ariaExpanded = false
+  }
+
+  draw(entry, look, host) {
+    if (entry.state === this.#entry?.state && look === this.#look) return
+    this.#entry = entry
+    this.#look = look
+    const { words } = look
+    this.element.part = `row ${entry.state}`
+    setText(this.#state, isUnread(entry) ? words.unread : '')
+    setText(this.#title, this.#fields.title || words.untitled)
+    setText(this.#read, isUnread(entry) ? words.markRead : words.markUnread)
+    setText(this.#archive, entry.state === 'archived' ? words.restore : words.archive)
+    this.#more.ariaLabel = words.more
+    this.drawTime()
+
+    let custom
+    try {
+      custom = look.renderEntry?.(entry)
+    } catch (error) {
+      reportError(error)
+    }
+    this.#custom?.remove()
+    // As a child of the host, it gets the page's styles.
+    this.#custom = custom ? host.appendChild(h('div', { slot: entry.offset }, custom)) : undefined
+    this.#link.setAttribute('aria-labelledby', custom ? entry.offset : '')
+    this.#link.replaceChildren(custom ? '' : this.#content)
+  }
+
+  drawTime() {
+    setText(this.#time, this.#look.formatTime(this.#entry.time))
+  }
+
+  remove() {
+    this.#custom?.remove()
+    this.element.remove()
+  }
+}
+
+// A server that renders pages may import this file, and has no HTMLElement.
+export class NeedletailInbox extends (globalThis.HTMLElement ?? Object) {
+  static observedAttributes = ['topic', 'node', 'token', 'token-url', 'push']
+
+  #badge = h('span', { part: 'badge', 'aria-hidden': true })
+  #bell = h('button', { part: 'bell', 'aria-haspopup': 'dialog', popovertarget: 'panel' }, icon('bell'), this.#badge)
+  #heading = h('h2', { id: 'heading' })
+  #readAll = h('button', { part: 'button' })
+  #closer = h('button', { class: 'close' }, icon('close'))
+  #tabs = Object.keys(TABS).map((id) => h('button', { part: 'tab', role: 'tab', id }))
+  #tablist = h('div', { role: 'tablist' }, ...this.#tabs)
+  #switch = h('button', { role: 'switch', 'aria-describedby': 'hint' })
+  #hint = h('p', { id: 'hint' })
+  #footer = h('div', { part: 'push' }, this.#switch, this.#hint)
+  #list = h('ul', { role: 'list' })
+  #empty = h('p', { class: 'empty' }, icon('bell'), '')
+  #scroller = h('div', { role: 'tabpanel', tabindex: -1 }, this.#list, this.#empty)
+  #notice = h('p', { class: 'notice', role: 'status' })
+  /** One is for the open panel, because a sheet silences all that is outside it. */
+  #regions = [0, 1].map(() => h('span', { class: 'spoken', role: 'status' }))
+  #panel = h('dialog', { id: 'panel', part: 'panel', popover: '', tabindex: -1, 'aria-labelledby': 'heading' },
+    h('div', { class: 'head' }, this.#heading, this.#readAll, this.#closer),
+    this.#tablist, this.#footer, this.#scroller, this.#notice, this.#regions[1])
+
+  #token
+  #words
+  #renderEntry
+  #look
+  #mailbox
+  /** What belongs to the present user, and must go with her. */
+  #visit = {}
+  #tab = 'all'
+  #rows = new Map()
+  #isDrawPending = false
+  #listening
+
+  constructor() {
+    super()
+    const sheet = new CSSStyleSheet()
+    sheet.replaceSync(STYLE)
+    this.attachShadow({ mode: 'open' }).adoptedStyleSheets = [sheet]
+    this.shadowRoot.append(this.#bell, this.#panel, this.#regions[0])
+
+    this.#bell.onclick = (event) => {
+      event.preventDefault()
+      if (this.#isOpen) this.#close()
+      else this.#open()
+    }
+    this.#closer.onclick = () => this.#close()
+    this.#panel.onclose = this.#panel.ontoggle = () => this.#isOpen || this.#didClose()
+    this.#panel.onclick = ({ target }) => {
+      if (target === this.#panel) this.#close()
+    }
+    this.addEventListener('focusout', ({ relatedTarget }) => {
+      if (relatedTarget && !this.contains(relatedTarget)) this.#close()
+    })
+    for (const tab of this.#tabs) {
+      tab.onclick = () => {
+        this.#tab = tab.id
+        this.#clear()
+      }
+    }
+    this.#tablist.onkeydown = (event) => {
+      const keys = ['ArrowLeft', 'ArrowRight']
+      if (this.matches(':dir(rtl)')) keys.reverse()
+      moveFocus(event, keys, this.#tabs, event.target)?.click()
+    }
+    this.#list.onkeydown = (event) => {
+      const links = [...this.#list.children].map((row) => row.firstChild)
+      moveFocus(event, ['ArrowUp', 'ArrowDown'], links, event.target.closest('li')?.firstChild)
+    }
+    this.#scroller.onscroll = () => this.#isNearEnd && this.#draw()
+    this.#readAll.onclick = () => this.#act(this.#mailbox.markAllRead())
+    this.#switch.onclick = () => push.obstacle || this.#turnPush(this.#switch.ariaChecked === 'false')
+  }
+
+  get topic() { return this.getAttribute('topic') }
+  set topic(topic) { this.setAttribute('topic', topic ?? '') }
+
+  get token() { return this.#token }
+  set token(token) {
+    if (token !== this.#token) this.#disconnect()
+    this.#token = token
+  }
+
+  get words() { return this.#words }
+  set words(words) {
+    this.#words = words
+    this.#restyle()
+  }
+
+  get renderEntry() { return this.#renderEntry }
+  set renderEntry(renderEntry) {
+    this.#renderEntry = renderEntry
+    this.#restyle()
+  }
+
+  async stopPush() {
+    await push.stopUnless()
+  }
+
+  attributeChangedCallback(name, former, value) {
+    if (value === former) return
+    if (name === 'token') this.token = value
+    else this.#disconnect()
+  }
+
+  connectedCallback() {
+    // A property that was set before this file had loaded hides its setter.
+    for (const name of ['topic', 'token', 'words', 'renderEntry']) {
+      if (!Object.hasOwn(this, name)) continue
+      const value = this[name]
+      delete this[name]
+      this[name] = value
+    }
+    this.#listening = new AbortController()
+    const { signal } = this.#listening
+    const listen = (name, listener) => addEventListener(name, listener, { signal, capture: true })
+    listen('resize', () => this.#place())
+    listen('scroll', () => this.#place())
+    listen('visibilitychange', () => this.#wake())
+    const clock = setInterval(() => this.#rows.forEach((row) => row.drawTime()), 20_000)
+    signal.onabort = () => clearInterval(clock)
+    this.#restyle()
+  }
+
+  disconnectedCallback() {
+    this.#listening.abort()
+    this.#close()
+    this.#disconnect()
+  }
+
+  #connect() {
+    const { topic } = this
+    const url = this.getAttribute('token-url')
+    const token = this.#token || url && (() => fetchToken(url))
+    if (this.#hasPush) push.stopUnless(token && topic)
+    if (topic) this.#mailbox = new Mailbox(topic, this.getAttribute('node'), token, () => this.#draw())
+  }
+
+  #disconnect() {
+    this.#mailbox?.close('signedOut')
+    this.#mailbox = undefined
+    this.#visit = {}
+    for (const region of this.#regions) setText(region, '')
+    this.#clear()
+  }
+
+  /** The user may have signed in elsewhere. */
+  #wake() {
+    if (this.#mailbox?.ending) this.#disconnect()
+    this.#restyle()
+  }
+
+  get #isOpen() {
+    return this.#panel.matches('[open], :popover-open')
+  }
+
+  #open() {
+    if (matchMedia(SHEET_MEDIA).matches) this.#panel.showModal()
+    else this.#panel.showPopover()
+    this.#place()
+    this.#panel.focus()
+    this.#wake()
+  }
+
+  #close() {
+    if (this.#panel.open) this.#panel.close()
+    else if (this.#isOpen) this.#panel.hidePopover()
+  }
+
+  #didClose() {
+    if ([this, document.body].includes(document.activeElement)) this.#bell.focus({ preventScroll: true })
+    this.#clear()
+  }
+
+  /** The panel hangs from the bell, towards the middle of the window. */
+  #place() {
+    if (!this.#isOpen) return
+    const { left, right, top, bottom } = this.#bell.getBoundingClientRect()
+    const set = (name, pixels) => this.#panel.style.setProperty(name, `${pixels}px`)
+    set('--room', Math.max(top, innerHeight - bottom) - 16)
+    const { offsetWidth, offsetHeight } = this.#panel
+    const x = left + right > innerWidth ? right - offsetWidth : left
+    set('--x', Math.max(8, Math.min(x, innerWidth - offsetWidth - 8)))
+    set('--y', top > innerHeight - bottom ? top - offsetHeight - 8 : bottom + 8)
+  }
+
+  #follow(entry, url, event) {
+    if (event.button > 1) return
+    if (isUnread(entry)) this.#act(this.#mailbox.markClicked(this.#tab, entry.offset))
+    // Such a click opens another tab, which a router can't do.
+    if (event.button || event.ctrlKey || event.metaKey || event.shiftKey) return
+    const options = { detail: { entry, url }, bubbles: true, composed: true, cancelable: true }
+    if (!this.dispatchEvent(new CustomEvent('needletail-click', options))) event.preventDefault()
+    if (url || event.defaultPrevented) this.#close()
+  }
+
+  async #act(request) {
+    const visit = this.#visit
+    visit.hasFailed = false
+    await request.catch((error) => {
+      warn(error)
+      visit.hasFailed = true
+    })
+    this.#draw()
+  }
+
+  get #hasPush() {
+    return ![null, 'false'].includes(this.getAttribute('push'))
+  }
+
+  async #turnPush(isOn) {
+    const visit = this.#visit
+    visit.hasTurnedPush = true
+    visit.pendingPush = isOn
+    this.#draw()
+    await this.#act(push.turn(isOn, this.#mailbox, this.getAttribute('worker') ?? undefined))
+    visit.pendingPush = undefined
+    // To refuse the permission is no failure.
+    visit.hasFailed &&= Notification.permission === 'granted'
+    this.#draw()
+  }
+
+  #clear() {
+    for (const row of this.#rows.values()) row.remove()
+    this.#rows.clear()
+    this.#visit.hasFailed = false
+    this.#draw()
+  }
+
+  #restyle() {
+    this.#look = undefined
+    this.#draw()
+  }
+
+  /** All changes of one turn are drawn together. */
+  #draw() {
+    if (this.#isDrawPending) return
+    this.#isDrawPending = true
+    queueMicrotask(() => {
+      this.#isDrawPending = false
+      if (this.isConnected && !this.#mailbox) this.#connect()
+      const { lang } = this.closest('[lang]') ?? document.documentElement
+      // `Intl` throws on a malformed tag.
+      const language = lang.match(/^[a-z]{2,3}(-[a-z]{4})?(-[a-z]{2})?\b/i)?.[0]
+      const words = { ...WORDS, ...this.#words }
+      this.#look ??= { words, language, formatTime: timeFormat(language), renderEntry: this.#renderEntry }
+      const view = this.#mailbox?.view(this.#tab) ?? { entries: [], unread: 0, status: 'signedOut' }
+      this.#drawBell(view, this.#look)
+      if (this.#isOpen) this.#drawPanel(view, this.#look)
+      // Each page renews the user's pushes, or ends those of the user before her.
+      const isDue = this.#hasPush && view.status === 'live' && !this.#visit.hasTurnedPush
+      if (isDue && push.topic) this.#turnPush(push.topic === this.topic)
+    })
+  }
+
+  #drawBell({ unread, status }, { words, language }) {
+    this.#bell.ariaExpanded = this.#isOpen
+    this.#bell.ariaLabel = unread ? `${words.title}, ${words.count(unread)}` : words.title
+    this.#badge.hidden = !unread
+    setText(this.#badge, Math.min(unread, 99).toLocaleString(language) + (unread > 99 ? '+' : ''))
+    if (this.#mailbox?.ending) for (const region of this.#regions) setText(region, '')
+    if (status !== 'live') return
+
+    const [newest] = this.#mailbox.view('all').entries
+    const told = this.#visit.told ??= { unread, offset: newest?.offset ?? '' }
+    const region = this.#regions[Number(this.#isOpen)]
+    if (newest?.offset > told.offset && isUnread(newest)) {
+      region.textContent = `${fieldsOf(newest.value).title || words.untitled}. ${words.count(unread)}`
+    } else if (unread !== told.unread) {
+      region.textContent = words.count(unread)
+    }
+    if (newest?.offset > told.offset) told.offset = newest.offset
+    told.unread = unread
+    if (newest && this.#isOpen && !document.hidden) push.reportSeen(this.#mailbox, newest)
+  }
+
+  #drawPanel(view, { words }) {
+    const { entries, unread, more, status } = view
+    const { hasFailed, pendingPush } = this.#visit
+    setText(this.#heading, words.title)
+    setText(this.#readAll, words.markAllRead)
+    if (!unread && this.#readAll.matches(':focus')) this.#panel.focus()
+    this.#readAll.hidden = !unread
+    this.#closer.ariaLabel = words.close
+    this.#tablist.hidden = status === 'signedOut' || status === 'refused'
+    for (const tab of this.#tabs) {
+      setText(tab, words[tab.id])
+      tab.ariaSelected = tab.id === this.#tab
+      tab.tabIndex = tab.id === this.#tab ? 0 : -1
+    }
+    this.#scroller.setAttribute('aria-labelledby', this.#tab)
+
+    this.#footer.hidden = this.#tablist.hidden || !this.#hasPush
+    setText(this.#switch, words.push)
+    setText(this.#hint, words[push.obstacle] ?? '')
+    this.#switch.ariaChecked = pendingPush ?? push.topic === this.topic
+    this.#switch.ariaDisabled = Boolean(push.obstacle)
+
+    const word = status !== 'live' ? status : more ? 'loading' : `${this.#tab}Empty`
+    const hasRows = entries.length > 0
+    setText(this.#empty.lastChild, words[word])
+    this.#empty.hidden = hasRows && word !== 'loading'
+    setText(this.#notice, hasFailed ? words.failed : hasRows && status === 'offline' ? words.offline : '')
+    this.#notice.classList.toggle('failed', Boolean(hasFailed))
+    this.#drawRows(view)
+  }
+
+  get #isNearEnd() {
+    const { scrollHeight, scrollTop, clientHeight } = this.#scroller
+    return scrollHeight - scrollTop - clientHeight < NEAR_END_PX
+  }
+
+  #drawRows({ entries, more, oldest, status }) {
+    const [last] = [...this.#rows.keys()].sort()
+    const count = entries.filter((entry) => entry.offset >= last).length + (this.#isNearEnd ? STEP_ROWS : 0)
+    const shown = new Map(entries.slice(0, count).map((entry) => [entry.offset, entry]))
+    // New entries push old ones out of the view. Their rows stay until they have been read again.
+    const isPushedOut = (offset) => more && offset < oldest
+    const restorePlace = notePlace(this.#scroller, [...this.#list.children])
+    for (const [offset, row] of this.#rows) {
+      if (shown.has(offset) || isPushedOut(offset)) continue
+      row.remove()
+      this.#rows.delete(offset)
+    }
+    const actions = {
+      mark: (offset, state) => this.#act(this.#mailbox.mark(this.#tab, offset, state)),
+      follow: (entry, url, event) => this.#follow(entry, url, event),
+    }
+    let next = this.#list.firstChild
+    for (const [offset, entry] of shown) {
+      const row = this.#rows.get(offset) ?? new Row(entry, actions)
+      this.#rows.set(offset, row)
+      row.draw(entry, this.#look, this)
+      if (row.element === next) next = next.nextSibling
+      else this.#list.insertBefore(row.element, next)
+    }
+    restorePlace()
+    if (count < entries.length && this.#isNearEnd) this.#draw()
+    const needsOlder = more && (count > entries.length || isPushedOut(last))
+    if (needsOlder && status === 'live') this.#mailbox.showOlder(this.#tab)
+  }
+}
+
+/** Returns a function that puts the remaining rows back in their place, and keeps the focus. */
+function notePlace(scroller, rows) {
+  const { scrollTop } = scroller
+  const tops = rows.map((row) => row.offsetTop)
+  const focused = rows.findIndex((row) => row.matches(':focus-within'))
+  return () => {
+    const anchor = rows.findIndex((row, index) => row.isConnected && tops[index] >= scrollTop)
+    // At the top, the user is to see what arrives.
+    const shift = scrollTop > 0 && rows[anchor]?.offsetTop - tops[anchor]
+    if (shift) scroller.scrollTop = scrollTop + shift
+    if (focused < 0 || rows[focused].isConnected) return
+    const nearest = [...rows.slice(focused), ...rows.reverse()].find((row) => row.isConnected)
+    const target = nearest?.firstChild ?? scroller
+    target.focus({ preventScroll: true })
+  }
+}
+
+function moveFocus(event, [back, forth], elements, current) {
+  const index = elements.indexOf(current)
+  const target = elements[{ [back]: index - 1, [forth]: index + 1, Home: 0, End: elements.length - 1 }[event.key]]
+  if (index < 0 || !target) return
+  event.preventDefault()
+  target.focus()
+  return target
+}
+
+const STYLE = `
+:host { display: inline-block; vertical-align: middle;
+  --paper: var(--needletail-background, light-dark(#fff, #1c212a));
+  --ink: var(--needletail-text, light-dark(#151a21, #e8ecf1));
+  --accent: var(--needletail-accent, light-dark(#1d5ce0, #8ab4ff));
+  --radius: var(--needletail-radius, 12px);
+  --dim: color-mix(in srgb, var(--ink) 70%, var(--paper));
+  --line: color-mix(in srgb, var(--ink) 11%, var(--paper));
+  --wash: color-mix(in srgb, var(--ink) 4%, var(--paper)) }
+:host([hidden]), [hidden] { display: none !important }
+* { box-sizing: border-box; margin: 0; padding: 0; border: 0 }
+button, a { font: inherit; color: inherit; background: none; text-align: inherit; text-decoration: none; cursor: pointer; border-radius: 6px }
+svg { display: block; width: 20px; margin: auto; fill: none; stroke: currentColor; stroke-width: 1.7; stroke-linecap: round; stroke-linejoin: round }
+:focus-visible { outline: 2px solid var(--accent); outline-offset: -2px }
+.spoken { position: absolute; width: 1px; height: 1px; overflow: hidden; clip-path: inset(50%) }
+
+[part=bell] { position: relative; display: block; padding: 8px; border-radius: 50%; outline-color: currentColor }
+[part=bell]:hover { background: color-mix(in srgb, currentColor 11%, #0000) }
+[part=bell] svg { width: 24px }
+[part=badge] { position: absolute; top: 0; inset-inline-start: 21px; min-width: 18px; padding: 0 5px; border-radius: 9px;
+  font-size: 11px; line-height: 18px; font-weight: 600; text-align: center; color: #fff; background: var(--needletail-badge, #d92d20) }
+
+dialog { position: fixed; inset: var(--y) auto auto var(--x); width: min(27em, 100vw - 16px); height: min(36em, var(--room));
+  flex-direction: column; overflow: hidden; outline: 0 !important; border: 1px solid var(--line); border-radius: var(--radius);
+  color: var(--ink); background: var(--paper); box-shadow: 0 12px 32px #0002;
+  font-size: clamp(14px, .9em, 20px); font-weight: 400; line-height: 1.4; text-align: left; text-transform: none; white-space: normal }
+dialog:dir(rtl) { text-align: right }
+[open], :popover-open { display: flex; animation: enter .16s }
+:modal { inset: auto 0 0; width: auto; max-width: none; height: 90%; max-height: none; border: 0; border-radius: var(--radius) var(--radius) 0 0 }
+:modal::backdrop { background: #0007 }
+.head { display: flex; align-items: center; min-height: 3.5em; padding: .4em .4em 0 }
+h2 { flex: 1; padding: 0 .6em; font-size: 1.15em; font-weight: 600 }
+[part=button] { padding: .4em .7em; font-size: .93em; font-weight: 500; color: var(--accent) }
+[part=button]:hover { text-decoration: underline }
+.close, .more { display: none; width: 44px; height: 44px; color: var(--dim) }
+:modal .close { display: block }
+[role=tablist] { display: flex; padding: 0 .4em; border-bottom: 1px solid var(--line) }
+[role=tab] { padding: .7em; font-weight: 500; color: var(--dim) }
+[aria-selected=true] { color: var(--ink); background: linear-gradient(var(--accent) 0 0) bottom / calc(100% - 1.4em) 2px no-repeat }
+
+[role=tabpanel] { position: relative; flex: 1; overflow: hidden auto; overflow-anchor: none; overscroll-behavior: contain;
+  scrollbar-width: thin; scrollbar-color: #8886 #0000 }
+li { position: relative; display: block; border-bottom: 1px solid var(--line) }
+li[part~=unread]::after { content: ''; position: absolute; top: 1.3em; inset-inline-end: 18px; border: 4px solid var(--accent); border-radius: 50% }
+.new { animation: arrive 2.4s }
+.link { display: block; width: 100% }
+.link:empty { position: absolute; inset: 0 }
+.content, ::slotted(*) { padding: .85em 1.1em !important; padding-inline-end: 2.6em !important; overflow-wrap: anywhere }
+.content { display: grid; grid-template-columns: auto 1fr; align-content: start; gap: .1em .85em }
+[part=icon] { display: grid; grid-row: span 3; width: 2.5em; height: 2.5em; overflow: hidden; border-radius: 50%; color: var(--dim); background: var(--line) }
+img { width: 100%; aspect-ratio: 1; object-fit: cover }
+[dir] { display: -webkit-box; -webkit-box-orient: vertical; overflow: hidden }
+a [dir] { -webkit-line-clamp: 3 }
+[part~=unread] [part=title] { font-weight: 600 }
+[part=text], time { color: var(--dim) }
+time { font-size: .85em }
+.more svg { stroke-width: 3 }
+.actions, .more { position: absolute; z-index: 1; bottom: 0; inset-inline-end: 0 }
+.actions { margin: 7px; opacity: 0; pointer-events: none; line-height: 1.2; background: var(--wash) }
+li:has(:focus-visible, [aria-expanded=true]) { background: var(--wash); .actions { display: block; opacity: 1; pointer-events: auto } }
+@media (hover: hover) { li:hover { background: var(--wash); .actions { opacity: 1; pointer-events: auto } } }
+@media (any-pointer: coarse), ${SHEET_MEDIA} {
+  .more { display: block }
+  .actions { display: none; margin: 8px 44px; button { padding-block: 14px; margin: -9px 0 } } }
+
+.empty { padding: 1em; text-align: center; color: var(--dim) }
+.empty svg { display: none; width: 52px; padding: 12px; border-radius: 50%; background: var(--wash) }
+:empty + .empty { display: grid; place-content: center; gap: 1em; height: 100%; svg { display: block } }
+.notice:not(:empty) { padding: .7em 1.1em; background: var(--line) }
+.notice.failed { color: var(--paper); background: var(--ink) }
+[part=push] { order: 1; border-top: 1px solid var(--line) }
+[role=switch] { display: flex; justify-content: space-between; align-items: center; gap: 1em; width: 100%; padding: .85em 1.1em }
+[role=switch]::after { content: ''; flex: none; width: 34px; height: 20px; border-radius: 10px; forced-color-adjust: none; transition: .16s;
+  background: radial-gradient(circle, var(--paper) 7px, #0000 8px) 0 / 20px no-repeat color-mix(in srgb, var(--ink) 48%, var(--paper)) }
+[aria-checked=true]::after { background-color: var(--accent); background-position: 100% }
+[role=switch]:dir(rtl)::after { scale: -1 1 }
+[aria-disabled=true]::after { opacity: .4 }
+#hint:not(:empty) { margin-top: -.5em; padding: 0 1.2em 1em; font-size: .93em; color: var(--dim) }
+@keyframes enter { from { opacity: 0; translate: 0 6px } }
+@keyframes arrive { from { background: color-mix(in srgb, var(--accent) 16%, var(--paper)) } }
+@media (prefers-reduced-motion) { * { animation: none !important } }
+@media (forced-colors) { [aria-selected=true] { text-decoration: underline } }`
+
+if (globalThis.customElements && !customElements.get('needletail-inbox')) {
+  customElements.define('needletail-inbox', NeedletailInbox)
+}
