@@ -207,35 +207,41 @@ const push = new class {
     return !this.obstacle && Notification.permission === 'granted' && localStorage.needletailInbox
   }
 
-  turn(isOn, { client, topic }, worker) {
-    const notify = () => client.notify([topic], { body: 'event', worker })
+  start({ client, topic }, worker) {
     return this.#inTurn(async () => {
-      if (isOn) {
-        this.#hook = { ...await notify(), topic }
-        localStorage.needletailInbox = topic
-      } else {
-        // This also ends a subscription of another tab or user.
-        this.#hook ??= await notify()
-        await this.#stop()
-        delete localStorage.needletailInbox
-      }
+      this.#hook = { ...await client.notify([topic], { body: 'event', worker }), topic }
+      localStorage.needletailInbox = topic
     })
   }
 
+  /** Even if this can't reach the node, the subscription ends. */
+  stop() {
+    return this.#inTurn(async () => {
+      const hook = this.#hook
+      this.#hook = undefined
+      if (hook) return hook.stop()
+      // Another page has subscribed.
+      const registration = this.topic && await navigator.serviceWorker.getRegistration()
+      if (!registration) return
+      for (const notification of await registration.getNotifications()) notification.close()
+      await (await registration.pushManager.getSubscription())?.unsubscribe()
+      await navigator.setAppBadge?.(0)
+    }).catch(warn)
+  }
+
+  async turnOff() {
+    await this.stop()
+    delete localStorage.needletailInbox
+  }
+
   stopUnless(topic) {
-    return this.#inTurn(() => this.#hook?.topic !== topic && this.#stop())
+    if (this.#hook && this.#hook.topic !== topic) this.stop()
   }
 
   reportSeen({ topic, address }, { offset }) {
     if (this.#hook?.topic !== topic || this.#hook.offset >= offset) return
     this.#hook.offset = offset
     this.#hook.seen({ ...address, offset }).catch(warn)
-  }
-
-  async #stop() {
-    // Even if this fails to reach the node, the subscription has ended.
-    await this.#hook?.stop().catch(warn)
-    this.#hook = undefined
   }
 
   #inTurn(step) {
@@ -299,7 +305,7 @@ class Row {
       this.#state, this.#title, h('span', { part: 'text', dir: 'auto' }, body), this.#time)
     this.#link = url ? h('a', { class: 'link', href: url }) : h('button', { class: 'link' })
     this.element = h('li', { class: Date.now() - time < 2000 ? 'new' : '' },
-      this.#link, h('slot', { name: offset, id: offset }), this.#more,
+      this.#link, h('div', { id: offset }, h('slot', { name: offset })), this.#more,
       h('div', { class: 'actions' }, this.#read, this.#archive))
 
     this.#link.onclick = this.#link.onauxclick = (event) => follow(this.#entry, url, event)
@@ -442,8 +448,9 @@ export class NeedletailInbox extends (globalThis.HTMLElement ?? Object) {
     this.#restyle()
   }
 
-  async stopPush() {
-    await push.stopUnless()
+  stopPush() {
+    this.#visit.hasTurnedPush = true
+    return push.stop()
   }
 
   attributeChangedCallback(name, former, value) {
@@ -562,7 +569,7 @@ export class NeedletailInbox extends (globalThis.HTMLElement ?? Object) {
     visit.hasTurnedPush = true
     visit.pendingPush = isOn
     this.#draw()
-    await this.#act(push.turn(isOn, this.#mailbox, this.getAttribute('worker') ?? undefined))
+    await this.#act(isOn ? push.start(this.#mailbox, this.getAttribute('worker') ?? undefined) : push.turnOff())
     visit.pendingPush = undefined
     // To refuse the permission is no failure.
     visit.hasFailed &&= Notification.permission === 'granted'
@@ -756,9 +763,10 @@ h2 { flex: 1; padding: 0 .6em; font-size: 1.15em; font-weight: 600 }
 [role=tab] { padding: .7em; font-weight: 500; color: var(--dim) }
 [aria-selected=true] { color: var(--ink); background: linear-gradient(var(--accent) 0 0) bottom / calc(100% - 1.4em) 2px no-repeat }
 
-[role=tabpanel] { position: relative; flex: 1; overflow: hidden auto; overflow-anchor: none; overscroll-behavior: contain;
+[role=tabpanel] { position: relative; flex: 1; overflow: hidden auto; overscroll-behavior: contain;
   scrollbar-width: thin; scrollbar-color: #8886 #0000 }
-li { position: relative; display: block; border-bottom: 1px solid var(--line) }
+ul { margin-top: -1px; border-bottom: 1px solid var(--line) }
+li { content-visibility: auto; contain-intrinsic-height: auto 6em; position: relative; display: block; background: var(--paper); border-top: 1px solid var(--line) }
 li[part~=unread]::after { content: ''; position: absolute; top: 1.3em; inset-inline-end: 18px; border: 4px solid var(--accent); border-radius: 50% }
 .new { animation: arrive 2.4s }
 .link { display: block; width: 100% }
@@ -774,12 +782,12 @@ a [dir] { -webkit-line-clamp: 3 }
 time { font-size: .85em }
 .more svg { stroke-width: 3 }
 .actions, .more { position: absolute; z-index: 1; bottom: 0; inset-inline-end: 0 }
-.actions { margin: 7px; opacity: 0; pointer-events: none; line-height: 1.2; background: var(--wash) }
-li:has(:focus-visible, [aria-expanded=true]) { background: var(--wash); .actions { display: block; opacity: 1; pointer-events: auto } }
-@media (hover: hover) { li:hover { background: var(--wash); .actions { opacity: 1; pointer-events: auto } } }
-@media (any-pointer: coarse), ${SHEET_MEDIA} {
+.actions { margin: 7px; opacity: 0; pointer-events: none; line-height: 1.2; background: inherit }
+:is(:focus-visible, [aria-expanded=true]) ~ .actions, .actions:has(:focus-visible) { opacity: 1; pointer-events: auto }
+@media (hover: hover) and (width > 520px) { li:hover { background: var(--wash); .actions { opacity: 1; pointer-events: auto } } }
+@media (hover: none), (any-pointer: coarse), ${SHEET_MEDIA} {
   .more { display: block }
-  .actions { display: none; margin: 8px 44px; button { padding-block: 14px; margin: -9px 0 } } }
+  .actions { margin: 8px 44px; button { padding-block: 14px; margin: -9px 0 } } }
 
 .empty { padding: 1em; text-align: center; color: var(--dim) }
 .empty svg { display: none; width: 52px; padding: 12px; border-radius: 50%; background: var(--wash) }

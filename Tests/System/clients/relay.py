@@ -3,6 +3,7 @@
 import socket
 import struct
 import threading
+import time
 
 from harness.ports import free_port
 
@@ -16,6 +17,10 @@ class Relay:
         self.links = set()
         #: The bytes that clients got.
         self.received = 0
+        #: While this is true, new connections are closed at once.
+        self.is_down = False
+        #: How long each piece is held back, in either direction.
+        self.delay_s = 0
         self.listener = socket.create_server(("127.0.0.1", self.port))
         threading.Thread(target=self.accept, daemon=True).start()
 
@@ -34,6 +39,9 @@ class Relay:
                 near, _ = self.listener.accept()
             except OSError:
                 return
+            if self.is_down:
+                near.close()
+                continue
             try:
                 far = socket.create_connection(("127.0.0.1", self.target))
             except OSError:
@@ -47,6 +55,7 @@ class Relay:
     def pump(self, link, source, sink):
         try:
             while piece := source.recv(65536):
+                time.sleep(self.delay_s)
                 # What is silenced stays open, as when a laptop's network is gone.
                 if not link.silent:
                     sink.sendall(piece)
