@@ -54,8 +54,9 @@ def describe(session):
     return {"id": me.id, "isStaff": me.is_staff, "token": token, "names": names, "post": POST, "likes": me in likers}
 
 
-def notification(title, text):
-    return {"title": title, "body": str(text)[:TEXT_LENGTH_MAX]}
+def notification(title, text, **fields):
+    """The bell and a push both show `title` and `body`. A click on either follows the field `navigate`."""
+    return {"title": title, "body": str(text)[:TEXT_LENGTH_MAX], **fields}
 
 
 def send(sender, receiver, text):
@@ -80,7 +81,7 @@ def like(user, is_liked):
             likers.discard(user)
         if likers:
             who = f"{len(likers)} people" if len(likers) > 1 else next(iter(likers)).name
-            entry = notification(f"{who} liked your post", POST["text"])
+            entry = notification(f"{who} liked your post", POST["text"], navigate="/#like")
             backend.append("inbox", POST["author"], entry, id=entry_id, quiet=not is_news, **RETENTION)
         else:
             backend.withdraw("inbox", POST["author"], entry_id)

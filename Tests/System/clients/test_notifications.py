@@ -14,7 +14,9 @@ import time
 
 import pytest
 
+from clients.bell import FIRST_SCRIPT, IS_OPEN, Visitor, sample
 from clients.console import Console
+from clients.engines import MOUSE
 from clients.node import ADMIN, Node
 from clients.origin import Origin
 from clients.relay import Relay
@@ -39,7 +41,7 @@ js = json.dumps
 @pytest.fixture
 async def browser():
     """Tabs that are not private share their cookies and their storage, so each test has a browser of its own."""
-    async with chromium() as started:
+    async with chromium(MOUSE) as started:
         yield started
 
 
@@ -205,8 +207,18 @@ async def test_the_WebSocket_of_the_guide_gets_each_entry_once_through_a_kill_an
             await page.close()
 
 
+#: A script that defines `setOffline`.
+NETWORK_SWITCH = """{
+    const realFetch = fetch
+    window.setOffline = (isOffline) => {
+        window.fetch = isOffline ? () => Promise.reject(new TypeError('Offline')) : realFetch
+        dispatchEvent(new Event(isOffline ? 'offline' : 'online'))
+    }
+}"""
+
+
 async def test_the_page_of_the_guide_is_a_whole_inbox_with_one_topic_and_one_token(browser):
-    html = re.search(r"```html\n(.*?)```", (ROOT / "docs/guides/notifications.md").read_text(), re.S)[1]
+    html = sample("guides/notifications.md", "html", "function draw")
     beside_drawing = html[html.index("import ") : html.index("function draw")]
     assert len(beside_drawing.strip().splitlines()) <= 15
 
@@ -276,14 +288,55 @@ PUSH_OPTIONS = ["--push-contact", "mailto:ops@example.org", "--push-allow", "127
 PASSWORDS = {"alice": "wonderland", "bob": "builder", "carol": "singer", "dave": "diver"}
 
 
-async def sign_in(page, name):
-    await page.until("!login.hidden || !document.querySelector('main').hidden")
-    if not await page.run("login.hidden"):
-        await page.run(
-            f"login.user.value = {js(name)}; login.password.value = {js(PASSWORDS[name])}; login.requestSubmit()"
-        )
-    await page.until(f"who.textContent === 'Hello, {name}'")
-    await page.run("panel.showPopover()")
+#: The text of each row. The titles of two messages from one sender are equal.
+TEXTS = "all('[part=text]').map((line) => line.textContent)"
+SWITCH = "one('[role=switch]')"
+
+
+class User(Visitor):
+    """A user of the example, in one tab."""
+
+    def __init__(self, page):
+        super().__init__(page, relay=None)
+
+    async def sign_in(self, name):
+        await self.until("!login.hidden || !app.hidden")
+        if not await self.run("login.hidden"):
+            await self.run(
+                f"login.user.value = {js(name)}; login.password.value = {js(PASSWORDS[name])}; login.requestSubmit()"
+            )
+        await self.until(f"who.textContent === 'Hello, {name}'")
+        # Its function `bell` hides the global of the element's id, which the page does not use.
+        await self.run(f"{FIRST_SCRIPT}; null")
+        return self
+
+    async def sign_out(self):
+        await self.run("logout.requestSubmit()")
+        await self.until("!login.hidden")
+
+    async def say(self, text):
+        await self.run(f"text.value = {js(text)}; send.requestSubmit()")
+        await self.until("text.value === ''")
+
+    async def counts(self, unread):
+        await self.until(f"one('[part=badge]').textContent === '{unread}'")
+
+    async def lists(self, *texts):
+        await self.until(f"{IS_OPEN} && {TEXTS}.join() === {js(','.join(texts))}")
+
+    async def switch_push_on(self):
+        """Leaves the panel closed."""
+        await self.open()
+        await self.click(SWITCH)
+        await self.until("localStorage.needletailInbox === bell().topic")
+        await self.close_panel()
+
+    async def close_panel(self):
+        await self.press("Escape")
+        await self.until(f"!{IS_OPEN}")
+
+    async def token(self):
+        return await self.run("fetch('/me').then((reply) => reply.json()).then(({ token }) => token)")
 
 
 @contextlib.contextmanager
@@ -305,7 +358,7 @@ def example_backend(node):
 
 @contextlib.asynccontextmanager
 async def example(browser, node=None, expected="404.*/inbox/"):
-    """The node, a function that opens a tab, and the push service.
+    """The node, a function that opens a tab and returns its `User`, and the push service.
 
     Tabs of the device "shared" are in one browser, and any other device is a browser of its own. Its pushes go to /DEVICE.
     A new user has no inbox: that error is `expected`.
@@ -335,8 +388,7 @@ async def example(browser, node=None, expected="404.*/inbox/"):
                 ],
             )
             pages.append(page)
-            await sign_in(page, name)
-            return page
+            return await User(page).sign_in(name)
 
         try:
             await browser.call("Browser.grantPermissions", origin=address, permissions=["notifications"])
@@ -349,173 +401,104 @@ async def example(browser, node=None, expected="404.*/inbox/"):
                     await page.close()
 
 
-async def say(page, text):
-    await page.run(f"text.value = {js(text)}; send.requestSubmit()")
-    await page.until("text.value === ''")
-
-
 async def test_the_example_pushes_only_what_no_tab_has_shown(browser):
     async with example(browser) as (_, tab, pushes):
         bob, alice = await tab("bob", "desk"), await tab()
-        await alice.until("push.hidden")
-        await say(bob, "Lunch at noon?")
-        await alice.until("/From bob.*Lunch at noon/s.test(inbox.innerText) && document.title === '(1) Inbox'")
-        await alice.shoot("example-notifications")
+        await alice.switch_push_on()
+        await alice.open()
+        await bob.say("Lunch at noon?")
+        await alice.shows(1, "*From bob")
+        # A push would leave after five seconds.
         await asyncio.sleep(8)
         assert not pushes.posts
-        await alice.close()
-        await say(bob, "Where are you?")
+
+        await alice.close_panel()
+        await bob.say("Are you there?")
+        await alice.counts(2)
         await asyncio.to_thread(pushes.wait, "/shared", 1)
+        await alice.page.close()
+        await bob.say("Where are you?")
+        await asyncio.to_thread(pushes.wait, "/shared", 2)
         await asyncio.sleep(3)
-        assert len(pushes.posts) == 1
+        assert len(pushes.posts) == 2
+
         alice = await tab()
-        await alice.until("inbox.children.length === 2 && document.title === '(2) Inbox'")
+        await alice.open()
+        await alice.lists("Where are you?", "Are you there?", "Lunch at noon?")
+        await alice.counts(3)
+        await alice.until(f"{SWITCH}.ariaChecked === 'true'")
 
 
 async def test_ten_tabs_need_one_connection_and_all_show_each_change(browser):
     async with example(browser) as (node, tab, _):
         admin = node.request("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
-        bob, tabs = await tab("bob", "desk"), [await tab()]
-        for _ in range(9):
-            tabs.append(await tab())
-        await say(bob, "one")
-        for page in tabs:
-            await page.show()
-            await page.until("inbox.children.length === 1")
+        bob = await tab("bob", "desk")
+        tabs = [await tab() for _ in range(10)]
+        await bob.say("one")
+        for alice in tabs:
+            await alice.page.show()
+            await alice.open()
+            await alice.lists("one")
         # Alice's and Bob's.
         await asyncio.to_thread(
             eventually,
             lambda: node.request("GET", "/stats", None, admin)[1]["active_sse_connections"] == 2,
             "hidden tabs keep their connections",
         )
-        await reload(tabs[-1])
-        await tabs.pop(0).close()
-        await say(bob, "two")
-        for page in tabs:
-            await page.show()
-            await page.until("inbox.innerText.match(/one|two/g)?.join() === 'two,one'")
-        await tabs[3].run("read.click()")
-        for page in tabs:
-            await page.show()
-            await page.until("document.title === 'Inbox'")
+        await reload(tabs[-1].page)
+        await tabs[-1].sign_in("alice")
+        await tabs[-1].open()
+        await tabs.pop(0).page.close()
+        await bob.say("two")
+        for alice in tabs:
+            await alice.page.show()
+            await alice.lists("two", "one")
+        await tabs[3].page.show()
+        await tabs[3].choose("Mark all read")
+        for alice in tabs:
+            await alice.page.show()
+            await alice.shows(0, "From bob", "From bob")
 
 
-async def test_the_badge_shows_35_for_35(browser):
-    async with example(browser) as (_, tab, _):
-        bob = await tab("bob", "desk")
-        for number in range(35):
-            await say(bob, f"Message {number + 1}")
-        alice = await tab()
-        await alice.until("badge.textContent === '35' && !badge.hidden && inbox.children.length === 20")
-        await alice.shoot("example-unread")
-        await alice.run("read.click()")
-        await alice.until("badge.hidden")
-        await say(bob, "One more")
-        await alice.until("badge.textContent === '1' && document.title === '(1) Inbox'")
-
-
-#: A script that defines `setOffline`.
-NETWORK_SWITCH = """{
-    const realFetch = fetch
-    window.setOffline = (isOffline) => {
-        window.fetch = isOffline ? () => Promise.reject(new TypeError('Offline')) : realFetch
-        dispatchEvent(new Event(isOffline ? 'offline' : 'online'))
-    }
-}"""
-TEXTS = "[...inbox.querySelectorAll('p')].map((line) => line.textContent)"
-
-
-async def all_show(texts, unread, *pages, unread_rows=None):
-    rows = min(unread, len(texts)) if unread_rows is None else unread_rows
-    for page in pages:
-        await page.until(f"{TEXTS}.join() === {js(','.join(map(str, texts)))} && badge.textContent === '{unread}'")
-        await page.until(f"inbox.querySelectorAll('.unread').length === {rows}")
-
-
-async def press(page, label, text):
-    """Presses a button in the row with this text."""
-    row = f"inbox.children[{TEXTS}.indexOf({js(str(text))})]"
-    button = f"[...{row}.querySelectorAll('button')].find((button) => button.textContent === {js(label)})"
-    await page.until(f"Boolean({button})")
-    await page.run(f"{button}.click()")
-
-
-async def open_tab(page, label):
-    await page.run(f"[...panel.querySelectorAll('nav button')].find((tab) => tab.textContent === {js(label)}).click()")
-
-
-async def use_the_inbox(node, bob, desk, phone):
-    """Each page is a browser of its own. Alice has two."""
-    await sign_in(bob, "bob")
-    for number in range(25):
-        await say(bob, str(number))
-    texts = list(range(24, -1, -1))
-    for page in desk, phone:
-        await sign_in(page, "alice")
-    await all_show(texts[:20], 25, desk, phone)
-    for page in desk, phone:
-        await page.run("older.click()")
-        await page.until("older.hidden")
-    await all_show(texts, 25, desk, phone)
-
-    await press(desk, "Archive", 22)
-    texts.remove(22)
-    await all_show(texts, 24, desk, phone)
-
-    # The phone misses three archivings, of which one is on its second page, and one is where its stream resumes.
-    await phone.run(NETWORK_SWITCH)
-    await phone.run("setOffline(true)")
-    await desk.run("read.click()")
-    await all_show(texts, 0, desk)
-    await say(bob, "brief")
-    await say(bob, "new")
-    await all_show(["new", "brief", *texts], 2, desk)
-    for text in "brief", 24, 1:
-        await press(desk, "Archive", text)
-    texts = ["new", *(text for text in texts if text not in (24, 1))]
-    await all_show(texts, 1, desk)
-    await phone.run("setOffline(false)")
-    await all_show(texts, 1, phone)
-
-    await open_tab(desk, "Archived")
-    await all_show(["brief", 24, 22, 1], 1, desk, unread_rows=0)
-    await press(desk, "Restore", 24)
-    await all_show(["brief", 22, 1], 1, desk, unread_rows=0)
-    texts.insert(1, 24)
-    await open_tab(desk, "Unread")
-    await press(phone, "Mark unread", 24)
-    await all_show(["new", 24], 2, desk)
-    await press(desk, "Mark read", 24)
-    await all_show(["new"], 1, desk)
-    await open_tab(desk, "Inbox")
-    await all_show(texts[:20], 1, desk)
-    await desk.run("older.click()")
-    await all_show(texts, 1, desk, phone)
+async def use_the_example(node, *pages):
+    """Each page is a browser of its own. Bob has one, and Alice has two."""
+    bob, desk, phone = map(User, pages)
+    await bob.sign_in("bob")
+    await bob.say("Lunch at noon?")
+    for alice in desk, phone:
+        await alice.sign_in("alice")
+        await alice.open()
+        await alice.shows(1, "*From bob")
+    await desk.act("From bob", "Mark read")
+    await phone.shows(0, "From bob")
 
     await asyncio.to_thread(node.restart, signal.SIGKILL)
     await bob.run("send.elements.to.value = 'everybody'")
-    await say(bob, "notice")
-    await all_show(["notice", *texts], 2, desk, phone)
-    await all_show(["notice"], 1, bob)
+    await bob.say("The office is closed on Friday.")
+    for alice in desk, phone:
+        await alice.shows(1, "*To everybody", "From bob")
+    await bob.open()
+    await bob.shows(1, "*To everybody")
 
-    await desk.run("logout.requestSubmit()")
-    await desk.until("!login.hidden")
-    await press(phone, "Archive", "notice")
-    await all_show(texts, 1, phone)
-    await all_show(["notice"], 1, bob)
+    await desk.sign_out()
+    await phone.act("To everybody", "Archive")
+    await phone.shows(0, "From bob")
+    await bob.say("And on Monday.")
+    await phone.lists("And on Monday.", "Lunch at noon?")
+    await bob.shows(2, "*To everybody", "*To everybody")
 
 
-async def test_the_example_is_a_whole_inbox_in_Chromium(browser):
+async def test_the_example_goes_on_after_a_kill_and_notifies_everybody_in_Chromium(browser):
     with Node(JWT_SECRET=SECRET) as node, example_backend(node) as address:
         pages = [await browser.open(address) for _ in range(3)]
-        await use_the_inbox(node, *pages)
+        await use_the_example(node, *pages)
         for page in pages:
             assert [error for error in browser.errors(page) if not error.startswith("Failed to load resource")] == []
             await page.close()
 
 
 @needs_webkit
-async def test_the_example_is_a_whole_inbox_in_WebKitGTK():
+async def test_the_example_goes_on_after_a_kill_and_notifies_everybody_in_WebKitGTK():
     with (
         Node(JWT_SECRET=SECRET) as node,
         example_backend(node) as address,
@@ -523,66 +506,49 @@ async def test_the_example_is_a_whole_inbox_in_WebKitGTK():
         webkit(address) as desk,
         webkit(address) as phone,
     ):
-        await use_the_inbox(node, bob, desk, phone)
+        await use_the_example(node, bob, desk, phone)
         await phone.shoot("example-webkit")
 
 
-async def test_the_example_says_that_it_is_offline_and_shows_no_rows_of_another_tab(browser):
-    async with example(browser) as (_, tab, _):
-        bob, alice = await tab("bob", "desk"), await tab("alice", "phone")
-        for text in "old", "new":
-            await say(bob, text)
-        await press(alice, "Archive", "old")
-        await all_show(["new"], 1, alice)
-        await alice.run(NETWORK_SWITCH)
-        await alice.run("setOffline(true)")
-        await alice.until("error.textContent === 'You are offline. Reconnecting…'")
-        await press(alice, "Mark read", "new")
-        await alice.until("error.textContent === 'That failed. Are you offline?'")
-        await open_tab(alice, "Archived")
-        await alice.until("error.textContent === 'You are offline. Reconnecting…'")
-        assert await alice.run("[inbox.children.length, inbox.ariaBusy]") == [0, "true"]
-        await alice.run("setOffline(false)")
-        await all_show(["old"], 1, alice, unread_rows=0)
-        await alice.until("error.textContent === '' && inbox.ariaBusy === 'false'")
-
-
 async def test_the_likes_of_a_post_share_one_entry_until_the_last_is_taken_back(browser):
-    async def toggle(page, label):
-        await page.run("like.requestSubmit()")
-        await page.until(f"document.querySelector('#like button').textContent === '{label}'")
-
-    async def shows(unread, *titles):
-        shown = "[...inbox.querySelectorAll('b')].map((title) => title.textContent).join()"
-        await alice.until(f"{shown} === {js(','.join(titles))} && badge.textContent === '{unread}'")
+    async def toggle(user, label):
+        await user.run("window.isOld = true; like.requestSubmit()")
+        await user.until(
+            f"!window.isOld && !app.hidden && document.querySelector('#like button').textContent === '{label}'"
+        )
 
     async with example(browser) as (_, tab, _):
         bob, carol, dave = [await tab(name, name) for name in ("bob", "carol", "dave")]
         alice = await tab()
+        await alice.open()
         await toggle(bob, "Unlike")
-        await shows(1, "bob liked your post")
-        await say(carol, "The slides for Thursday are ready. Could you check the figures on page 4?")
-        await say(bob, "Lunch at noon?")
-        await shows(3, "From bob", "From carol", "bob liked your post")
-        await alice.run("read.click()")
-        await shows(0, "From bob", "From carol", "bob liked your post")
+        await alice.shows(1, "*bob liked your post")
+        await carol.say("The slides for Thursday are ready. Could you check the figures on page 4?")
+        await bob.say("Lunch at noon?")
+        await alice.shows(3, "*From bob", "*From carol", "*bob liked your post")
+        await alice.choose("Mark all read")
+        await alice.shows(0, "From bob", "From carol", "bob liked your post")
         await asyncio.gather(toggle(carol, "Unlike"), toggle(dave, "Unlike"))
-        await shows(1, "3 people liked your post", "From bob", "From carol")
-        await Console(alice).shoot("example-bell")
+        await alice.shows(1, "*3 people liked your post", "From bob", "From carol")
+        await alice.until("bell().shadowRoot.getAnimations().length === 0")
+        await Console(alice.page).shoot("example-bell")
+        await Console(bob.page).shoot("example-page")
 
-        await press(alice, "Mark read", "Our new office has a roof garden.")
-        await shows(0, "3 people liked your post", "From bob", "From carol")
+        await alice.click("row('3 people liked your post')")
+        await alice.until(f"like.matches(':target') && !{IS_OPEN}")
+        await alice.open()
+        await alice.shows(0, "3 people liked your post", "From bob", "From carol")
         await toggle(dave, "Like")
-        await shows(0, "2 people liked your post", "From bob", "From carol")
+        await alice.shows(0, "2 people liked your post", "From bob", "From carol")
         await asyncio.gather(toggle(bob, "Like"), toggle(carol, "Like"))
-        await shows(0, "From bob", "From carol")
+        await alice.shows(0, "From bob", "From carol")
 
 
 async def test_a_user_of_the_example_cannot_forge_or_remove_an_entry_or_notify_everybody(browser):
     async with example(browser, expected="40[34]") as (node, tab, _):
         alice = await tab()
-        token = await alice.run("fetch('/me').then((reply) => reply.json()).then(({ token }) => token)")
-        await say(alice, "for bob")
+        token = await alice.token()
+        await alice.say("for bob")
         for method, path, body in [
             ("POST", "/inbox/append/1", {"value": 1}),
             ("PUT", "/other/key/1", {"value": 1}),
@@ -600,8 +566,8 @@ async def test_notifications_cost_the_example_no_requests_for_a_token(browser):
     async with example(browser) as (_, tab, _):
         bob, alice = await tab("bob", "desk"), await tab()
         for number in range(15):
-            await say(bob, str(number))
-            await alice.until(f"badge.textContent === '{number + 1}'")
+            await bob.say(str(number))
+            await alice.counts(number + 1)
         # One request asks who she is, and one gets her token.
         assert await alice.run("performance.getEntriesByName(`${origin}/me`).length") == 2
 
@@ -628,6 +594,8 @@ REPORT_NOTHING = """{
     const realFetch = fetch
     window.fetch = async (url, init) => String(url).includes('/hooks/') ? new Response() : realFetch(url, init)
 }"""
+#: True once the page has put its hook on the node.
+HAS_HOOK = "performance.getEntriesByType('resource').some(({ name }) => name.includes('/hooks/'))"
 
 
 def time_of_end(member, token):
@@ -650,55 +618,59 @@ async def test_alice_signs_out_and_bob_signs_in_on_three_nodes(browser, members)
     def statuses(token):
         return [member.request("GET", "/inbox/key/1", None, token).status for member in members]
 
-    def token_of(page):
-        return page.run("fetch('/me').then((reply) => reply.json()).then(({ token }) => token)")
-
     async with example(browser, members[0], expected="40[14].*/(subscribe|inbox/|hooks/)|ERR_") as (
         _,
         tab,
         pushes,
     ):
         bob, phone = await tab("bob", "desk"), await tab("alice", "phone")
-        await phone.run("push.click()")
-        await phone.until("push.hidden")
+        await phone.switch_push_on()
         await phone.run(REPORT_NOTHING)
-        other_tab, shared = await tab(), await tab()
-        await shared.until("push.hidden")
+        other_tab = await tab()
+        await other_tab.switch_push_on()
+        shared = await tab()
+        await shared.until(HAS_HOOK)
         # No page reports an entry as seen, so each is pushed.
-        for page in other_tab, shared:
-            await page.run(REPORT_NOTHING)
-        await say(bob, "before")
+        for alice in other_tab, shared:
+            await alice.run(REPORT_NOTHING)
+        await bob.say("before")
         for device in "/shared", "/phone":
             await asyncio.to_thread(pushes.wait, device, 1)
-        old = await token_of(shared)
+        old = await shared.token()
         eventually(lambda: statuses(old) == [200] * 3, "her token does not work")
 
         ends = [time_of_end(member, old) for member in members]
         # The visible tab has a stream, and the hidden one signs out.
-        await other_tab.show()
-        await other_tab.until("inbox.children.length === 1")
+        await other_tab.page.show()
+        await other_tab.open()
+        await other_tab.lists("before")
         await other_tab.run("""new PerformanceObserver((list) => list.getEntries().forEach(({ name }) => {
             if (name.includes('/subscribe')) sessionStorage.ended ??= Date.now() / 1000 })).observe({ type: 'resource' })""")
         began = time.time()
-        await shared.run("logout.requestSubmit()")
-        await shared.until("!login.hidden")
-        await other_tab.until("!login.hidden")
+        await shared.sign_out()
+        await other_tab.says("Sign in to see your notifications")
+        await other_tab.shows(0)
         ends = [float(await other_tab.run("sessionStorage.ended")), *await asyncio.gather(*ends)]
         print("  the browser's stream, and one on each node, ended after", *(f"{end - began:.2f} s" for end in ends))
         assert statuses(old) == [401] * 3
-        await shared.show()
+        await shared.page.show()
 
         # Her other device goes on. Nothing goes to the shared browser, with or without Bob's hook there.
-        await say(bob, "after")
+        await bob.say("after")
         await asyncio.to_thread(pushes.wait, "/phone", 2)
-        await sign_in(shared, "bob")
-        await shared.until("push.hidden")
-        await say(bob, "later")
+        await shared.sign_in("bob")
+        # His bell forgets her choice, so he has to make his own.
+        await shared.until("!localStorage.needletailInbox")
+        await shared.switch_push_on()
+        await bob.say("later")
         await asyncio.to_thread(pushes.wait, "/phone", 3)
-        await phone.until("inbox.children.length === 3")
+        await phone.open()
+        await phone.lists("later", "after", "before")
         await asyncio.sleep(2)
-        assert (len(pushes.at("/shared")), await shared.run("inbox.children.length")) == (1, 0)
-        await phone.close()
+        assert len(pushes.at("/shared")) == 1
+        await shared.open()
+        await shared.says("No notifications yet")
+        await phone.page.close()
 
         for member in members:
             await asyncio.to_thread(member.drain)
@@ -707,15 +679,15 @@ async def test_alice_signs_out_and_bob_signs_in_on_three_nodes(browser, members)
         for member in members:
             await asyncio.to_thread(member.wait_ready)
         assert statuses(old) == [401] * 3
-        await say(bob, "after the restart")
+        await bob.say("after the restart")
         await asyncio.to_thread(eventually, lambda: len(pushes.at("/phone")) >= 4, "her phone gets no push")
         await asyncio.sleep(2)
         assert len(pushes.at("/shared")) == 1
 
         # She signs in, out, and in again at once.
         for _ in range(2):
-            await shared.run("logout.requestSubmit()")
-            await shared.until("!login.hidden")
-            await sign_in(shared, "alice")
-            await shared.until("inbox.children.length === 4")
-            assert statuses(await token_of(shared)) == [200] * 3
+            await shared.sign_out()
+            await shared.sign_in("alice")
+            await shared.open()
+            await shared.lists("after the restart", "later", "after", "before")
+            assert statuses(await shared.token()) == [200] * 3
