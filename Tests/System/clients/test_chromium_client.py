@@ -9,6 +9,7 @@ import time
 
 import pytest
 
+from clients.bell import visitor_of
 from clients.node import Node
 from documentation import pages
 from harness.browser import ROOT
@@ -149,7 +150,11 @@ async def test_chromium_plays_the_demo_of_the_landing_page(browser, node):
             "import('/assets/console/session.js').then(async ({ whoAmI }) => (await whoAmI()).token)"
         )
         assert local.request("GET", "/admin/users", None, admin)[1]["users"] == []
-        await page.shoot("landing")
+        for width, height in (360, 640), (1280, 600):
+            await page.resize(width, height)
+            link = """document.querySelector('a[href="/docs/notifications"]')"""
+            assert await page.run(f"{link}.getBoundingClientRect().bottom + scrollY < innerHeight")
+            await page.shoot(f"landing-{width}")
         await page.close()
 
 
@@ -202,18 +207,19 @@ async def test_the_bell_of_the_readme_counts_the_same_in_two_windows(browser, tm
             environment = {"PATH": f"{os.path.dirname(binary())}:{os.environ['PATH']}", "JWT_SECRET": SECRET}
             subprocess.run(["bash", "-ec", script], cwd=tmp_path, env=environment, check=True)
 
-        async def both_show(count, *states):
-            text = "\n".join(f"{state}: Your order has shipped" for state in states)
+        async def both_show(count, *stars):
             for window in windows:
-                await window.until(f"bell.textContent === '🔔 {count}' && list.textContent === {text!r}")
+                await window.shows(count, *(f"{star}Your order has shipped" for star in stars))
 
         run(commands)
-        windows = [await browser.open((tmp_path / "bell.html").as_uri()) for _ in range(2)]
-        await both_show(1, "unread")
+        windows = [await visitor_of(await browser.open((tmp_path / "bell.html").as_uri())) for _ in range(2)]
+        for window in windows:
+            await window.open()
+        await both_show(1, "*")
         run(command for command in commands if "BACKEND" in command)
-        await both_show(2, "unread", "unread")
-        await windows[1].run("bell.click()")
-        await both_show(0, "read", "read")
+        await both_show(2, "*", "*")
+        await windows[1].click("one('li')")
+        await both_show(1, "", "*")
         assert node.request("GET", "/inbox/entries/17")[0] == 401
 
 

@@ -14,6 +14,7 @@ from importlib.util import find_spec
 
 import pytest
 
+from clients.bell import sample, visitor_of
 from clients.node import Node
 from clients.origin import Files, Origin
 from harness import until
@@ -29,6 +30,7 @@ needs_react = pytest.mark.needs(f"{MODULES}/react/umd", f"{MODULES}/react-dom/um
 IMPORTS = {
     "needletail": "/package/needletail.js",
     "needletail/react": "/package/react.js",
+    "needletail/needletail-inbox.js": "/package/needletail-inbox.js",
     "react": "/react.mjs",
     "vue": "/vue.mjs",
 }
@@ -106,8 +108,8 @@ def no_stream_is_left(admin):
     assert admin.request("GET", "/flights/subscribers/LH454") == {"count": 0}
 
 
-def with_react(show, script):
-    files = {}
+def with_react(show, script, files=()):
+    files = dict(files)
     files["/react.js"] = "\n".join(
         (MODULES / f"{name}/umd/{name}.development.js").read_text() for name in ("react", "react-dom")
     )
@@ -311,9 +313,13 @@ async def test_a_React_inbox_that_opens_offline_loads_later(show, admin):
     await page.close()
 
 
-async def test_the_Vue_sample_shows_changes_and_leaves_no_subscription(show, admin):
+def vue():
     nicegui = pathlib.Path(need(find_spec("nicegui"), "nicegui").origin).parent
-    files = {"/vue.mjs": (nicegui / "static/vue.esm-browser.js").read_text()}
+    return (nicegui / "static/vue.esm-browser.js").read_text()
+
+
+async def test_the_Vue_sample_shows_changes_and_leaves_no_subscription(show, admin):
+    files = {"/vue.mjs": vue()}
     files["/sample.js"] = re.search(
         r"```js\n(import [^\n]* from 'vue'.*?)```", (ROOT / "docs/reference/clients.md").read_text(), re.S
     )[1]
@@ -337,6 +343,63 @@ async def test_the_Vue_sample_shows_changes_and_leaves_no_subscription(show, adm
     await page.run("app.unmount()")
     no_stream_is_left(admin)
     await page.close()
+
+
+async def changes_its_user_and_leaves_no_stream(page, admin, users):
+    """The page's function `render` shows the bell of a user, or none."""
+    await page.until("Boolean(window.render)")
+    await page.run(f"render('{users[0]}')")
+    bell = await (await visitor_of(page)).open()
+    for user in users:
+        admin.append("inbox", user, f"for {user}", keep=10)
+        await page.run(f"render('{user}')")
+        await bell.shows(1, f"*for {user}")
+    await page.run("render(null)")
+    no_stream_is_left(admin)
+    assert await page.run("problems") == []
+    await page.close()
+
+
+def route_me(users):
+    return {"/me": json.dumps({"token": sign_token(SECRET, users[0], read=[f"inbox/{user}" for user in users])})}
+
+
+@needs_react
+@pytest.mark.needs("tsc")
+async def test_the_bell_of_the_guide_works_in_React(show, admin, tmp_path):
+    users = ["react-1", "react-2"]
+    (tmp_path / "bell.jsx").write_text(sample("guides/bell.md", "jsx").replace("https://live.example.com", "/live"))
+    options = ["--allowJs", "--jsx", "react", "--target", "es2022", "--outDir", "out"]
+    subprocess.run(["tsc", *options, "bell.jsx"], cwd=tmp_path, check=True)
+    page = await with_react(
+        show,
+        """
+        import { Bell } from '/sample.js'
+        window.render = (userId) => root.render(h(React.StrictMode, null, userId && h(Bell, { userId })))""",
+        {"/sample.js": (tmp_path / "out/bell.js").read_text(), **route_me(users)},
+    )
+    await changes_its_user_and_leaves_no_stream(page, admin, users)
+
+
+async def test_the_bell_of_the_guide_works_in_Vue(show, admin):
+    users = ["vue-1", "vue-2"]
+    component = sample("guides/bell.md", "vue").replace("https://live.example.com", "/live")
+    # The browser's build of Vue compiles templates, but no single-file components.
+    imports, props, template = re.search(
+        r"(import .*?)\n.*defineProps\((.*?)\).*<template>(.*)</template>", component, re.S
+    ).groups()
+    page = await show(
+        f"""
+        {imports}
+        import {{ createApp, h, ref }} from 'vue'
+        const Bell = {{ props: {props}, template: {json.dumps(template)} }}, userId = ref(null)
+        const app = createApp(() => userId.value && h(Bell, {{ userId: userId.value, words: {{ title: 'News' }} }}))
+        app.config.compilerOptions.isCustomElement = (tag) => tag === 'needletail-inbox'
+        app.mount('#root')
+        window.render = (user) => {{ userId.value = user }}""",
+        files={"/vue.mjs": vue(), **route_me(users)},
+    )
+    await changes_its_user_and_leaves_no_stream(page, admin, users)
 
 
 async def test_the_file_finds_the_node_under_the_prefix_that_it_came_from(show, admin):
@@ -386,10 +449,24 @@ def test_the_types_pass_a_strict_TypeScript(package, tmp_path):
         client.appendMany('/inbox/append', '17', value)
         // @ts-expect-error
         const wrong: number = useRecord<string>('t', 'k').value""")
+    (tmp_path / "bell.mts").write_text(
+        sample("guides/bell.md", "ts")
+        + """
+        import type { JSX } from 'react'
+        const props: JSX.IntrinsicElements['needletail-inbox'] = { topic: 'inbox/17', 'token-url': '/me', push: true }
+        const bell = document.querySelector('needletail-inbox')!
+        bell.token = async () => null
+        bell.words = { title: 'News', count: (unread) => unread.toFixed() }
+        bell.renderEntry = ({ time }) => new Text(time.toJSON())
+        await bell.stopPush()
+        document.addEventListener('needletail-click', ({ detail }) => detail.url?.length ?? detail.entry.offset)
+        // @ts-expect-error
+        bell.words = { heading: 'News' }"""
+    )
     (tmp_path / "tsconfig.json").write_text(
         json.dumps(
             {
-                "files": ["program.mts"],
+                "files": ["program.mts", "bell.mts"],
                 "compilerOptions": {
                     "strict": True,
                     "noEmit": True,
