@@ -26,7 +26,7 @@ export interface InboxWords {
   markUnread: string
   archive: string
   restore: string
-  /** The button that reveals a row's actions on a touch screen. */
+  /** The button that reveals a row's actions. */
   more: string
   close: string
   loading: string
@@ -57,7 +57,7 @@ export class NeedletailInbox<Value = any> extends HTMLElement {
   words: Partial<InboxWords> | undefined
   /** Draws the content of a row, and again when its state changes. If it returns nothing, the row looks as usual. */
   renderEntry: ((entry: InboxEntry<Value>) => Node | string | null | undefined) | undefined
-  /** Call it before a sign-out. It ends this browser's pushes until the same user's bell connects again. It never rejects. */
+  /** Call it before a sign-out. It turns the switch for Web Push off. It takes at most two seconds, and never rejects. */
   stopPush(): Promise<void>
 }
 

@@ -1,5 +1,4 @@
-// <needletail-inbox>: a bell with a user's notifications. See /docs/bell on any node.
-// Every visitor loads these comments, so the longer reasons are in decision 0080.
+// See docs/guides/bell.md, and decision 0080.
 import { createClient } from './needletail.js'
 
 const TABS = { all: ['unread', 'read'], unread: ['unread'], archived: ['archived'] }
@@ -7,7 +6,9 @@ const PAGE_ENTRIES = 30
 const STEP_ROWS = 20
 const NEAR_END_PX = 600
 const TEXT_LENGTH_MAX = 2000
-const ECHO_MS_MAX = 5000
+const ECHO_MS_MAX = 60_000
+const STOP_MS_MAX = 2000
+const VALID_LANGUAGE = /^[a-z]{2,3}(-[a-z]{4})?(-[a-z]{2})?\b/i
 const SHEET_MEDIA = '(max-width: 520px), (max-height: 420px)'
 
 const WORDS = {
@@ -37,30 +38,46 @@ const WORDS = {
   pushUnsupported: 'Not available in this browser. On an iPhone, add this site to your home screen.',
 }
 
+const NOTHING = { entries: [], unread: 0 }
+
 const ICONS = {
   bell: 'M4 17h16l-2-3v-4a6 6 0 0 0-12 0v4zM10 20.5h4',
   more: 'M5 12h0M12 12h0M19 12h0',
   close: 'M6 6l12 12M18 6L6 18',
 }
 
-/** One user's entries. A mark shows at once, and is undone if its request fails. */
+/** One user's entries, with her pending marks applied. */
 class Mailbox {
-  /** Each tab gets a subscription when it is first shown. */
   #lists = new Map()
-  /** The marks that the node has not echoed yet. */
-  #marks = []
-  #token
-  /** Why the node has ended the subscription: `signedOut` or `refused`. */
-  ending
+  #pendingMarks = []
+  #lastToken
+  /** The status that is shown in place of the entries. */
+  denial
 
   constructor(topic, node, token, onChange) {
     const [table, ...key] = topic.split('/')
     this.address = { table, key: key.join('/') }
     this.topic = topic
     this.onChange = onChange
-    this.#token = token
-    const getToken = async () => this.#token = await token()
-    this.client = createClient(node, { token: typeof token === 'function' ? getToken : token })
+    const getToken = typeof token === 'function' && (() => this.#renewToken(token))
+    this.client = createClient(node, { token: getToken || token })
+  }
+
+  async #renewToken(getToken) {
+    try {
+      this.#lastToken = await getToken()
+      if (!this.#lastToken) this.#deny('signedOut')
+    } catch (error) {
+      // The node will tell whether the last token has been revoked.
+      if (!this.#lastToken) throw error
+    }
+    return this.#lastToken
+  }
+
+  #deny(denial) {
+    this.denial = denial
+    this.#lastToken = undefined
+    this.onChange()
   }
 
   #list(tab) {
@@ -71,7 +88,13 @@ class Mailbox {
       this.#dropEchoed()
     }
     const onState = (state, error) => {
-      if (state === 'refused') this.close(error.status === 401 ? 'signedOut' : 'refused')
+      if (state === 'live') this.denial = undefined
+      if (state === 'refused') {
+        this.close()
+        this.#deny(error.status === 401 ? 'signedOut' : 'refused')
+      } else if (error?.status === 401) {
+        this.#deny('offline')
+      }
       if (state === 'live' || error) list.isOffline = state !== 'live'
       this.onChange()
     }
@@ -80,17 +103,19 @@ class Mailbox {
     return list
   }
 
-  close(ending) {
-    this.ending = ending
+  close() {
     for (const list of this.#lists.values()) list.inbox.close()
   }
 
+  /** A tab that is loading shows the first tab's entries. */
+  #known(tab) {
+    return this.#list(tab).view ?? this.#list('all').view ?? NOTHING
+  }
+
   view(tab) {
-    if (this.ending) return { entries: [], unread: 0, status: this.ending }
+    if (this.denial) return { ...NOTHING, status: this.denial }
     const { view, isOffline } = this.#list(tab)
-    // Until a tab has its own entries, it shows those of the first tab.
-    const known = view ?? this.#list('all').view ?? { entries: [], unread: 0 }
-    const { entries, unread, more } = this.#marks.reduce(withMark, known)
+    const { entries, unread, more } = this.#pendingMarks.reduce(withMark, this.#known(tab))
     return {
       entries: entries.filter((entry) => TABS[tab].includes(entry.state)),
       unread,
@@ -109,48 +134,46 @@ class Mailbox {
     this.onChange()
   }
 
-  mark(tab, offset, state) {
-    return this.#send({ offset, state }, () => this.#list(tab).inbox.mark(offset, state))
-  }
-
-  /** The page may be leaving, so this request outlives it, and waits for no new token. */
-  markClicked(tab, offset) {
-    const { table, key } = this.address
-    const options = { token: this.#token, fetch: (url, init) => fetch(url, { ...init, keepalive: true }) }
-    return this.#send({ offset, state: 'read' }, () => {
-      return this.client.mark(table, key, offset, 'read', options)
-        .catch(() => this.#list(tab).inbox.mark(offset, 'read'))
-    })
-  }
-
   markAllRead() {
-    const { inbox, view } = this.#list('all')
-    return this.#send({ upTo: view?.entries[0]?.offset, state: 'read' }, () => inbox.markAllRead())
+    return this.mark({ tab: 'all', upTo: this.#known('all').entries[0]?.offset, state: 'read' })
   }
 
-  async #send(mark, request) {
+  async mark(mark) {
     // The marks of one entry must not overtake each other.
-    const earlier = this.#marks.filter(({ offset }) => !offset || !mark.offset || offset === mark.offset)
-    mark.reply = Promise.allSettled(earlier.map((other) => other.reply)).then(request)
-    this.#marks.push(mark)
+    const earlier = this.#pendingMarks.filter(({ offset }) => !offset || !mark.offset || offset === mark.offset)
+    mark.reply = Promise.allSettled(earlier.map((other) => other.reply)).then(() => this.#send(mark))
+    this.#pendingMarks.push(mark)
     this.onChange()
     const drop = () => {
-      this.#marks = this.#marks.filter((other) => other !== mark)
+      this.#pendingMarks = this.#pendingMarks.filter((other) => other !== mark)
       this.#dropEchoed()
     }
     await mark.reply.catch((error) => {
       drop()
       throw error
     })
-    mark.isStored = true
     this.#dropEchoed()
-    // No echo comes if another device has changed the entry since.
     setTimeout(drop, ECHO_MS_MAX)
   }
 
+  /** The page may be leaving, so this can't wait for a new token. */
+  async #send({ offset, upTo, state }) {
+    const { table, key } = this.address
+    const send = (options) => this.client.mark(table, key, offset ?? { upTo }, state, {
+      fetch: (url, init) => fetch(url, { ...init, keepalive: true }),
+      ...options,
+    })
+    try {
+      if (this.#lastToken) return await send({ token: this.#lastToken })
+    } catch (error) {
+      if (error.status !== 401) throw error
+    }
+    return send()
+  }
+
   #dropEchoed() {
-    const isEchoed = (mark) => [...this.#lists.values()].every(({ view }) => !view || withMark(view, mark) === view)
-    while (this.#marks[0]?.isStored && isEchoed(this.#marks[0])) this.#marks.shift()
+    const isEchoed = (mark) => withMark(this.#known(mark.tab), mark) === this.#known(mark.tab)
+    while (this.#pendingMarks[0] && isEchoed(this.#pendingMarks[0])) this.#pendingMarks.shift()
     this.onChange()
   }
 }
@@ -163,7 +186,7 @@ function withMark(view, { offset, upTo, state }) {
   const changes = (entry) => entry.state !== state
     && (offset ? entry.offset === offset : isUnread(entry) && entry.offset <= upTo)
   const entries = view.entries.map((entry) => changes(entry) ? { ...entry, state } : entry)
-  const unreadOlder = offset ? view.unread - view.entries.filter(isUnread).length : 0
+  const unreadOlder = offset ? Math.max(0, view.unread - view.entries.filter(isUnread).length) : 0
   const unread = unreadOlder + entries.filter(isUnread).length
   return unread === view.unread && !view.entries.some(changes) ? view : { ...view, entries, unread }
 }
@@ -192,7 +215,7 @@ function safeURL(value) {
   if (/^https?:/.test(href)) return href
 }
 
-/** A browser has one subscription to Web Push, so all bells share this. */
+/** All bells share the browser's subscription. */
 const push = new class {
   #hook
   #lastStep = Promise.resolve()
@@ -202,40 +225,35 @@ const push = new class {
     if (Notification.permission === 'denied') return 'pushDenied'
   }
 
-  /** The topic that the user has switched on. */
-  get topic() {
+  get chosenTopic() {
     return !this.obstacle && Notification.permission === 'granted' && localStorage.needletailInbox
   }
 
-  start({ client, topic }, worker) {
-    return this.#inTurn(async () => {
+  async start({ client, topic }, worker) {
+    localStorage.needletailInbox = topic
+    await this.#inTurn(async () => {
       this.#hook = { ...await client.notify([topic], { body: 'event', worker }), topic }
-      localStorage.needletailInbox = topic
     })
   }
 
-  /** Even if this can't reach the node, the subscription ends. */
-  stop() {
-    return this.#inTurn(async () => {
+  /** A sign-out waits for this, so it must not wait long for the node. */
+  async stop() {
+    const unsubscribed = this.chosenTopic && this.#unsubscribe().catch(warn)
+    const stopped = this.#inTurn(async () => {
       const hook = this.#hook
       this.#hook = undefined
-      if (hook) return hook.stop()
-      // Another page has subscribed.
-      const registration = this.topic && await navigator.serviceWorker.getRegistration()
-      if (!registration) return
-      for (const notification of await registration.getNotifications()) notification.close()
-      await (await registration.pushManager.getSubscription())?.unsubscribe()
-      await navigator.setAppBadge?.(0)
-    }).catch(warn)
+      await unsubscribed
+      await hook?.stop().catch(warn)
+    })
+    await Promise.race([stopped, new Promise((resolve) => setTimeout(resolve, STOP_MS_MAX))])
   }
 
-  async turnOff() {
-    await this.stop()
+  async #unsubscribe() {
     delete localStorage.needletailInbox
-  }
-
-  stopUnless(topic) {
-    if (this.#hook && this.#hook.topic !== topic) this.stop()
+    const registration = await navigator.serviceWorker.getRegistration()
+    for (const notification of await registration.getNotifications()) notification.close()
+    await (await registration.pushManager.getSubscription())?.unsubscribe()
+    await navigator.setAppBadge?.(0)
   }
 
   reportSeen({ topic, address }, { offset }) {
@@ -250,7 +268,6 @@ const push = new class {
   }
 }()
 
-/** Text never becomes markup, so a page's security policy needs no exception. */
 function h(tag, attributes, ...children) {
   const namespace = tag === 'svg' || tag === 'path' ? '2000/svg' : '1999/xhtml'
   const element = document.createElementNS(`http://www.w3.org/${namespace}`, tag)
@@ -291,6 +308,7 @@ class Row {
   #more = h('button', { class: 'more', 'aria-expanded': false }, icon('more'))
   #content
   #link
+  #label
   #fields
   #entry
   #look
@@ -302,21 +320,30 @@ class Row {
     const image = src && h('img', { alt: '', loading: 'lazy', referrerpolicy: 'no-referrer', src })
     if (image) image.onerror = () => image.replaceWith(icon('bell'))
     this.#content = h('span', { class: 'content' }, h('span', { part: 'icon' }, image ?? icon('bell')),
-      this.#state, this.#title, h('span', { part: 'text', dir: 'auto' }, body), this.#time)
+      this.#title, h('span', { part: 'text', dir: 'auto' }, body), this.#time)
     this.#link = url ? h('a', { class: 'link', href: url }) : h('button', { class: 'link' })
+    this.#label = h('div', { id: offset })
     this.element = h('li', { class: Date.now() - time < 2000 ? 'new' : '' },
-      this.#link, h('div', { id: offset }, h('slot', { name: offset })), this.#more,
-      h('div', { class: 'actions' }, this.#read, this.#archive))
+      this.#link, this.#label, this.#more, h('div', { class: 'actions' }, this.#read, this.#archive))
 
+    const act = (state) => {
+      this.#more.focus()
+      this.#more.ariaExpanded = false
+      mark(offset, this.#entry.state === state ? 'read' : state)
+    }
+    this.#read.onclick = () => act('unread')
+    this.#archive.onclick = () => act('archived')
+    this.#more.onclick = () => {
+      this.#more.ariaExpanded = this.#more.ariaExpanded === 'false'
+      this.#read.scrollIntoView({ block: 'nearest' })
+    }
     this.#link.onclick = this.#link.onauxclick = (event) => follow(this.#entry, url, event)
-    this.#read.onclick = () => mark(offset, isUnread(this.#entry) ? 'read' : 'unread')
-    this.#archive.onclick = () => mark(offset, this.#entry.state === 'archived' ? 'read' : 'archived')
-    this.#more.onclick = () => this.#more.ariaExpanded = this.#more.ariaExpanded === 'false'
-    this.element.onmouseleave = () => this.#more.ariaExpanded = false
   }
 
   draw(entry, look, host) {
-    if (entry.state === this.#entry?.state && look === this.#look) return
+    const isSameState = entry.state === this.#entry?.state
+    if (isSameState && look === this.#look) return
+    if (!isSameState || look.renderEntry !== this.#look.renderEntry) this.#drawContent(entry, look, host)
     this.#entry = entry
     this.#look = look
     const { words } = look
@@ -327,18 +354,21 @@ class Row {
     setText(this.#archive, entry.state === 'archived' ? words.restore : words.archive)
     this.#more.ariaLabel = words.more
     this.drawTime()
+  }
 
+  #drawContent(entry, { renderEntry }, host) {
     let custom
     try {
-      custom = look.renderEntry?.(entry)
+      custom = renderEntry?.(entry)
     } catch (error) {
       reportError(error)
     }
+    if (this.#custom?.matches(':focus-within')) this.#link.focus()
     this.#custom?.remove()
-    // As a child of the host, it gets the page's styles.
     this.#custom = custom ? host.appendChild(h('div', { slot: entry.offset }, custom)) : undefined
     this.#link.setAttribute('aria-labelledby', custom ? entry.offset : '')
-    this.#link.replaceChildren(custom ? '' : this.#content)
+    this.#link.replaceChildren(this.#state, custom ? '' : this.#content)
+    this.#label.replaceChildren(...custom ? [this.#state, h('slot', { name: entry.offset })] : [])
   }
 
   drawTime() {
@@ -351,7 +381,7 @@ class Row {
   }
 }
 
-// A server that renders pages may import this file, and has no HTMLElement.
+// Server-side rendering has no HTMLElement.
 export class NeedletailInbox extends (globalThis.HTMLElement ?? Object) {
   static observedAttributes = ['topic', 'node', 'token', 'token-url', 'push']
 
@@ -366,10 +396,10 @@ export class NeedletailInbox extends (globalThis.HTMLElement ?? Object) {
   #hint = h('p', { id: 'hint' })
   #footer = h('div', { part: 'push' }, this.#switch, this.#hint)
   #list = h('ul', { role: 'list' })
-  #empty = h('p', { class: 'empty' }, icon('bell'), '')
+  #empty = h('p', { class: 'empty', role: 'status' }, icon('bell'), '')
   #scroller = h('div', { role: 'tabpanel', tabindex: -1 }, this.#list, this.#empty)
   #notice = h('p', { class: 'notice', role: 'status' })
-  /** One is for the open panel, because a sheet silences all that is outside it. */
+  /** The second is for the open panel, because a sheet makes the page inert. */
   #regions = [0, 1].map(() => h('span', { class: 'spoken', role: 'status' }))
   #panel = h('dialog', { id: 'panel', part: 'panel', popover: '', tabindex: -1, 'aria-labelledby': 'heading' },
     h('div', { class: 'head' }, this.#heading, this.#readAll, this.#closer),
@@ -380,8 +410,8 @@ export class NeedletailInbox extends (globalThis.HTMLElement ?? Object) {
   #renderEntry
   #look
   #mailbox
-  /** What belongs to the present user, and must go with her. */
-  #visit = {}
+  #lastTopic
+  #userState = {}
   #tab = 'all'
   #rows = new Map()
   #isDrawPending = false
@@ -424,7 +454,7 @@ export class NeedletailInbox extends (globalThis.HTMLElement ?? Object) {
     }
     this.#scroller.onscroll = () => this.#isNearEnd && this.#draw()
     this.#readAll.onclick = () => this.#act(this.#mailbox.markAllRead())
-    this.#switch.onclick = () => push.obstacle || this.#turnPush(this.#switch.ariaChecked === 'false')
+    this.#switch.onclick = () => push.obstacle || this.#togglePush()
   }
 
   get topic() { return this.getAttribute('topic') }
@@ -449,7 +479,6 @@ export class NeedletailInbox extends (globalThis.HTMLElement ?? Object) {
   }
 
   stopPush() {
-    this.#visit.hasTurnedPush = true
     return push.stop()
   }
 
@@ -488,21 +517,21 @@ export class NeedletailInbox extends (globalThis.HTMLElement ?? Object) {
     const { topic } = this
     const url = this.getAttribute('token-url')
     const token = this.#token || url && (() => fetchToken(url))
-    if (this.#hasPush) push.stopUnless(token && topic)
-    if (topic) this.#mailbox = new Mailbox(topic, this.getAttribute('node'), token, () => this.#draw())
+    const isPushed = this.#hasPush && push.chosenTopic && push.chosenTopic === this.#lastTopic
+    this.#lastTopic = token && topic
+    if (isPushed && push.chosenTopic !== this.#lastTopic) push.stop()
+    if (/^[^/]+\/./.test(topic)) this.#mailbox = new Mailbox(topic, this.getAttribute('node'), token, () => this.#draw())
   }
 
   #disconnect() {
-    this.#mailbox?.close('signedOut')
+    this.#mailbox?.close()
     this.#mailbox = undefined
-    this.#visit = {}
-    for (const region of this.#regions) setText(region, '')
+    this.#userState = {}
     this.#clear()
   }
 
-  /** The user may have signed in elsewhere. */
   #wake() {
-    if (this.#mailbox?.ending) this.#disconnect()
+    if (this.#mailbox?.denial) this.#disconnect()
     this.#restyle()
   }
 
@@ -528,34 +557,39 @@ export class NeedletailInbox extends (globalThis.HTMLElement ?? Object) {
     this.#clear()
   }
 
-  /** The panel hangs from the bell, towards the middle of the window. */
   #place() {
     if (!this.#isOpen) return
+    // An invisible sheet would block the page.
+    if (!this.#bell.offsetWidth) return this.#close()
     const { left, right, top, bottom } = this.#bell.getBoundingClientRect()
     const set = (name, pixels) => this.#panel.style.setProperty(name, `${pixels}px`)
-    set('--room', Math.max(top, innerHeight - bottom) - 16)
+    set('--_room', Math.max(top, innerHeight - bottom) - 16)
     const { offsetWidth, offsetHeight } = this.#panel
     const x = left + right > innerWidth ? right - offsetWidth : left
-    set('--x', Math.max(8, Math.min(x, innerWidth - offsetWidth - 8)))
-    set('--y', top > innerHeight - bottom ? top - offsetHeight - 8 : bottom + 8)
+    set('--_x', Math.max(8, Math.min(x, innerWidth - offsetWidth - 8)))
+    set('--_y', top > innerHeight - bottom ? top - offsetHeight - 8 : bottom + 8)
   }
 
   #follow(entry, url, event) {
     if (event.button > 1) return
-    if (isUnread(entry)) this.#act(this.#mailbox.markClicked(this.#tab, entry.offset))
-    // Such a click opens another tab, which a router can't do.
+    if (isUnread(entry)) this.#mark(entry.offset, 'read')
+    // The browser opens such a click in a new tab.
     if (event.button || event.ctrlKey || event.metaKey || event.shiftKey) return
     const options = { detail: { entry, url }, bubbles: true, composed: true, cancelable: true }
     if (!this.dispatchEvent(new CustomEvent('needletail-click', options))) event.preventDefault()
     if (url || event.defaultPrevented) this.#close()
   }
 
+  #mark(offset, state) {
+    this.#act(this.#mailbox.mark({ tab: this.#tab, offset, state }))
+  }
+
   async #act(request) {
-    const visit = this.#visit
-    visit.hasFailed = false
+    const userState = this.#userState
+    userState.hasFailed = false
     await request.catch((error) => {
       warn(error)
-      visit.hasFailed = true
+      userState.hasFailed = true
     })
     this.#draw()
   }
@@ -564,22 +598,24 @@ export class NeedletailInbox extends (globalThis.HTMLElement ?? Object) {
     return ![null, 'false'].includes(this.getAttribute('push'))
   }
 
-  async #turnPush(isOn) {
-    const visit = this.#visit
-    visit.hasTurnedPush = true
-    visit.pendingPush = isOn
-    this.#draw()
-    await this.#act(isOn ? push.start(this.#mailbox, this.getAttribute('worker') ?? undefined) : push.turnOff())
-    visit.pendingPush = undefined
-    // To refuse the permission is no failure.
-    visit.hasFailed &&= Notification.permission === 'granted'
+  #startPush() {
+    return push.start(this.#mailbox, this.getAttribute('worker') ?? undefined)
+  }
+
+  #togglePush() {
+    const undo = (error) => {
+      push.stop()
+      // To refuse the permission is no failure.
+      if (Notification.permission === 'granted') throw error
+    }
+    this.#act(push.chosenTopic === this.topic ? push.stop() : this.#startPush().catch(undo))
     this.#draw()
   }
 
   #clear() {
     for (const row of this.#rows.values()) row.remove()
     this.#rows.clear()
-    this.#visit.hasFailed = false
+    this.#userState.hasFailed = false
     this.#draw()
   }
 
@@ -588,7 +624,6 @@ export class NeedletailInbox extends (globalThis.HTMLElement ?? Object) {
     this.#draw()
   }
 
-  /** All changes of one turn are drawn together. */
   #draw() {
     if (this.#isDrawPending) return
     this.#isDrawPending = true
@@ -596,16 +631,17 @@ export class NeedletailInbox extends (globalThis.HTMLElement ?? Object) {
       this.#isDrawPending = false
       if (this.isConnected && !this.#mailbox) this.#connect()
       const { lang } = this.closest('[lang]') ?? document.documentElement
-      // `Intl` throws on a malformed tag.
-      const language = lang.match(/^[a-z]{2,3}(-[a-z]{4})?(-[a-z]{2})?\b/i)?.[0]
+      const language = lang.match(VALID_LANGUAGE)?.[0]
       const words = { ...WORDS, ...this.#words }
       this.#look ??= { words, language, formatTime: timeFormat(language), renderEntry: this.#renderEntry }
-      const view = this.#mailbox?.view(this.#tab) ?? { entries: [], unread: 0, status: 'signedOut' }
+      const view = this.#mailbox?.view(this.#tab) ?? { ...NOTHING, status: 'signedOut' }
+      // Each page renews the user's pushes, or ends those of the user before her.
+      if (this.#hasPush && view.status === 'live' && !this.#userState.lastView && push.chosenTopic) {
+        if (push.chosenTopic === this.topic) this.#startPush().catch(warn)
+        else push.stop()
+      }
       this.#drawBell(view, this.#look)
       if (this.#isOpen) this.#drawPanel(view, this.#look)
-      // Each page renews the user's pushes, or ends those of the user before her.
-      const isDue = this.#hasPush && view.status === 'live' && !this.#visit.hasTurnedPush
-      if (isDue && push.topic) this.#turnPush(push.topic === this.topic)
     })
   }
 
@@ -614,28 +650,32 @@ export class NeedletailInbox extends (globalThis.HTMLElement ?? Object) {
     this.#bell.ariaLabel = unread ? `${words.title}, ${words.count(unread)}` : words.title
     this.#badge.hidden = !unread
     setText(this.#badge, Math.min(unread, 99).toLocaleString(language) + (unread > 99 ? '+' : ''))
-    if (this.#mailbox?.ending) for (const region of this.#regions) setText(region, '')
-    if (status !== 'live') return
+    if (status !== 'live') return this.#announce('')
 
     const [newest] = this.#mailbox.view('all').entries
-    const told = this.#visit.told ??= { unread, offset: newest?.offset ?? '' }
-    const region = this.#regions[Number(this.#isOpen)]
-    if (newest?.offset > told.offset && isUnread(newest)) {
-      region.textContent = `${fieldsOf(newest.value).title || words.untitled}. ${words.count(unread)}`
-    } else if (unread !== told.unread) {
-      region.textContent = words.count(unread)
+    const last = this.#userState.lastView ??= { unread, offset: newest?.offset ?? '' }
+    if (newest?.offset > last.offset && isUnread(newest)) {
+      this.#announce(`${fieldsOf(newest.value).title || words.untitled}. ${words.count(unread)}`)
+    } else if (unread !== last.unread) {
+      this.#announce(words.count(unread))
     }
-    if (newest?.offset > told.offset) told.offset = newest.offset
-    told.unread = unread
-    if (newest && this.#isOpen && !document.hidden) push.reportSeen(this.#mailbox, newest)
+    if (newest?.offset > last.offset) last.offset = newest.offset
+    last.unread = unread
+    const isSeen = this.#isOpen && this.#tab !== 'archived' && !document.hidden
+    if (newest && isSeen) push.reportSeen(this.#mailbox, newest)
+  }
+
+  #announce(text) {
+    this.#regions[0].textContent = this.#isOpen ? '' : text
+    this.#regions[1].textContent = this.#isOpen ? text : ''
   }
 
   #drawPanel(view, { words }) {
     const { entries, unread, more, status } = view
-    const { hasFailed, pendingPush } = this.#visit
+    const { hasFailed } = this.#userState
+    const focused = this.shadowRoot.activeElement
     setText(this.#heading, words.title)
     setText(this.#readAll, words.markAllRead)
-    if (!unread && this.#readAll.matches(':focus')) this.#panel.focus()
     this.#readAll.hidden = !unread
     this.#closer.ariaLabel = words.close
     this.#tablist.hidden = status === 'signedOut' || status === 'refused'
@@ -649,7 +689,7 @@ export class NeedletailInbox extends (globalThis.HTMLElement ?? Object) {
     this.#footer.hidden = this.#tablist.hidden || !this.#hasPush
     setText(this.#switch, words.push)
     setText(this.#hint, words[push.obstacle] ?? '')
-    this.#switch.ariaChecked = pendingPush ?? push.topic === this.topic
+    this.#switch.ariaChecked = push.chosenTopic === this.topic
     this.#switch.ariaDisabled = Boolean(push.obstacle)
 
     const word = status !== 'live' ? status : more ? 'loading' : `${this.#tab}Empty`
@@ -658,6 +698,7 @@ export class NeedletailInbox extends (globalThis.HTMLElement ?? Object) {
     this.#empty.hidden = hasRows && word !== 'loading'
     setText(this.#notice, hasFailed ? words.failed : hasRows && status === 'offline' ? words.offline : '')
     this.#notice.classList.toggle('failed', Boolean(hasFailed))
+    if (focused?.closest('[hidden]')) this.#panel.focus()
     this.#drawRows(view)
   }
 
@@ -670,16 +711,16 @@ export class NeedletailInbox extends (globalThis.HTMLElement ?? Object) {
     const [last] = [...this.#rows.keys()].sort()
     const count = entries.filter((entry) => entry.offset >= last).length + (this.#isNearEnd ? STEP_ROWS : 0)
     const shown = new Map(entries.slice(0, count).map((entry) => [entry.offset, entry]))
-    // New entries push old ones out of the view. Their rows stay until they have been read again.
+    // A row that new entries have pushed out of the view stays until it is loaded again.
     const isPushedOut = (offset) => more && offset < oldest
-    const restorePlace = notePlace(this.#scroller, [...this.#list.children])
+    const restoreScrollAndFocus = saveScrollAndFocus(this.#scroller, [...this.#list.children])
     for (const [offset, row] of this.#rows) {
       if (shown.has(offset) || isPushedOut(offset)) continue
       row.remove()
       this.#rows.delete(offset)
     }
     const actions = {
-      mark: (offset, state) => this.#act(this.#mailbox.mark(this.#tab, offset, state)),
+      mark: (offset, state) => this.#mark(offset, state),
       follow: (entry, url, event) => this.#follow(entry, url, event),
     }
     let next = this.#list.firstChild
@@ -690,21 +731,21 @@ export class NeedletailInbox extends (globalThis.HTMLElement ?? Object) {
       if (row.element === next) next = next.nextSibling
       else this.#list.insertBefore(row.element, next)
     }
-    restorePlace()
+    const added = [...this.#list.querySelectorAll('li:not([style])')].map((row) => [row, row.clientHeight])
+    for (const [row, height] of added) row.style.containIntrinsicHeight = `auto ${height}px`
+    restoreScrollAndFocus()
     if (count < entries.length && this.#isNearEnd) this.#draw()
     const needsOlder = more && (count > entries.length || isPushedOut(last))
     if (needsOlder && status === 'live') this.#mailbox.showOlder(this.#tab)
   }
 }
 
-/** Returns a function that puts the remaining rows back in their place, and keeps the focus. */
-function notePlace(scroller, rows) {
+function saveScrollAndFocus(scroller, rows) {
   const { scrollTop } = scroller
   const tops = rows.map((row) => row.offsetTop)
   const focused = rows.findIndex((row) => row.matches(':focus-within'))
   return () => {
     const anchor = rows.findIndex((row, index) => row.isConnected && tops[index] >= scrollTop)
-    // At the top, the user is to see what arrives.
     const shift = scrollTop > 0 && rows[anchor]?.offsetTop - tops[anchor]
     if (shift) scroller.scrollTop = scrollTop + shift
     if (focused < 0 || rows[focused].isConnected) return
@@ -725,85 +766,83 @@ function moveFocus(event, [back, forth], elements, current) {
 
 const STYLE = `
 :host { display: inline-block; vertical-align: middle;
-  --paper: var(--needletail-background, light-dark(#fff, #1c212a));
-  --ink: var(--needletail-text, light-dark(#151a21, #e8ecf1));
-  --accent: var(--needletail-accent, light-dark(#1d5ce0, #8ab4ff));
-  --radius: var(--needletail-radius, 12px);
-  --dim: color-mix(in srgb, var(--ink) 70%, var(--paper));
-  --line: color-mix(in srgb, var(--ink) 11%, var(--paper));
-  --wash: color-mix(in srgb, var(--ink) 4%, var(--paper)) }
+  --_paper: var(--needletail-background, light-dark(#fff, #1c212a));
+  --_ink: var(--needletail-text, light-dark(#151a21, #e8ecf1));
+  --_accent: var(--needletail-accent, light-dark(#1d5ce0, #8ab4ff));
+  --_radius: var(--needletail-radius, 12px);
+  --_dim: color-mix(in srgb, var(--_ink) 70%, var(--_paper));
+  --_line: color-mix(in srgb, var(--_ink) 11%, var(--_paper));
+  --_wash: color-mix(in srgb, var(--_ink) 4%, var(--_paper)) }
 :host([hidden]), [hidden] { display: none !important }
 * { box-sizing: border-box; margin: 0; padding: 0; border: 0 }
 button, a { font: inherit; color: inherit; background: none; text-align: inherit; text-decoration: none; cursor: pointer; border-radius: 6px }
 svg { display: block; width: 20px; margin: auto; fill: none; stroke: currentColor; stroke-width: 1.7; stroke-linecap: round; stroke-linejoin: round }
-:focus-visible { outline: 2px solid var(--accent); outline-offset: -2px }
+:focus-visible { outline: 2px solid var(--_accent); outline-offset: -2px }
 .spoken { position: absolute; width: 1px; height: 1px; overflow: hidden; clip-path: inset(50%) }
 
 [part=bell] { position: relative; display: block; padding: 8px; border-radius: 50%; outline-color: currentColor }
-[part=bell]:hover { background: color-mix(in srgb, currentColor 11%, #0000) }
+[part=bell]:hover { background: #8882 }
 [part=bell] svg { width: 24px }
 [part=badge] { position: absolute; top: 0; inset-inline-start: 21px; min-width: 18px; padding: 0 5px; border-radius: 9px;
   font-size: 11px; line-height: 18px; font-weight: 600; text-align: center; color: #fff; background: var(--needletail-badge, #d92d20) }
 
-dialog { position: fixed; inset: var(--y) auto auto var(--x); width: min(27em, 100vw - 16px); height: min(36em, var(--room));
-  flex-direction: column; overflow: hidden; outline: 0 !important; border: 1px solid var(--line); border-radius: var(--radius);
-  color: var(--ink); background: var(--paper); box-shadow: 0 12px 32px #0002;
-  font-size: clamp(14px, .9em, 20px); font-weight: 400; line-height: 1.4; text-align: left; text-transform: none; white-space: normal }
+dialog { position: fixed; inset: var(--_y) auto auto var(--_x); width: min(27em, 100vw - 16px); height: min(36em, var(--_room));
+  flex-direction: column; overflow: hidden; outline: 0 !important; border: 1px solid var(--_line); border-radius: var(--_radius);
+  color: var(--_ink); background: var(--_paper); box-shadow: 0 12px 32px #0002;
+  font-size: clamp(14px, .9em, 20px); font-weight: 400; line-height: 1.4; text-align: left; text-transform: none; text-shadow: none; letter-spacing: 0; white-space: normal }
 dialog:dir(rtl) { text-align: right }
 [open], :popover-open { display: flex; animation: enter .16s }
-:modal { inset: auto 0 0; width: auto; max-width: none; height: 90%; max-height: none; border: 0; border-radius: var(--radius) var(--radius) 0 0 }
+:modal { inset: auto 0 0; width: auto; max-width: none; height: 90%; max-height: none; border: 0; border-radius: var(--_radius) var(--_radius) 0 0 }
 :modal::backdrop { background: #0007 }
-.head { display: flex; align-items: center; min-height: 3.5em; padding: .4em .4em 0 }
+.head { display: flex; align-items: center; min-height: 3.5em; padding: .4em .7em 0 }
 h2 { flex: 1; padding: 0 .6em; font-size: 1.15em; font-weight: 600 }
-[part=button] { padding: .4em .7em; font-size: .93em; font-weight: 500; color: var(--accent) }
-[part=button]:hover { text-decoration: underline }
-.close, .more { display: none; width: 44px; height: 44px; color: var(--dim) }
-:modal .close { display: block }
-[role=tablist] { display: flex; padding: 0 .4em; border-bottom: 1px solid var(--line) }
-[role=tab] { padding: .7em; font-weight: 500; color: var(--dim) }
-[aria-selected=true] { color: var(--ink); background: linear-gradient(var(--accent) 0 0) bottom / calc(100% - 1.4em) 2px no-repeat }
+[part=button] { padding: .4em .7em; font-size: .93em; font-weight: 500; color: var(--_accent) }
+[part=button]:hover { background: var(--_line) }
+.close, .more { flex: none; width: 44px; height: 44px; color: var(--_dim) }
+:popover-open .close { display: none }
+[role=tablist] { display: flex; padding: 0 .7em; border-bottom: 1px solid var(--_line) }
+[role=tab] { padding: .7em; font-weight: 500; color: var(--_dim) }
+[aria-selected=true] { color: var(--_ink); background: linear-gradient(var(--_accent) 0 0) bottom / calc(100% - 1.4em) 2px no-repeat }
 
 [role=tabpanel] { position: relative; flex: 1; overflow: hidden auto; overscroll-behavior: contain;
   scrollbar-width: thin; scrollbar-color: #8886 #0000 }
-ul { margin-top: -1px; border-bottom: 1px solid var(--line) }
-li { content-visibility: auto; contain-intrinsic-height: auto 6em; position: relative; display: block; background: var(--paper); border-top: 1px solid var(--line) }
-li[part~=unread]::after { content: ''; position: absolute; top: 1.3em; inset-inline-end: 18px; border: 4px solid var(--accent); border-radius: 50% }
+ul { margin-top: -1px }
+li { position: relative; display: block; border-top: 1px solid var(--_line) }
+li[part~=unread]::after { content: ''; position: absolute; top: 1.9em; inset-inline-start: .45em; border: 4px solid var(--_accent); border-radius: 50% }
+@supports (overflow-anchor: auto) { li[style] { content-visibility: auto } }
 .new { animation: arrive 2.4s }
 .link { display: block; width: 100% }
 .link:empty { position: absolute; inset: 0 }
-.content, ::slotted(*) { padding: .85em 1.1em !important; padding-inline-end: 2.6em !important; overflow-wrap: anywhere }
+.content, ::slotted(*) { padding: .85em 1.4em !important; padding-inline-end: 44px !important; overflow-wrap: anywhere; hyphens: auto }
 .content { display: grid; grid-template-columns: auto 1fr; align-content: start; gap: .1em .85em }
-[part=icon] { display: grid; grid-row: span 3; width: 2.5em; height: 2.5em; overflow: hidden; border-radius: 50%; color: var(--dim); background: var(--line) }
+[part=icon] { display: grid; grid-row: span 3; width: 2.5em; height: 2.5em; overflow: hidden; border-radius: 50%; color: var(--_dim); background: var(--_line) }
 img { width: 100%; aspect-ratio: 1; object-fit: cover }
 [dir] { display: -webkit-box; -webkit-box-orient: vertical; overflow: hidden }
 a [dir] { -webkit-line-clamp: 3 }
 [part~=unread] [part=title] { font-weight: 600 }
-[part=text], time { color: var(--dim) }
+[part=text], time { color: var(--_dim) }
 time { font-size: .85em }
-.more svg { stroke-width: 3 }
-.actions, .more { position: absolute; z-index: 1; bottom: 0; inset-inline-end: 0 }
-.actions { margin: 7px; opacity: 0; pointer-events: none; line-height: 1.2; background: inherit }
-:is(:focus-visible, [aria-expanded=true]) ~ .actions, .actions:has(:focus-visible) { opacity: 1; pointer-events: auto }
-@media (hover: hover) and (width > 520px) { li:hover { background: var(--wash); .actions { opacity: 1; pointer-events: auto } } }
-@media (hover: none), (any-pointer: coarse), ${SHEET_MEDIA} {
-  .more { display: block }
-  .actions { margin: 8px 44px; button { padding-block: 14px; margin: -9px 0 } } }
+.more { position: absolute; top: 0; inset-inline-end: 0; svg { stroke-width: 3 } }
+.actions { position: relative; display: none; flex-wrap: wrap; gap: .5em; padding: 0 1em .85em; padding-inline-start: 4.75em }
+.actions button { padding: .6em .9em; color: var(--_ink); border: 1px solid var(--_line); background: var(--_paper) }
+[aria-expanded=true] + .actions { display: flex }
+@media (hover: hover) and (not (any-pointer: coarse)) { li:hover { background: var(--_wash) } li:not(:hover, :focus-within) [aria-expanded=false].more { opacity: 0 } }
 
-.empty { padding: 1em; text-align: center; color: var(--dim) }
-.empty svg { display: none; width: 52px; padding: 12px; border-radius: 50%; background: var(--wash) }
+.empty { padding: 1em; text-align: center; color: var(--_dim) }
+.empty svg { display: none; width: 52px; padding: 12px; border-radius: 50%; background: var(--_wash) }
 :empty + .empty { display: grid; place-content: center; gap: 1em; height: 100%; svg { display: block } }
-.notice:not(:empty) { padding: .7em 1.1em; background: var(--line) }
-.notice.failed { color: var(--paper); background: var(--ink) }
-[part=push] { order: 1; border-top: 1px solid var(--line) }
-[role=switch] { display: flex; justify-content: space-between; align-items: center; gap: 1em; width: 100%; padding: .85em 1.1em }
-[role=switch]::after { content: ''; flex: none; width: 34px; height: 20px; border-radius: 10px; forced-color-adjust: none; transition: .16s;
-  background: radial-gradient(circle, var(--paper) 7px, #0000 8px) 0 / 20px no-repeat color-mix(in srgb, var(--ink) 48%, var(--paper)) }
-[aria-checked=true]::after { background-color: var(--accent); background-position: 100% }
+.notice:not(:empty) { padding: .7em 1.4em; background: var(--_line) }
+.notice.failed { color: var(--_paper); background: var(--_ink) }
+[part=push] { order: 1; border-top: 1px solid var(--_line) }
+[role=switch] { display: flex; justify-content: space-between; align-items: center; gap: 1em; width: 100%; padding: .85em 1.4em }
+[role=switch]::after { content: ''; flex: none; width: 34px; height: 20px; border-radius: 10px; forced-color-adjust: none;
+  background: radial-gradient(circle, var(--_paper) 7px, #0000 8px) 0 / 20px no-repeat color-mix(in srgb, var(--_ink) 48%, var(--_paper)) }
+[aria-checked=true]::after { background-color: var(--_accent); background-position: 100% }
 [role=switch]:dir(rtl)::after { scale: -1 1 }
 [aria-disabled=true]::after { opacity: .4 }
-#hint:not(:empty) { margin-top: -.5em; padding: 0 1.2em 1em; font-size: .93em; color: var(--dim) }
-@keyframes enter { from { opacity: 0; translate: 0 6px } }
-@keyframes arrive { from { background: color-mix(in srgb, var(--accent) 16%, var(--paper)) } }
+#hint:not(:empty) { margin-top: -.5em; padding: 0 1.5em 1em; font-size: .93em; color: var(--_dim) }
+@keyframes enter { from { opacity: 0 } }
+@keyframes arrive { from { background: color-mix(in srgb, var(--_accent) 16%, var(--_paper)) } }
 @media (prefers-reduced-motion) { * { animation: none !important } }
 @media (forced-colors) { [aria-selected=true] { text-decoration: underline } }`
 

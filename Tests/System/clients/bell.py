@@ -174,11 +174,8 @@ class Visitor:
         await self.click(f"named({js(name)})")
 
     async def act(self, title, action):
-        """A mouse reveals a row's actions by pointing at it. A phone has a button for that."""
         row = f"row({js(title)})"
-        await self.page.point(*await self.middle_of(row))
-        if await self.run(f"named('More actions', {row}).offsetWidth > 0"):
-            await self.click(f"named('More actions', {row})")
+        await self.click(f"named('More actions', {row})")
         await self.click(f"named({js(action)}, {row})")
 
     async def shows(self, badge, *rows):

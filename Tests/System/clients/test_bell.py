@@ -20,6 +20,13 @@ SCROLLER = "one('[role=tabpanel]')"
 #: All that the element holds, whether or not it is on the screen.
 EVERYTHING = "bell().shadowRoot.innerHTML + bell().innerHTML"
 HEARD = "all('.spoken[role=status]').map(({ textContent }) => textContent)"
+#: After this, each mark waits in `held` until the test lets it pass or fail.
+HOLD_MARKS = """{
+    const realFetch = fetch
+    window.held = []
+    window.fetch = (url, init) => !url.includes('/mark/') ? realFetch(url, init) : new Promise((resolve) => held.push({
+        pass: () => resolve(realFetch(url, init)), fail: () => resolve(new Response('{}', { status: 503 })) }))
+}; null"""
 
 
 @pytest.fixture(scope="module")
@@ -122,13 +129,12 @@ async def test_two_devices_are_equal_again_after_an_outage(node, site, pages):
 
 
 async def test_two_devices_go_on_when_their_tokens_expire(node, site, pages):
-    first = token_of(site.user, seconds=4)
     site.send("one")
-    desk = await site.visit(pages[0], f"token='{first}'")
     site.answer_me = lambda: (200, js({"token": token_of(site.user, seconds=4)}))
-    phone = await (await site.visit(pages[1])).open()
+    desk, phone = [await (await site.visit(page)).open() for page in pages]
     await phone.shows(1, "*one")
-    await desk.open()
+    await desk.run(f"bell().token = '{token_of(site.user, seconds=6)}'")
+    await desk.shows(1, "*one")
 
     # A fixed token can't be renewed, so that bell ends, and forgets what it has shown.
     await desk.says("Sign in to see your notifications")
@@ -148,12 +154,7 @@ async def test_an_action_shows_at_once_and_is_undone_if_it_fails(site, page):
     site.send_many(["one", "two"])
     user = await (await site.visit(page)).open()
     await user.shows(2, "*two", "*one")
-    await user.run("""{
-        const realFetch = fetch
-        window.held = []
-        window.fetch = (url, init) => !url.includes('/mark/') ? realFetch(url, init) : new Promise((resolve) => held.push({
-            pass: () => resolve(realFetch(url, init)), fail: () => resolve(new Response('{}', { status: 503 })) }))
-    }; null""")
+    await user.run(HOLD_MARKS)
     await user.act("one", "Archive")
     await user.shows(1, "*two")
     await user.run("held.shift().fail()")
@@ -173,6 +174,20 @@ async def test_an_action_shows_at_once_and_is_undone_if_it_fails(site, page):
         await user.run("held.shift().pass()")
     await wait(lambda: site.states() == ["unread", "read", "unread"], "the marks are not stored in order")
     await user.shows(2, "*three", "two", "*one")
+
+
+async def test_marking_all_spares_what_arrives_while_it_waits_for_an_earlier_mark(site, page):
+    site.send_many(["one", "two"])
+    user = await (await site.visit(page)).open()
+    await user.run(HOLD_MARKS)
+    await user.act("one", "Archive")
+    await user.choose("Mark all read")
+    site.send("three")
+    await user.shows(1, "*three", "two")
+    for _ in range(2):
+        await user.until("held.length === 1")
+        await user.run("held.shift().pass()")
+    await wait(lambda: site.states() == ["unread", "read", "archived"], "the marks are wrong")
 
 
 async def test_a_click_follows_the_link_and_marks_the_entry_although_the_page_leaves(site, page):
@@ -215,8 +230,7 @@ async def test_everything_works_by_keyboard_and_focus_returns_to_the_bell(site, 
     await user.press("Enter")
     await user.shows(3, "*three", "*two", "*one")
     await press("Tab", "Mark all read")
-    is_sheet = await user.run("innerWidth === 360")
-    if is_sheet:
+    if await user.run("innerWidth === 360"):
         await press("Tab", "Close")
     await press("Tab", "All")
     await press("End", "Archived")
@@ -225,11 +239,11 @@ async def test_everything_works_by_keyboard_and_focus_returns_to_the_bell(site, 
     await press("Tab", "Notify me on this device")
     await press("Tab", "three")
     await press("ArrowDown", "two")
-    if is_sheet:
-        await press("Tab", "More actions")
+    await press("Tab", "More actions")
+    assert await user.run("getComputedStyle(focused()).opacity") == "1"
+    await user.press("Enter")
     await press("Tab", "Mark read")
     await press("Tab", "Archive")
-    assert await user.run("getComputedStyle(focused().parentNode).opacity") == "1"
     # The focus moves to the row that takes the place of this one.
     await press(" ", "one")
     await user.shows(2, "*three", "*one")
@@ -276,7 +290,7 @@ async def test_a_screen_reader_hears_new_entries_and_the_count(site, page):
     await user.open()
     site.backend.mark("inbox", site.user, offset)
     # A sheet silences the region outside it.
-    await user.until("one('dialog > .spoken').textContent === '1 unread'")
+    await eventually(lambda: user.run(HEARD), ["1 unread", ""])
 
 
 async def test_older_entries_come_as_one_scrolls_and_new_ones_move_no_row(site, page):
@@ -288,10 +302,12 @@ async def test_older_entries_come_as_one_scrolls_and_new_ones_move_no_row(site, 
     await user.until(f"{SCROLLER}.scrollTop > 0")
     await user.until(f"{SCROLLER}.scrollTop = {SCROLLER}.scrollHeight, Boolean(row('0'))")
 
+    await user.until(f"""{SCROLLER}.scrollTop = {SCROLLER}.scrollHeight, new Promise((resolve) => {{
+        const {{ scrollHeight }} = {SCROLLER}
+        requestAnimationFrame(() => requestAnimationFrame(() => resolve(scrollHeight === {SCROLLER}.scrollHeight))) }})""")
     # This notes where a row is in every frame.
-    await user.run(f"""{SCROLLER}.scrollTop = {SCROLLER}.scrollHeight
-        window.places = new Set()
-        window.look = () => {{ places.add(Math.round(row('2')?.getBoundingClientRect().top)); requestAnimationFrame(look) }}
+    await user.run("""window.places = new Set()
+        window.look = () => { places.add(Math.round(row('2')?.getBoundingClientRect().top)); requestAnimationFrame(look) }
         look()""")
     site.send("new", id="new")
     await user.until("Boolean(row('new'))")
@@ -355,6 +371,7 @@ async def test_another_topic_or_token_shows_nothing_of_the_former_user(site, pag
         (f"bell().topic = 'inbox/{other}'", "Notifications are not available"),
         ("bell().token = () => new Promise(() => {})", "Loading…"),
         ("bell().token = null", "Sign in to see your notifications"),
+        ("bell().topic = 'inbox/'", "Sign in to see your notifications"),
         ("bell().removeAttribute('topic')", "Sign in to see your notifications"),
     ]:
         await user.run(f"bell().topic = 'inbox/{site.user}'; bell().token = '{token_of(site.user)}'")
@@ -379,7 +396,10 @@ async def test_a_late_token_of_the_former_user_is_not_used(site, page):
     await user.run(f"bell().topic = 'inbox/{other}'; bell().token = '{token_of(other)}'")
     may_answer.set()
     await user.until("performance.getEntriesByName(`${origin}/me`).length > 0")
-    await user.shows(1, "*for the other")
+    site.send("later", user=other)
+    await user.shows(2, "*later", "*for the other")
+    former = f"performance.getEntries().filter(({{ name }}) => name.includes('/entries/{site.user}?')).length"
+    assert (await user.run(former), site.backend.request("GET", f"/inbox/subscribers/{site.user}")) == (0, {"count": 0})
 
 
 @pytest.mark.parametrize("answer", [(200, "null"), (401, ""), (302, "/login")], ids=["null", "401", "redirect"])
@@ -397,6 +417,41 @@ async def test_a_sign_out_empties_the_bell_and_a_sign_in_fills_it_again(site, pa
     site.answer_me = lambda: (200, js({"token": token_of(site.user, sid="second")}))
     await user.open()
     await user.shows(1, "*secret")
+
+
+async def test_the_entries_outlast_a_failure_of_the_backend_but_no_revocation_during_it(site, page):
+    site.answer_me = lambda: (200, js({"token": token_of(site.user, sid="first")}))
+    user = await (await site.visit(page)).open()
+    await user.says("No notifications yet")
+    site.answer_me = lambda: (500, "")
+    # The client asks for a new token when the network changes.
+    await user.run("dispatchEvent(new Event('online'))")
+    site.send("secret")
+    await user.shows(1, "*secret")
+    site.backend.revoke(site.user, sid="first")
+    await user.shows(0)
+    assert "secret" not in await user.run(EVERYTHING)
+    site.answer_me = lambda: (200, js({"token": token_of(site.user, sid="second")}))
+    await user.shows(1, "*secret")
+
+
+async def test_a_sign_out_empties_the_bell_although_the_node_is_out_of_reach(site, page):
+    site.send("secret")
+    user = await (await site.visit(page)).open()
+    await user.shows(1, "*secret")
+    user.go_offline()
+    site.answer_me = lambda: (401, "")
+    await user.run("named('All').focus(); dispatchEvent(new Event('online'))")
+    await user.says("Sign in to see your notifications")
+    await user.shows(0)
+    assert await user.run("focused() === one('dialog')")
+
+
+async def test_a_bell_that_the_page_hides_leaves_no_sheet_that_blocks_it(site, page):
+    site.files["/site.css"] += "@media (500px < width < 1000px) { needletail-inbox { display: none } }"
+    user = await (await site.visit(page)).open()
+    await page.resize(720, 720)
+    await user.until(f"!{IS_OPEN}")
 
 
 async def test_words_and_times_follow_the_page_also_from_right_to_left(site, page):
@@ -434,6 +489,12 @@ async def test_the_page_draws_its_own_rows_with_its_own_styles_and_buttons(site,
     assert await user.run("getComputedStyle(bell().querySelector('p')).color") == "rgb(0, 100, 0)"
     await user.click("bell().querySelector('button')")
     assert await user.run(f"[accepted, location.hash, {IS_OPEN}]") == [True, "", True]
+    await user.run("window.drawn = bell().querySelector('p'); bell().words = { title: 'News' }")
+    await user.until("one('h2').textContent === 'News' && drawn.isConnected")
+    assert (
+        await user.run("bell().shadowRoot.getElementById(one('.link').getAttribute('aria-labelledby')).textContent")
+        == "Unread"
+    )
     assert await axe_violations(page) == []
     left, top = await user.run("(({ x, y }) => [x, y])(bell().querySelector('p').getBoundingClientRect())")
     await page.click(left + 5, top + 5)

@@ -37,8 +37,8 @@ async def test_the_page_of_the_guide_is_translated_routed_and_draws_its_own_rows
         await user.until("router[0] === '/orders/9?a#b'")
 
         await user.open()
-        backend.append("inbox", "17", {"kind": "invitation", "from": "Bob", "team": "Design", "code": "x7"}, keep=50)
-        await user.until("bell().textContent === 'Bob invites you to DesignAccept'")
+        backend.append("inbox", "17", {"kind": "invitation", "title": "Join Design?", "code": "x7"}, keep=50)
+        await user.until("bell().textContent === 'Join Design?Accept'")
         await user.click("bell().querySelector('button')")
         await user.until("performance.getEntriesByName(`${origin}/invitations/x7`).length === 1")
         assert await user.run("problems") == []

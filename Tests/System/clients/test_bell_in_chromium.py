@@ -1,12 +1,13 @@
-"""What only Chromium lets a test do to <needletail-inbox>: Web Push, a touch screen, and timing. push_device.py says what is imitated."""
+"""What only Chromium lets a test do to <needletail-inbox>: Web Push, a touch screen, and a middle click. The last test times all engines. push_device.py says what is imitated."""
 
 import asyncio
 import contextlib
+import statistics
 
 import pytest
 
 from clients.bell import IS_OPEN, NODE_OPTIONS, SECRET, Site, sample, token_of
-from clients.engines import axe_violations, devices
+from clients.engines import ENGINES, axe_violations, devices
 from clients.node import Node
 from clients.push_device import PushService, eventually, push_device
 from harness.receiver import Receiver
@@ -98,13 +99,51 @@ async def test_the_switch_turns_pushes_on_and_off_and_remembers_the_choice(site,
 
 @pytest.mark.all
 @needs_desktop
-async def test_stopPush_ends_the_pushes_until_she_signs_in_again(site, phone):
+async def test_stopPush_ends_the_pushes_also_if_the_bell_connects_again(site, phone):
     user = await turn_on(site, phone)
-    await user.run("bell().stopPush()")
+    await user.run("bell().stopPush().then(() => document.body.append(bell()))")
     await has_hooks(site, 0)
-    assert not await user.run("localStorage.subscription")
-    await visit(site, phone)
-    await has_hooks(site, 1)
+    await user.open()
+    await user.says("No notifications yet")
+    assert await user.run(f"[{SWITCH}.ariaChecked, localStorage.subscription ?? null]") == ["false", None]
+
+
+@pytest.mark.all
+@needs_desktop
+async def test_stopPush_in_a_tab_of_the_former_user_ends_the_pushes_of_the_present_one(site, phone):
+    former = await turn_on(site, phone)
+    site.user += "-next"
+    await turn_on(site, phone)
+    await former.run("bell().stopPush()")
+    await former.until("!localStorage.subscription")
+
+
+@pytest.mark.all
+@needs_desktop
+async def test_a_sign_out_waits_neither_for_a_silent_node_nor_for_a_worker_that_never_starts(site, phone):
+    user = await turn_on(site, phone)
+    user.relay.delay_s = 600
+    await user.run("bell().stopPush()")
+    await user.until("!localStorage.subscription")
+    await user.page.close()
+
+    user = await visit(site, phone)
+    await user.run("navigator.serviceWorker.register = () => new Promise(() => {}); null")
+    await user.click(SWITCH)
+    await user.run("bell().stopPush()")
+    assert not await user.run("localStorage.needletailInbox")
+
+
+@pytest.mark.all
+@needs_desktop
+async def test_an_entry_that_arrives_behind_the_archive_is_pushed(site, phone):
+    user = await turn_on(site, phone)
+    await user.choose("Archived")
+    await user.says("No archived notifications")
+    site.send("not shown")
+    await user.shows(1)
+    await phone.deliver()
+    await phone.shows("not shown")
 
 
 @pytest.mark.all
@@ -140,10 +179,7 @@ async def test_the_next_user_gets_no_push_of_the_former_one(site, phone, how):
     else:
         await user.run("bell().removeAttribute('token-url')")
     await phone.shows()
-    if how != "no token":
-        await user.until("!localStorage.needletailInbox")
-    await user.until("!localStorage.subscription")
-    await has_hooks(site, 0)
+    await user.until("!localStorage.subscription && !localStorage.needletailInbox")
 
 
 @pytest.mark.all
@@ -192,12 +228,11 @@ async def test_a_finger_reaches_the_actions_only_when_it_asks_for_them(site, pag
 
     await tap("one('[part=bell]')")
     await user.shows(2, "*two", "*one")
-    # The actions are not shown yet, so this tap is on the row.
-    await tap("named('Archive', row('two'))")
+    assert await user.run("all('.more').map((more) => getComputedStyle(more).opacity)") == ["1", "1"]
+    assert await user.run("named('Archive').offsetHeight") == 0
+    await tap("row('two')")
     await user.shows(1, "two", "*one")
-    await tap("named('More actions', row('two'))")
     await tap("named('More actions', row('one'))")
-    await user.until("all('.actions').map((actions) => getComputedStyle(actions).opacity).join() === '0,1'")
     await tap("named('Archive', row('one'))")
     await user.shows(0, "two")
 
@@ -215,16 +250,18 @@ async def test_a_middle_click_marks_the_entry_and_leaves_the_link_to_the_browser
 
 
 @pytest.mark.all
-async def test_a_click_is_stored_on_a_slow_link_without_a_new_token(site, page):
+async def test_marks_are_stored_on_a_slow_link_although_the_page_leaves(site, page):
+    site.send("old")
     site.send({"title": "order", "navigate": "/orders/9"})
     user = await (await site.visit(page)).open()
-    await user.shows(1, "*order")
+    await user.shows(2, "*order", "*old")
     # The client now finds its token too old, and the node's link holds each request back.
     await user.run("{ const { now } = Date; Date.now = () => now() + 3_590_000 * Boolean(window.event) }; null")
     user.relay.delay_s = 0.5
+    await user.act("old", "Archive")
     await user.click("row('order')")
     await user.until("location.pathname === '/orders/9'")
-    await eventually(lambda: asyncio.to_thread(site.states), ["read"])
+    await eventually(lambda: asyncio.to_thread(site.states), ["read", "archived"])
 
 
 #: It resolves to the milliseconds that the page's thread has worked on a change, with style and layout.
@@ -242,9 +279,6 @@ async def scroll_through_a_thousand(site, page):
     body = "Could you check the figures on page 4 before we send this to the board?"
     site.send_many({"title": str(n), "body": body, "icon": "/maya.svg", "navigate": f"/{n}"} for n in range(1000))
     user = await (await site.visit(page)).open()
-    await user.run("""window.longTasks = []
-        new PerformanceObserver((list) => longTasks.push(...list.getEntries().map(({ duration }) => duration)))
-            .observe({ type: 'longtask' })""")
     await user.until("one('[role=tabpanel]').scrollTop += 5000, Boolean(row('0'))")
     return user
 
@@ -258,36 +292,54 @@ async def test_with_a_thousand_rows_a_change_touches_only_its_own_row(site, page
                 if (node.closest?.('li') && !node.matches('time')) touched.add(titleOf(node.closest('li')))
             }
         })).observe(one('ul'), { subtree: true, childList: true, attributes: true })""")
-    await user.run("named('Mark read', row('500')).click()")
+    await user.run("performance.clearResourceTimings(); named('Mark read', row('500')).click()")
+    await eventually(lambda: asyncio.to_thread(lambda: site.states()[499]), "read")
     site.send("new")
     await user.until("Boolean(row('new')) && !row('0')")
     assert sorted(await user.run("[...touched]")) == ["0", "500", "new"]
+    assert await user.run("performance.getEntries().filter(({ name }) => name.includes('/entries/')).length") == 0
     # The next look begins with a few rows again.
     await user.press("Escape")
     await user.open()
     assert 10 < await user.run("all('li').length") < 50
 
 
-@pytest.mark.measure
-async def test_a_thousand_rows_stay_smooth(site, page):
-    user = await scroll_through_a_thousand(site, page)
-    figures = {"long tasks while all are loaded": await user.run("longTasks.splice(0)")}
-    figures["slowest of 300 frames of scrolling"] = await user.run("""(async () => {
-        const frame = () => new Promise(requestAnimationFrame)
-        let slowest = 0
-        for (let count = 0, former = await frame(); count < 300; count += 1) {
-            one('[role=tabpanel]').scrollTop -= 60
-            const now = await frame()
-            slowest = Math.max(slowest, now - former)
-            former = now
-        }
-        return slowest })()""")
-    figures["a mark"] = await user.run(f"({WORK_MS})(() => named('Archive', row('500')).click())")
-    for number in range(20):
-        site.send(f"new {number}")
-        await user.until(f"Boolean(row('new {number}'))")
-    figures["long tasks for 20 new entries"] = await user.run("longTasks.splice(0)")
+async def time_a_long_list(site, user):
+    async def frames_during(action):
+        await user.run("gaps.length = 0")
+        await action
+        return await user.run("gaps")
+
+    async def scroll():
+        await user.run("window.scrolling = setInterval(() => one('[role=tabpanel]').scrollTop -= 60, 16)")
+        await user.until("gaps.length >= 100")
+        await user.run("clearInterval(scrolling)")
+
+    async def send_ten():
+        for number in range(10):
+            site.send(f"new {number}")
+            await user.until(f"titleOf(one('li')) === 'new {number}'")
+
+    await user.run("""window.gaps = []
+        window.noteFrame = (former) => requestAnimationFrame((now) => { gaps.push(now - former); noteFrame(now) })
+        noteFrame(performance.now())""")
+    gaps = await frames_during(scroll())
+    figures = {"median frame": statistics.median(gaps), "slowest frame": max(gaps)}
+    figures["a new entry"] = max(await frames_during(send_ten()))
+    await user.click("named('More actions', row('500'))")
+    await user.middle_of("(window.archive = named('Archive', row('500')))")
+    figures["a mark"] = await user.run(f"({WORK_MS})(() => archive.click())")
     figures["marking all"] = await user.run(f"({WORK_MS})(() => named('Mark all read').click())")
-    print(*(f"\n  {name}: {ms} ms" for name, ms in figures.items()))
-    assert figures["a mark"] < 50 and figures["slowest of 300 frames of scrolling"] < 50
-    assert figures["marking all"] < 200
+    return figures
+
+
+@pytest.mark.measure
+@pytest.mark.parametrize("engine", ENGINES)
+async def test_a_thousand_rows_stay_smooth(site, engine):
+    async with devices(engine, 1) as [page]:
+        figures = await time_a_long_list(site, await scroll_through_a_thousand(site, page))
+    print(f"\n{engine}:", *(f"{name} {ms:.0f} ms," for name, ms in figures.items()))
+    # A response within 100 ms feels immediate. WebKitGTK misses these bars, as the element's reference says.
+    slack = 6 if engine == "webkit" else 1
+    bars = {"median frame": 20, "slowest frame": 100, "a new entry": 100, "a mark": 100, "marking all": 400}
+    assert {name: ms for name, ms in figures.items() if ms > bars[name] * slack} == {}

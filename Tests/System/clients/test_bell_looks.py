@@ -52,9 +52,7 @@ async def test_axe_finds_no_violation_in_any_state(engine, site, width, scheme):
     await check("closed")
     await user.open()
     await check("open")
-    await page.point(*await user.middle_of("row('Your export is ready')"))
-    if width == 360:
-        await user.click("named('More actions', row('Your export is ready'))")
+    await user.click("named('More actions', row('Your export is ready'))")
     await check("actions")
     await user.choose("Archived")
     await user.shows(2, "Welcome to Orchard")
@@ -87,5 +85,9 @@ async def test_the_bell_takes_the_font_and_the_theme_of_its_page(engine, site):
     assert await user.run(look % "[part=bell]") == [True, "rgb(255, 255, 255)"]
     assert await user.run(look % "[part=title]") == [True, "rgb(43, 36, 24)"]
     assert await user.run("getComputedStyle(one('li')).backgroundColor") == "rgb(243, 234, 211)"
+    # Many sites have variables with the names that one would choose inside the element.
+    await user.run("""document.body.style.cssText = '--accent: rgb(36, 104, 63)'
+        bell().style.cssText = '--needletail-accent: var(--accent)'""")
+    assert await user.run("getComputedStyle(named('Mark all read')).color") == "rgb(36, 104, 63)"
     await user.shoot(f"{name}-theme")
     assert await axe_violations(page) == []

@@ -329,6 +329,10 @@ class User(Visitor):
         await self.open()
         await self.click(SWITCH)
         await self.until("localStorage.needletailInbox === bell().topic")
+        # The switch shows at once, before the node has the hook. Its PUT is the last request for that.
+        await self.until(
+            "performance.getEntries().some(({ name, responseStatus }) => name.includes('/hooks/') && responseStatus < 300)"
+        )
         await self.close_panel()
 
     async def close_panel(self):
