@@ -23,3 +23,5 @@ BEGIN
             MESSAGE = format('needletail: the node uses the name %L itself', name);
     END IF;
 END $$;
+
+INSERT INTO needletail.outbox_migrations (version) VALUES (6);
