@@ -231,9 +231,9 @@ class Page:
         await self.call("Input.dispatchKeyEvent", type="keyDown", text=text, **event)
         await self.call("Input.dispatchKeyEvent", type="keyUp", **event)
 
-    async def emulate_touch(self, enabled=True):
+    async def emulate_touch(self):
         """Replaces the mouse with a touch screen, also for media queries. Only Chromium can do this."""
-        await self.call("Emulation.setTouchEmulationEnabled", enabled=enabled)
+        await self.call("Emulation.setTouchEmulationEnabled", enabled=True)
 
     async def tap(self, x, y):
         """Call `emulate_touch` first."""
