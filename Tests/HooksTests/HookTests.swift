@@ -16,6 +16,15 @@ import Testing
         for count in encoded.indices { #expect(Hook(encoded: Array(encoded.prefix(count))) == nil) }
     }
 
+    @Test func `a new topic does not skip the changes from the longest takeover`() {
+        var old = makeHook()
+        old.setTimestamps(atMs: 1_000_000, replacing: nil)
+        var hook = old
+        hook.topics.append(Subject(bytes("u/*")))
+        hook.setTimestamps(atMs: 2_000_000, replacing: old)
+        #expect((1_500_000...1_940_000).contains(hook.sinceMs))
+    }
+
     @Test(arguments: [nil, Identifier(high: 0, low: 3)])
     func `a webhook keeps its parallel requests`(_ session: Identifier?) {
         var hook = makeHook()

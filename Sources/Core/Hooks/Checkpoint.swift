@@ -9,8 +9,8 @@ public struct Checkpoint: Equatable, Sendable {
     /// How often deliveries and the checkpoint are stored. The checkpoint follows a change two
     /// periods later.
     public static let periodMs: Int64 = 250
-    /// Far more than those two periods.
-    static let lagMsMax: Int64 = 2000
+    /// It stands still while no node sends. This is far more than a takeover needs, which is `--ttl`.
+    public static let lagMsMax: Int64 = 120_000
     private static let expiries = 256
 
     private var stamps = [UInt64](repeating: 0, count: expiries + 1)

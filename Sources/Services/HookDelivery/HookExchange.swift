@@ -46,7 +46,7 @@ public final class HookExchange: @unchecked Sendable {
     }
 
     /// A node that takes over must still find the deletions that the last sender had not stored.
-    private static let tombstoneLifeMs: Int64 = 120_000
+    private static let tombstoneLifeMs = Checkpoint.lagMsMax
     private static let stopMs: UInt64 = 500
 
     public let pushContact: String?
