@@ -224,6 +224,34 @@ import Testing
         #expect(cluster[1].hookCheckpoint.covers(stamp))
     }
 
+    @Test func `the next sender of hooks keeps the deletions that a full webhook has missed`() {
+        let cluster = TestCluster(
+            shards: 1, options: ["client-memory": "4MiB", "max-value": "1MiB"])
+        let (admin, redis) = (cluster[0].connect(as: .admin), cluster[0].connectRedis())
+        let keys = (0..<1500).map { "\($0)" + String(repeating: "k", count: 900) }
+        for key in keys { redis.call("SET \(key) 1") }
+        let hook = #"{"topics":["default/*"],"url":"http://127.0.0.1:1/","wait":"1h"}"#
+        admin.require("PUT /hooks/all", hook)
+        cluster.runHookPeriods(2)
+        for key in keys { redis.call("DEL \(key)") }
+
+        func deletionsAtNextSenderAfterThreeMinutes() -> Int {
+            cluster.runHookPeriods(20)
+            cluster[0].advanceClock(ms: 180_000)
+            cluster.runHookPeriods(8)
+            let now = Stamp(milliseconds: Int64(Clock.wallMs()), counter: 0, origin: 0)
+            cluster.threads[1].send(.dropTombstones(upTo: now, agreedUpTo: now))
+            cluster.runUntilIdle()
+            return keys.count { cluster[1].stamp(of: $0, in: "default") != nil }
+        }
+        #expect(deletionsAtNextSenderAfterThreeMinutes() == keys.count)
+        // Another hook keeps the cluster's hooks in use.
+        let later = cluster[0].connect(as: .admin)
+        later.require("PUT /hooks/other", #"{"topics":["other/*"],"url":"http://127.0.0.1:1/"}"#)
+        later.require("DELETE /hooks/all")
+        #expect(deletionsAtNextSenderAfterThreeMinutes() == 0)
+    }
+
     @Test func `an erased inbox does not come back with a node that has missed its tombstone`() {
         let cluster = TestCluster()
         let admins = cluster.nodes.map { $0.connect(as: .admin) }
@@ -260,10 +288,10 @@ private func onStackOfShard(_ body: @escaping @Sendable () -> Int?) throws -> In
 private enum MoveState { case running, succeeded, failed }
 
 extension TestCluster {
-    /// Rings the alarm of node 0's hooks, because the real sender's thread keeps the real time.
+    /// Rings the alarm of each node's hooks, because the real sender's thread keeps the real time.
     fileprivate func runHookPeriods(_ count: Int) {
         for _ in 0..<count {
-            threads[0].send(.hooks, toShard: 0)
+            for thread in threads { thread.send(.hooks, toShard: 0) }
             run(forMs: UInt64(Checkpoint.periodMs))
         }
     }

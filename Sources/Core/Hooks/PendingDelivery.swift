@@ -116,9 +116,13 @@ public struct HookStatus: Equatable, Sendable {
 
     public func isStopped(_ hook: Hook) -> Bool { stoppedPutMs == hook.putMs }
 
+    /// The time of the oldest change that a scan has yet to find; `Int64.max`: there is none.
+    public var missedSinceMs: Int64 { missed.sinceMs }
+
     /// Adds the status at another node that sends. The hook shows as stopped if it is so anywhere.
     public mutating func add(_ other: HookStatus) {
         pendingCount += other.pendingCount
+        missed.add(other.missed)
         if (other.stoppedPutMs, other.lastErrorMs) > (stoppedPutMs, lastErrorMs) {
             lastError = other.lastError
             lastErrorMs = other.lastErrorMs

@@ -73,7 +73,8 @@ public final class HookExchange: @unchecked Sendable {
     let isRunning = Atomic(false)
     /// Whether the node has hooks.
     let hasHooks = Atomic(false)
-    /// The time of the oldest change that a webhook has missed. Its scan needs the tombstones since.
+    /// The time of the oldest change that a webhook has missed, at any node. Its scan needs the
+    /// tombstones since.
     let missedSinceMs = Atomic(Int64.max)
     public let isServiceWoken = Atomic(false)
     private let waker = Guarded<Waker?>(nil)

@@ -110,6 +110,9 @@ public final class HookService {
     /// When the next webhook will be late, unless it delivers.
     private(set) var lateMs: Int64?
     private var isAnyLate = false
+    /// A webhook has missed changes at this node.
+    private var isAnyBehind = false
+    private var missedInCluster = MissedInCluster()
 
     init(_ exchange: HookExchange) { self.exchange = exchange }
 
@@ -722,11 +725,23 @@ public final class HookService {
             afterMs: hasManyRecords ? Problem.recentMs : 0)
     }
 
+    /// Call once in each period, also on a node that does not send.
+    public func followWebhooksOfOtherNodes(in store: inout Store) {
+        if store.isInCluster {
+            missedInCluster.readMoreStatuses(from: self, in: &store)
+        } else {
+            missedInCluster = MissedInCluster()
+        }
+    }
+
     /// A push hook is no problem, because any user can make one that fails.
     private func reportLateWebhooks(atMs nowMs: Int64) {
         let missedSinceMs = queue.missedSinceMs ?? .max
-        let wasBehind = exchange.missedSinceMs.exchange(missedSinceMs, ordering: .relaxed) != .max
-        if missedSinceMs != .max, !wasBehind {
+        exchange.missedSinceMs.store(
+            min(missedSinceMs, missedInCluster.sinceMs), ordering: .relaxed)
+        let wasAnyBehind = isAnyBehind
+        isAnyBehind = missedSinceMs != .max
+        if isAnyBehind, !wasAnyBehind {
             exchange.log.warn(
                 "hooks fall behind",
                 ("effect", "changes may be sent twice, and all but the newest deletions are lost"),

@@ -28,7 +28,7 @@ public struct RecoveryStep: Sendable {
             let trigger = store.hookTrigger(for: change)
             if missed.includes(trigger), hook.covers(trigger.subject) { triggers.append(trigger) }
         }
-        if isAtEnd, !store.isInCluster, !store.keyspace.hasAllTombstones(sinceMs: sinceMs) {
+        if isAtEnd, !store.keyspace.hasAllTombstones(sinceMs: sinceMs) {
             problems.raise(
                 .webhookStalled,
                 "A webhook has fallen so far behind that it may have missed deletions.", source: 1,

@@ -162,7 +162,10 @@ extension Shard {
                 isBusy = true
             }
         }
-        if isPeriodOver { service.periodEndMs = turn.wallMs + Checkpoint.periodMs }
+        if isPeriodOver {
+            service.followWebhooksOfOtherNodes(in: &store)
+            service.periodEndMs = turn.wallMs + Checkpoint.periodMs
+        }
         service.publishStatus(in: &store)
         for incident in service.takePushIncidents() { recordActivity(of: incident) }
         if isBusy { return exchange.wakeService() }
