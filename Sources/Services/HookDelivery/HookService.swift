@@ -485,13 +485,25 @@ public final class HookService {
                 == topic,
             shouldDeliver(trigger, to: stored.hook, in: &store)
         {
-            let memory = store.replyMemory.client
+            let bytesMax = pendingBytesMax(isPush: isPush, in: &store)
             queue.enqueueChange(
                 trigger, for: number, id: stored.id, hook: stored.hook,
-                hasCapacity: memory.hasCapacity(for: 1), bytesMax: memory.bytesMax / 2,
+                hasCapacity: store.replyMemory.client.hasCapacity(for: 1), bytesMax: bytesMax,
                 atMs: store.wallMs)
         }
         return true
+    }
+
+    /// The memory for the deliveries of one kind of hooks.
+    ///
+    /// Each delivery is also a record on shard 0 of every node. No quota counts those of webhooks,
+    /// so a user who creates and deletes keys could fill that shard with them.
+    private func pendingBytesMax(isPush: Bool, in store: inout Store) -> Int {
+        let clientBytes = store.replyMemory.client.bytesMax / 2
+        let shardBytes = store.limits.memoryBytesMax / store.shardCount
+        guard !isPush, shardBytes > 0 else { return clientBytes }
+        let senderCount = max(1, store.mapView?.living.count ?? 1)
+        return min(clientBytes, shardBytes / 4 / senderCount)
     }
 
     private func shouldDeliver(_ trigger: HookTrigger, to hook: Hook, in store: inout Store) -> Bool
@@ -655,8 +667,10 @@ public final class HookService {
             let owner = record.tenant.flatMap { self.recordOwner(for: $0, in: &store) } ?? .system
             var status = Reply.Status.missing
             let isSaved = queue.save(record) {
-                status = store.writeHookRecord(
-                    .pending(id: record.id, digest: digest), $0, of: owner)
+                // Users cause deliveries, also those of webhooks.
+                status = store.writeInternalRecord(
+                    HookRecord.pending(id: record.id, digest: digest).recordName, $0, of: owner,
+                    sparesReserve: record.subject != nil)
                 return status.isStored
             }
             if !isSaved {

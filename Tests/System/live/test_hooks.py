@@ -708,6 +708,44 @@ def delete_in_a_burst(scene, memory):
     return keys
 
 
+def long_keys(prefix, count):
+    return [f"{prefix}-{number}".ljust(1000, "k") for number in range(count)]
+
+
+def test_a_user_cannot_fill_a_shard_with_the_pending_changes_of_a_webhook(scene):
+    limits = ["--max-memory", "32MiB", "--client-memory", "32MiB", "--max-value", "64KiB", "--quota-bytes", "512KiB"]
+    scene.start(*limits, shards=4)
+    scene.webhook("w", "t/*", wait="1h")
+    mallory, alice = scene.token("mallory"), scene.token("alice")
+    for turn in range(140):
+        assert scene.node.request("POST", "/t/store", dict.fromkeys(long_keys(turn, 50), 1), mallory).status // 100 == 2
+        scene.request(200, "DELETE", "/t/keys?prefix=", token=mallory)
+    for _ in range(3):
+        scene.wait_checkpoint()
+    for number in range(40):
+        scene.put(f"/notes/key/{number}", "x" * 1000, token=alice)
+
+
+def test_the_pending_changes_of_a_webhook_leave_the_admins_reserve_on_a_full_node(scene):
+    scene.start("--max-memory", "16MiB", "--max-value", "1MiB", shards=1)
+    keys = long_keys("order", 1000)
+    # A record grows when it is first replaced, and a full node would refuse that.
+    for value in 1, 2:
+        scene.put_many("t", keys, value)
+    scene.webhook("w", "t/*", wait="1h")
+    for count in 100, 1:
+        for turn in range(1000):
+            batch = dict.fromkeys(long_keys(f"{count}-{turn}", count), 1)
+            if scene.node.request("POST", "/other/store", batch, scene.admin).status == 507:
+                break
+    scene.put_many("t", keys, 3)
+    for _ in range(3):
+        scene.wait_checkpoint()
+    for number in range(40):
+        scene.request(200, "PUT", f"/table{number}", {"read": "admin"})
+    scene.request(200, "POST", "/token/revoke", {"sub": "mallory"})
+
+
 def test_what_a_full_webhook_has_missed_arrives_after_a_kill(scene):
     scene.receiver.replies["/w"] = scene.receiver.never
     states, entries = burst(scene, 1500)
