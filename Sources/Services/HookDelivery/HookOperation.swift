@@ -238,13 +238,27 @@ public struct HookOperation: Sendable {
         return keys.subtracting([HookRecord.hook(id: id).key]).count
     }
 
-    /// Makes the key for Web Push, unless there is one.
-    public static func decidePushKey(stored: [UInt8]?) -> GuardUpdate {
-        while stored == nil {
+    /// Makes the key for Web Push, unless there is one. Also returns whether there is one afterwards.
+    ///
+    /// Push hooks without a stored key were made under a `VAPID_PRIVATE_KEY` that this node has not
+    /// got. The push services would refuse all their pushes under a new key.
+    public static func decidePushKey(stored: [UInt8]?, in store: inout Store) -> (GuardUpdate, Bool)
+    {
+        guard stored == nil else { return (.keep, true) }
+        guard !store.hasPushHook() else { return (.keep, false) }
+        while true {
             let key = WebPush.Key(secret: Randomness.bytes(WebPush.Key.secretBytes))
-            if let key { return .put(key.secret) }
+            if let key { return (.put(key.secret), true) }
         }
-        return .keep
+    }
+
+    /// The reply if `decidePushKey` has made no key. It also raises a problem.
+    public static func refuseWithoutPushKey() -> HTTPReply {
+        HookService.reportMissingSetting("VAPID_PRIVATE_KEY")
+        return errorReply(
+            .serviceUnavailable,
+            "The node was started without the VAPID_PRIVATE_KEY that its users have subscribed with"
+        )
     }
 
     // MARK: Other parts

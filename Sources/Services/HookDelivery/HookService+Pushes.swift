@@ -119,6 +119,10 @@ extension HookService {
         let reason = "The node that sends hooks has no \(setting)"
         finishAttempt(number, outcome: .failed(reason), in: &store)
         recordPush(.init(number: number, reason: reason), of: flight, to: stored, in: &store)
+        Self.reportMissingSetting(setting)
+    }
+
+    static func reportMissingSetting(_ setting: String) {
         problems.raise(
             .pushRefused, "Users have subscribed to Web Push, but this node has no \(setting).",
             source: PushService.allCases.count, forMs: UInt64(RefusedUsers.windowMs),

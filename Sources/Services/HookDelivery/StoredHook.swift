@@ -71,6 +71,16 @@ extension Store {
             id: id, number: number, hook: hook, stamp: record.stamp, expiresAtMs: record.expiresAt)
     }
 
+    mutating func hasPushHook() -> Bool {
+        let prefix = HookRecord.hook(id: []).key
+        var after: [UInt8] = []
+        while let keys = nextHookKeys(withPrefix: prefix, after: &after, count: 1) {
+            guard case .hook(let id) = HookRecord(keys.first ?? []) else { continue }
+            if hook(id)?.hook.isPush == true { return true }
+        }
+        return false
+    }
+
     mutating func lastPush(of stored: StoredHook) -> LastPush? {
         hookRecordValue(.lastPush(id: stored.id)).flatMap { LastPush(encoded: $0, of: stored.hook) }
     }

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import TIMEOUT_S
+from harness import TIMEOUT_S, until
 from harness.members import ADMIN, Redis
 from harness.node import binary
 from push.scene import CONTACT, SETTINGS
@@ -44,6 +44,21 @@ def test_the_given_key_takes_the_place_of_the_nodes_own_and_is_not_kept(scene):
     del scene.node.env["VAPID_PRIVATE_KEY"]
     scene.restart()
     assert (scene.push_key(), statuses_of_push(3)) == (own_key, [201, 400])
+
+
+def test_a_visit_to_a_node_that_lacks_the_given_key_makes_no_new_one(scene):
+    scene.start(VAPID_PRIVATE_KEY=PRIVATE_KEY)
+    device = scene.subscribe(scene.service(), "42")
+    del scene.node.env["VAPID_PRIVATE_KEY"]
+    scene.restart()
+    assert b"VAPID_PRIVATE_KEY" in scene.request(503, "GET", "/push-key", token=None).body
+    scene.put_hook(503, device, "42")
+    assert "VAPID_PRIVATE_KEY" in until(lambda: scene.problems().get("push_refused"), "there is no problem")["message"]
+    scene.notify("42", "Hello")
+    assert scene.wait_hook("42", lambda hook: hook["last_push"])["owed"] == 1
+    scene.node.env["VAPID_PRIVATE_KEY"] = PRIVATE_KEY
+    scene.restart()
+    assert (scene.push_key(), device.wait(1)[0].status) == (PUBLIC_KEY, 201)
 
 
 def outputs_of(scene, node):

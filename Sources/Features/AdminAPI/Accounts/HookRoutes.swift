@@ -188,16 +188,17 @@ private struct HookCall {
                 HookOperation.errorReply(.serviceUnavailable, Outcome.revokedMessage), on: &shard)
         }
         if operation.needsMissingPushKey(of: shard.hooks, in: &shard.store) {
-            let decide: Shard.GuardDecision<Void> = { _, stored in
-                (HookOperation.decidePushKey(stored: stored.value), ())
+            let decide: Shard.GuardDecision<Bool> = { shard, stored in
+                HookOperation.decidePushKey(stored: stored.value, in: &shard.store)
             }
             let name = HookRecord.pushKey.recordName
             return shard.changeGuard(name, by: nil, usesReserve: true, decide: decide) {
                 shard, result in
-                if case .failure(let failure) = result {
-                    return send(errorReply(for: failure), on: &shard)
+                switch result {
+                case .failure(let failure): send(errorReply(for: failure), on: &shard)
+                case .success(false): send(HookOperation.refuseWithoutPushKey(), on: &shard)
+                case .success(true): execute(on: &shard)
                 }
-                execute(on: &shard)
             }
         }
         if let name = operation.changedGuard { return changeHook(name, on: &shard) }
