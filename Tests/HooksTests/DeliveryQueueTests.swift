@@ -266,6 +266,18 @@ private struct Host {
         #expect(host.status == HookStatus() && host.queue.stoppedCount == 0)
     }
 
+    @Test func `two failures that are days apart do not stop a hook that was idle between`() throws
+    {
+        var host = Host(makeHook(isPush: true))
+        host.change("a")
+        host.finish(try host.one(), .failed("503"))
+        host.change("a", 2, .deleted)
+        host.nowMs += 4 * 86_400_000
+        host.change("b")
+        host.finish(try host.one(), .failed("503"))
+        #expect(host.queue.stoppedCount == 0)
+    }
+
     @Test func `a push hook owes the newest 100 changes, and sends one a second after ten`() {
         var host = Host(makeHook(isPush: true))
         for key in 0..<150 { host.change("\(key)") }

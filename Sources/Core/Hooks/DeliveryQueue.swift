@@ -620,6 +620,8 @@ public struct DeliveryQueue {
         adjustPendingCount(by: -pending.event.requestCount, in: state)
         withPool(of: pending, in: state) { $0.release(pending.bytes, from: $1) }
         if !state.isPush { webhookBytes -= pending.bytes }
+        // A hook with nothing to send is not failing, even if its last attempt has failed.
+        if state.status.pendingCount == 0 { state.status.failingSinceMs = 0 }
         markUnsaved(state, delivery: pending)
         // Nothing counts a finished delivery, so these must not pile up until the next save.
         if !pending.isStored { needlessCount += 1 }
