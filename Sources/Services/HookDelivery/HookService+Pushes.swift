@@ -103,7 +103,12 @@ extension HookService {
     func reportEnd(
         ofHook id: [UInt8], _ hook: Hook?, cause: HookEnd, status: Int? = nil, in store: inout Store
     ) {
-        guard hook?.isPush != false else { return }
+        if hook?.isPush == false {
+            guard cause == .revoked else { return }
+            return exchange.log.warn(
+                "webhook deleted", ("hook", Self.hookName(fromID: id)),
+                ("error", "The API key that put it has ended"))
+        }
         let reason = "The hook has ended: \(cause.rawValue)"
         pushReports.addIncident(ofHook: id, hook, status: status, reason: reason, in: &store)
         store.deleteLastPush(ofHook: id)

@@ -598,6 +598,15 @@ def test_a_push_hook_outlives_a_login_but_not_a_key_a_password_or_an_account(sce
     assert (names(), len(scene.receiver.posts)) == (["one"], 1)
 
 
+def test_the_log_names_a_webhook_that_has_ended_with_its_api_key(scene):
+    scene.start()
+    key = scene.request(201, "POST", "/apikeys", {"name": "k", "scopes": ["read", "write", "admin"]}).json
+    scene.request(201, "PUT", "/hooks/orders", {"topics": ["t/*"], "url": scene.receiver.url}, key["key"])
+    scene.request(204, "DELETE", "/apikeys/" + key["id"])
+    scene.request(404, "GET", "/hooks/orders")
+    until(lambda: "webhook deleted hook=orders" in scene.node.log(), "the log does not say so", scene.node)
+
+
 def test_mistakes_are_refused_and_the_push_key_is_kept(scene):
     scene.start(shards=1)
     scene.request(501, "GET", "/push-key", token="")
