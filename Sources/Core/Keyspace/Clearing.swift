@@ -71,7 +71,7 @@ extension Keyspace {
     /// nothing, because the files already record the clearing. `isCovered` selects the records that
     /// it covers.
     ///
-    /// In a cluster the records leave tombstones for the other nodes. The tombstones have the
+    /// The records leave tombstones, for the other nodes and for the hooks. The tombstones have the
     /// clearing's stamp, so they do not override writes made while this node was offline.
     public mutating func resumeClearing(
         _ table: TableNumber, upTo stamp: Stamp, where isCovered: (Record) -> Bool
@@ -86,10 +86,6 @@ extension Keyspace {
         }
         for ref in gone {
             let hash = unsafe index.hash(of: records[ref])
-            guard settings.origin > 0 else {
-                unsafe removeWithoutTombstone(ref, hash: hash)
-                continue
-            }
             let version = unsafe min(records[ref].version + 1, Record.versionMax)
             _ = unsafe replaceWithTombstone(
                 ref, hash: hash, version: version, stamp: stamp, at: clock.last.milliseconds)

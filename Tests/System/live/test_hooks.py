@@ -436,6 +436,18 @@ def test_a_restart_repeats_nothing_old_and_tells_what_expired_meanwhile(scene):
     scene.wait_hook("failing", lambda hook: hook["owed"] == 5)
 
 
+def test_the_deletions_of_a_flush_arrive_after_a_kill(scene):
+    scene.start(shards=1)
+    scene.put_many("default", [f"k{number}" for number in range(15_000)])
+    scene.webhook("w", "default/k99*")
+    scene.wait_checkpoint()
+    with closing(Redis(scene.node)) as redis:
+        redis("AUTH", ADMIN)
+        redis("FLUSHDB")
+        scene.restart()
+    check_all_arrives(scene, "w", {f"k{number}": None for number in range(10_000) if str(number)[:2] == "99"}, [])
+
+
 def test_only_what_was_missed_is_pushed(scene):
     scene.start(*PUSH)
     scene.push("p", "inbox/*", wait="1m", unless="online/ada")
