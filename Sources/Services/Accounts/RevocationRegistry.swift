@@ -11,6 +11,7 @@ public final class RevocationRegistry: Sendable {
         var ended = EndedLogins()
         var revocations = Revocations()
         var futureIssueTimes = FutureIssueTimes()
+        var databaseReadMs = Int64.max
         var checkAdminPassword: (@Sendable () -> Void)?
     }
 
@@ -71,6 +72,14 @@ public final class RevocationRegistry: Sendable {
                 password: era.password, loggedOutS: max(era.loggedOutS, revokedS))
         }
     }
+
+    /// Whether this node has read `DATABASE_URL` since a time, and so knows the passwords and API keys
+    /// that other nodes had then. Without a database it is always true.
+    public func hasReadDatabase(sinceMs: Int64) -> Bool {
+        state.withLock { $0.databaseReadMs >= sinceMs }
+    }
+
+    func didReadDatabase(asOfMs: Int64) { state.withLock { $0.databaseReadMs = asOfMs } }
 
     func isRevoked(_ claims: ApplicationClaims, nowS: UInt64) -> Bool {
         state.withLock { $0.revocations.isRevoked(claims, nowS: nowS) }

@@ -370,11 +370,20 @@ public final class HookService {
         let creator = hook.creator
         let credentials = exchange.credentials
         let hasKey = creator.apiKey.map { credentials.keys.isInForce($0, atMs: UInt64(nowMs)) }
-        let era = credentials.revocations.currentEra(
+        var era = credentials.revocations.currentEra(
             of: creator.user, session: creator.session ?? creator.user,
             isPrivileged: Caller(.anonymous, Caller.Rights(rawValue: creator.rights)).isPrivileged,
             nowS: UInt64(nowMs / 1000))
-        return hasKey == false || (hook.isPush && creator.era.hasEnded(by: era))
+        // A node that has lost its database may not know the hook's API key or password yet. It must
+        // not delete the hook for the whole cluster. A clock that was set back is no such reason.
+        let knowsCredential =
+            credentials.revocations.hasReadDatabase(sinceMs: hook.putMs)
+            || hook.putMs > nowMs + HybridClock.driftMaxMs
+        if !knowsCredential {
+            era = EndedLogins.Era(password: creator.era.password, loggedOutS: era.loggedOutS)
+        }
+        return (knowsCredential && hasKey == false)
+            || (hook.isPush && creator.era.hasEnded(by: era))
     }
 
     /// The hook, unless it has ended. One that is revoked is deleted.

@@ -17,6 +17,7 @@ from harness.machine import engine
 from harness.members import ADMIN, Member
 from harness.node import Node, binary
 from harness.ports import free_port
+from harness.postgres import Session
 from harness.receiver import PUSH_KEYS, Receiver
 from harness.resp import Redis
 
@@ -46,10 +47,11 @@ class Scene(ExitStack):
         ).wait_ready()
         self.admin = self.token("admin")
 
-    def start_three(self):
+    def start_three(self, environment=lambda node: {}):
         self.nodes = [Member(n, [binary(), "--engine", engine(), "--ttl", "3000", *PUSH], self.home) for n in (1, 2, 3)]
         for node in self.nodes:
             self.callback(node.kill)
+            node.environment = environment(node)
             node.start(None if node is self.nodes[0] else self.nodes[0]).wait_ready()
         for node in self.nodes:
             until(lambda: node.alive_count() == 3, "a node does not hear the others", node, pause=0.05)
@@ -809,6 +811,30 @@ def sender(scene, nodes):
         return len(sending) == 1 and sending[0]
 
     return until(one, "there is not one sender", nodes[0], pause=0.1)
+
+
+@pytest.mark.all
+def test_a_sender_without_its_database_keeps_the_hooks_of_new_keys_and_users(scene, postgres):
+    database = postgres.new_database()
+    subprocess.run([binary(), "migrate"], env={"DATABASE_URL": postgres.url(database)}, check=True)
+    sql = scene.enter_context(closing(Session(postgres.url(database))))
+    for number in 1, 2, 3:
+        sql(f"CREATE ROLE node{number} LOGIN SUPERUSER")
+    scene.start_three(lambda node: {"DATABASE_URL": postgres.url(database, node.name)})
+    scene.webhook("w", "t/*")
+    first = sender(scene, scene.nodes)
+    scene.node = next(node for node in scene.nodes if node is not first)
+    sql(f"ALTER ROLE {first.name} NOLOGIN")
+    sql(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{first.name}'")
+    until(lambda: "database unreachable" in first.log(), "the sender keeps its database", first)
+    key = scene.request(201, "POST", "/apikeys", {"name": "k", "scopes": ["read", "write", "admin"]}).json
+    scene.request(200, "PUT", "/hooks/w", {"topics": ["t/*"], "url": scene.receiver.url + "/w"}, key["key"])
+    scene.push("p", "t/*", token=scene.token("ada"))
+    scene.append("/t/append/log", "1")
+    assert (scene.events("w", 1), scene.lengths("p", 1)) == ([("Appended", "log")], [1])
+    scene.request(204, "DELETE", "/apikeys/" + key["id"])
+    sql(f"ALTER ROLE {first.name} LOGIN")
+    until(lambda: scene.node.request("GET", "/hooks/w", token=scene.admin).status == 404, "the hook outlives its key")
 
 
 @pytest.mark.all

@@ -166,7 +166,9 @@ public final class DatabaseThread: @unchecked Sendable {
     }
 
     private func readChangedRows() throws(Postgres.Failure) {
+        let beganMs = Int64(Clock.wallMs())
         try mirror.readChangedRows { exchange.send(.adopt($0), to: 0) }
+        mirror.credentials.revocations.didReadDatabase(asOfMs: beganMs)
     }
 
     // MARK: Requests
