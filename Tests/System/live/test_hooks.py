@@ -814,6 +814,26 @@ def sender(scene, nodes):
 
 
 @pytest.mark.all
+def test_deletions_that_a_webhook_may_have_missed_are_a_problem_in_a_cluster_too(scene):
+    limits = {"NEEDLETAIL_MAX_MEMORY": "12MiB", "NEEDLETAIL_CLIENT_MEMORY": "4MiB", "NEEDLETAIL_MAX_VALUE": "1MiB"}
+    scene.start_three(lambda node: limits)
+    scene.receiver.replies["/w"] = 503
+    scene.webhook("w", "t/*")
+    scene.node = sender(scene, scene.nodes)
+    for turn in range(40):
+        scene.put_many("t", long_keys(turn, 100))
+        scene.request(200, "DELETE", "/t/keys?prefix=")
+    del scene.receiver.replies["/w"]
+    scene.webhook("w", "t/*", status=200)
+    until(
+        lambda: b"missed deletions" in scene.request(200, "GET", "/admin/problems").body,
+        "no problem says so",
+        scene.node,
+        pause=0.1,
+    )
+
+
+@pytest.mark.all
 def test_a_sender_without_its_database_keeps_the_hooks_of_new_keys_and_users(scene, postgres):
     database = postgres.new_database()
     subprocess.run([binary(), "migrate"], env={"DATABASE_URL": postgres.url(database)}, check=True)
