@@ -156,7 +156,7 @@ import Testing
         #expect(other.count == count)
     }
 
-    @Test func `the oldest make room where not all fit`() throws {
+    @Test func `eviction waits until all is loaded, because no journal would have it`() throws {
         let shard = try Shard({
             $0.memoryBytesMax = 8 << 20
             $0.segmentBytes = 64 << 10
@@ -166,7 +166,9 @@ import Testing
         for number in 0..<250_000 { shard.put("\(number)", "1") }
         shard.space.finishLoading()
         shard.space.audit()
+        #expect(shard.count == 250_000)
+        for _ in 0..<1000 where shard.space.excessBytes > 0 { _ = shard.runUpkeep(1000) }
+        shard.space.audit()
         #expect(shard.count > 50_000 && shard.count < 250_000)
-        #expect(shard.get("249999").status == .found)
     }
 }

@@ -164,8 +164,6 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     public var outsideBytes = 0
     /// The entries from which the listings are built after loading.
     var loadedEntries = LoadedEntries(capacity: 0)
-    /// The bytes reserved for those listings.
-    var reservedListingBytes = 0
     /// The age of records is measured by this counter; see `evictOne`.
     var recency: UInt8 = 0
     var bytesSinceRecency = 0
@@ -373,7 +371,7 @@ public struct ReservationRefused: Error, CustomStringConvertible {
 
     @inline(always) var otherBytes: Int {
         pages.residentBytes + index.directoryBytes + ExpiryWheel.bytes + tombstones.bytes
-            + tablesCapacity * MemoryLayout<TableState>.stride + reservedListingBytes
+            + tablesCapacity * MemoryLayout<TableState>.stride
             + scheduleBytes
     }
 

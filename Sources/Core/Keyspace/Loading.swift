@@ -24,32 +24,19 @@ extension Keyspace {
             capacity: min(estimate + estimate / 4, LoadedEntries.capacityMax))
     }
 
-    /// Whether the records have reached the memory limit. Valid until `finishLoading`.
-    public var isFullFromLoading: Bool { !isLoading }
-
-    /// Takes all records out of their owners' quotas, before this keyspace is dropped.
-    public mutating func refundAllQuota() {
-        guard let quota = settings.quota else { return }
-        unsafe arena.forEach { _, record in
-            if unsafe !record.isTombstone { unsafe quota.refund(for: record) }
-        }
-    }
-
     /// Call once all records are loaded.
     public mutating func finishLoading() {
         ignoresMemoryLimit = false
-        // Evictions during loading advanced the position but were not journaled. The new journal
-        // begins at 0.
+        // The new journal begins at 0.
         position = 0
         if settings.origin != 0 { loadedStamp = clock.last }
         buildListings()
     }
 
     /// Puts all records into their tables' listings.
-    mutating func buildListings() {
+    private mutating func buildListings() {
         guard isLoading else { return }
         isLoading = false
-        reservedListingBytes = 0
         arena.prefaultsSegments = false
         if loadedEntries.count != count { loadedEntries = collectLiveEntries() }
         let parts = unsafe loadedEntries.groupByTable(tableCount: tablesCapacity) {
@@ -82,8 +69,6 @@ extension Keyspace {
     @unsafe @inline(__always)
     mutating func addToListing(_ ref: Ref, in table: Int) {
         if isLoading {
-            reservedListingBytes +=
-                unsafe tables[table].count == 0 ? Pages.blockBytes : Keyspace.listingBytesPerRecord
             unsafe loadedEntries.add(ref, records[ref])
         } else {
             unsafe tables[table].listing.insert(ref, records: records, pages: &pages)
@@ -104,16 +89,11 @@ extension Keyspace {
     @unsafe @inline(__always)
     mutating func removeFromListing(_ ref: Ref, in table: Int) {
         if isLoading {
-            reservedListingBytes -=
-                unsafe tables[table].count == 1 ? Pages.blockBytes : Keyspace.listingBytesPerRecord
             loadedEntries.invalidate()
         } else {
             unsafe tables[table].listing.remove(ref, records: records, pages: &pages)
         }
     }
-
-    /// The most bytes that a listing needs per record, including inner blocks and unused space.
-    private static let listingBytesPerRecord = 10
 }
 
 /// The input for building the listings: one entry for each live record.

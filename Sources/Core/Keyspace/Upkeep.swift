@@ -147,20 +147,17 @@ extension Keyspace {
     ///
     /// At startup everything fits, because acknowledged writes must be restored. They may exceed
     /// the limit: records are distributed and packed differently than before, and the limit may
-    /// have been lowered.
+    /// have been lowered. Eviction waits for the journal, or a later start would bring its keys back.
     @unsafe mutating func evictToFit(
         _ bytes: Int, in table: TableNumber, sparing ref: Ref, sparesReserve: Bool = false
     ) -> Bool {
-        guard settings.memoryBytesMax > 0, !ignoresMemoryLimit || evicts else { return true }
+        guard settings.memoryBytesMax > 0, !ignoresMemoryLimit || (evicts && !isLoading) else {
+            return true
+        }
         let beyond =
             isInternal(table) ? reserveBytes(sparing: sparesReserve) : -bytesWithheld(from: writer)
         var left = Keyspace.removalsPerCallMax - changeCount
         while bytes > 0, arena.live + bytes > liveBytesMax + beyond {
-            if isLoading {
-                // Building the listings frees memory: they take less than was reserved for them.
-                buildListings()
-                continue
-            }
             // Remove records of cleared tables before evicting live ones.
             let isFreed =
                 unsafe left > 0

@@ -67,11 +67,10 @@ public struct Node {
             setup, features: features, postgres: postgres, disk: setup.disk,
             workers: .start(shardCount: shardCount))
         try node.startShards()
-        let hasEvicted = try node.loadStoredData(signals)
+        try node.loadStoredData(signals)
         try node.openToCluster()
         try node.startFeatures()
         node.waitUntilShardsHaveRecords()
-        if hasEvicted { node.removeEvictedRecordsFromDisk() }
         node.notifySystemd()
         let earlySignal = node.releaseHeldClients(signals)
         node.adminPassword?.check()
@@ -171,8 +170,8 @@ public struct Node {
         if let failure = latch.waitUntilReady() { throw failure }
     }
 
-    /// Reads what earlier runs have left, and hands it to the shards. True: records were evicted.
-    func loadStoredData(_ signals: Signals?) throws -> Bool {
+    /// Reads what earlier runs have left, and hands it to the shards.
+    func loadStoredData(_ signals: Signals?) throws {
         var configuration = setup.configuration
         let dump = DumpFile(
             path: shardStart.durability.dumpPath, valueBytesMax: configuration.valueBytesMax)
@@ -215,7 +214,6 @@ public struct Node {
             wakers: (0..<setup.shardCount).map { state.value.wakers[$0] }, log: log)
         try database?.start()
         state.value.wakeAllShards()
-        return loaded.hasEvicted
     }
 
     /// Opens the node to the other members, and logs that it is ready.
@@ -247,14 +245,6 @@ public struct Node {
     /// Each shard takes its records over in its next turn. Until then /ready answers 503.
     private func waitUntilShardsHaveRecords() {
         while !shardStart.durability.isReady { usleep(200) }
-    }
-
-    /// The deletion of such a key finds nothing, and so stores nothing. A later start would bring it back.
-    private func removeEvictedRecordsFromDisk() {
-        log.warn(
-            "the stored records exceed --max-memory, so some were evicted for good",
-            ("hint", "with --eviction none, such a start fails instead"))
-        shardStart.durability.snapshotter?.requestSnapshot(at: Clock.monotonicMs())
     }
 
     private func notifySystemd() {

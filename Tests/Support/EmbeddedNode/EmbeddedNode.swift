@@ -62,7 +62,7 @@ final class EmbeddedNode {
             }
             journalWorkers = WorkerThread(workers.journals)
             snapshotWorker = WorkerThread(workers.snapshots)
-            _ = try node.loadStoredData(nil)
+            try node.loadStoredData(nil)
             _ = consume directory
         }
 

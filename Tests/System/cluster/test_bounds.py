@@ -102,6 +102,19 @@ def test_a_copy_whose_keys_are_evicted_midway_is_whole_or_absent(home):
                 assert redis("LLEN", "target") in [0, 4000]
 
 
+def test_a_key_that_a_member_evicts_after_its_start_is_gone_on_all_nodes(home):
+    with members(home, 2, [*node_command(), "--eviction", "lru"]) as (large, small):
+        large.start(None, "--shards", "1").wait_ready()
+        small.start(large, "--shards", "1").wait_ready()
+        Redis(large).pipeline(*[("SETRANGE", number, 100_000, "x") for number in range(200)])
+        await_replication([large, small])
+        small.drain()
+        small.start(None, "--shards", "1", "--max-memory", "16MiB").wait_ready()
+        eventually(lambda: small.redis("DBSIZE") < 150, "the node does not evict")
+        small.redis("DEL", *range(200))
+        eventually(lambda: large.redis("DBSIZE") == 0, "deleted keys stay on the other node")
+
+
 def test_members_that_are_full_of_logs_evict_none_and_advise_only_the_admin(home):
     with members(home, 2, [*node_command(), "--eviction", "lru", "--max-memory", "16MiB"]) as (one, two):
         one.start(None, "--shards", "1").wait_ready()

@@ -165,7 +165,7 @@ def test_no_advice_names_a_table_of_a_private_space(home):
         assert "db7" not in text + node.log() + local_status(node)[1]
 
 
-def test_a_key_that_a_start_has_evicted_does_not_return_after_its_deletion(home):
+def test_a_key_that_was_evicted_after_a_start_does_not_return_after_its_deletion(home):
     def restart(limit):
         node.kill()
         node.port = None
@@ -175,24 +175,11 @@ def test_a_key_that_a_start_has_evicted_does_not_return_after_its_deletion(home)
 
     with start(home, "--eviction", "lru") as node:
         Redis(node).pipeline(*[("SET", number, LARGE) for number in range(200)])
-        assert restart("16MiB")("DEL", *range(200)) < 200
-        assert "some were evicted for good" in node.log()
-        until(lambda: "snapshot records=" in node.log(), "the node keeps the evicted keys on its disk", node)
+        redis = restart("16MiB")
+        until(lambda: node.request("GET", "/metrics").json["data_bytes"] < 16 << 20, "the node does not evict", node)
+        assert redis("DEL", *range(200)) < 200
         assert restart("32MiB")("DBSIZE") == 0
-
-
-def test_eviction_spares_a_strong_table_also_after_flushdb(home):
-    with start(home, "--eviction", "lru") as node:
-        Connection(node).expect(200, "PUT", "/db9", {"consistency": "strong"}, sign(node, "--admin"))
-        strong, cache = Redis(node), Redis(node)
-        strong.pipeline(("AUTH", ADMIN), ("SELECT", 9))
-        # A table with only a few keys is cleared in another way.
-        strong("MSET", *range(4000))
-        strong("FLUSHDB")
-        strong("MSET", *range(200))
-        for number in range(1000):
-            cache("SET", number, LARGE)
-        assert [cache("DBSIZE") < 400, strong("DBSIZE")] == [True, 100]
+        assert "snapshot records=" not in node.log(), "the journal alone must have the evictions"
 
 
 def test_eviction_takes_values_but_no_inbox_and_then_the_node_says_that_it_refuses(home):

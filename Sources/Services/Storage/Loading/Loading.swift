@@ -28,7 +28,7 @@ public struct Loading: Sendable {
     private let disk: any Disk
     private let directory: String
     private let shardCount: Int
-    private var keyspace: Keyspace.Settings
+    private let keyspace: Keyspace.Settings
     public let registry: TableRegistry
     public let owners: OwnerNumbers
     public let contentTypes: ContentTypes
@@ -90,26 +90,7 @@ public struct Loading: Sendable {
                 "torn end cut", ("file", cut.file), ("offset", cut.offset),
                 ("bytes", cut.bytes))
         }
-        var loaders = try loadShards(recovery, verdicts: verdicts)
-        // The tables' consistency and the result of `CONFIG SET eviction` are known only after a full
-        // pass. A second pass does not evict what they protect.
-        var second = self
-        for rule in loaders.flatMap({ $0.value.found.rules }) {
-            if rule == SharedOption.eviction.rule(forValue: "lru") {
-                second.keyspace.eviction = .lru
-            }
-            if rule == SharedOption.eviction.rule(forValue: "none") {
-                second.keyspace.eviction = .none
-            }
-        }
-        let evicts = second.keyspace.eviction == .lru
-        if loaders.contains(where: { $0.value.mayHaveLostRecords(ifEvicting: evicts) }) {
-            while let loader = loaders.popLast() {
-                loader.value.keyspace.refundAllQuota()
-                _ = loader.take()
-            }
-            loaders = try second.loadShards(recovery, verdicts: verdicts)
-        }
+        let loaders = try loadShards(recovery, verdicts: verdicts)
         let stamp = max(stampMin, verdicts.joined().map(\.stampMax).max() ?? stampMin)
         var accounts: [Account] = []
         var found = StoredValues()
@@ -124,14 +105,13 @@ public struct Loading: Sendable {
             excess += loader.value.keyspace.excessBytes
             found.add(loader.value.found)
         }
-        if excess > 0, !evicts {
+        if excess > 0, !evicts(under: found.rules) {
             log.warn(
                 "the data takes more than --max-memory", ("excess_bytes", excess),
                 ("hint", "Writes are refused. " + Problem.memoryRemedy))
         }
         let files = RunFiles(
             disk, after: recovery, verdicts, shards: shardCount, zeroed: policy.zeroesSegments)
-        let hasEvicted = loaders.contains { $0.value.hasEvicted }
         var loaded: [MoveBox<LoadedShard>] = []
         for (number, loader) in loaders.enumerated() {
             let writer = try makeWriter(for: number, files: files)
@@ -148,8 +128,14 @@ public struct Loading: Sendable {
         }
         return Loaded(
             shards: loaded, files: files, journalBytes: UInt64(journalBytes),
-            snapshotBytes: UInt64(recovery.snapshot?.bytes ?? 0), found: found,
-            hasEvicted: hasEvicted)
+            snapshotBytes: UInt64(recovery.snapshot?.bytes ?? 0), found: found)
+    }
+
+    /// What `CONFIG SET eviction` has stored counts more than the option.
+    private func evicts(under rules: [String]) -> Bool {
+        if rules.contains(SharedOption.eviction.rule(forValue: "none")) { return false }
+        return rules.contains(SharedOption.eviction.rule(forValue: "lru"))
+            || keyspace.eviction == .lru
     }
 
     /// The loaded state with which the node starts.
@@ -160,8 +146,6 @@ public struct Loading: Sendable {
         let journalBytes: UInt64
         let snapshotBytes: UInt64
         public let found: StoredValues
-        /// The files may have records that did not fit, and no journal says that they are gone.
-        public let hasEvicted: Bool
     }
 
     /// Reads everything and changes no file: a torn end is skipped, but not cut.

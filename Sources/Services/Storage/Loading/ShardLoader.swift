@@ -41,7 +41,6 @@ public struct ShardLoader: ~Copyable {
     private(set) var clearings: [ClearingRecord] = []
     public private(set) var found = StoredValues()
     private(set) var failure: LoadFailure?
-    private(set) var hasEvicted = false
 
     /// The table, the owner and the content type of the previous record. The next record often has
     /// the same ones.
@@ -65,21 +64,6 @@ public struct ShardLoader: ~Copyable {
         self.contentTypes = contentTypes
         self.parseSettings = parseSettings
         self.isAdminHook = isAdminHook
-        for table in protectedTables() { self.keyspace.setEvictionExempt(table, to: true) }
-    }
-
-    /// The tables from which nothing may be evicted.
-    private mutating func protectedTables() -> [TableNumber] {
-        registry.refreshCopy(&tables)
-        let isMember = keyspace.clock.origin != 0
-        return (0..<TableNumber(tables.count)).filter {
-            tables[$0].consistency == .strong || (isMember && tables[$0].isOrdered)
-        }
-    }
-
-    /// Whether loading may have evicted records that must stay.
-    mutating func mayHaveLostRecords(ifEvicting evicts: Bool) -> Bool {
-        hasEvicted && !(evicts && protectedTables().isEmpty)
     }
 
     @unsafe mutating func apply(_ record: borrowing JournalRecord, at nowMs: Int64) {
@@ -169,7 +153,6 @@ public struct ShardLoader: ~Copyable {
 
     /// All records are loaded: applies the contents of the node's own tables.
     mutating func applyReservedTables(at nowMs: Int64) {
-        hasEvicted = keyspace.evicts && keyspace.isFullFromLoading
         keyspace.finishLoading()
         forEachRecord(in: ReservedTable.accounts, at: nowMs) { loader, _, value in
             guard let account = Account(encoded: value) else {
