@@ -25,7 +25,7 @@ public struct Node {
     /// What the shards are given.
     let shardStart: ShardStart
     private let database: DatabaseThread?
-    private let adminPassword: AdminPassword?
+    private let adminPassword: AdminPassword
     private let latch: ShardLatch
 
     private var log: Logger { setup.log }
@@ -72,9 +72,8 @@ public struct Node {
         try node.startFeatures()
         node.waitUntilShardsHaveRecords()
         node.notifySystemd()
-        let earlySignal = node.releaseHeldClients(signals)
-        node.adminPassword?.check()
-        return node.stop(after: earlySignal ?? node.waitForStopSignal(signals), signals: signals)
+        let signal = node.releaseHeldClients(signals) ?? node.waitForStopSignal(signals)
+        return node.stop(after: signal, signals: signals)
     }
 
     /// Makes what the shards share. `disk` gets their journals and snapshots.
@@ -118,7 +117,7 @@ public struct Node {
                 ?? OwnerNumbers.arrivalsPerRoundMin)
         let usage = UsageCounters(shards: shardCount)
         let accounts = try setup.makeAccountSettings(isLocalMode: settings.isLocalMode)
-        adminPassword = AdminPassword(accounts, directory: setup.path, log: log)
+        adminPassword = try AdminPassword(accounts, directory: setup.path, log: log)
         let wakers = (0..<shardCount).map { state.value.wakers[$0] }
         let database = try postgres.map {
             let mirror = AccountMirror(
@@ -188,12 +187,12 @@ public struct Node {
             policy: configuration.fsync,
             stampMin: (setup.cluster ?? setup.bootstrap.alone)?.reserved ?? Stamp(rawValue: 0))
         shardStart.accounts.shared.restore(from: loaded)
-        if let adminPassword {
+        if adminPassword.revokeLoginsIfChanged(nowS: Clock.wallMs() / 1000) {
             let store = state.value.inboxes[0].makeCallback {
                 (shard, revocation: AdminRevocation) in
                 revocation.persist(on: &shard)
             }
-            adminPassword.didLoadRevocations { store(AdminRevocation(password: adminPassword)) }
+            store(AdminRevocation(password: adminPassword))
         }
         if let conflict = configuration.applyClusterRules(
             setup.bootstrap.savedRules + loaded.found.rules)

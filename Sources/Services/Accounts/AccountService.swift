@@ -375,7 +375,7 @@ public enum LoginRoute: UInt8 {
     private func makeLoginID(for user: Identifier, peers: LoginPeers, nowMs: UInt64) -> Identifier {
         let random = Randomness.identifier()
         let earliestStartS = peers.earliestStartS(nowS: nowMs / 1000)
-        return settings.shared.revocations.withEndedLogins(of: user) {
+        return settings.shared.revocations.withEndedLogins {
             $0.makeLoginID(of: user, random: random, earliestStartS: earliestStartS)
         }
     }

@@ -77,7 +77,7 @@ extension AccountService {
         case .renew(let claims):
             let nowS = nowMs / 1000
             let lifetimeS = Self.refreshLifetimeS
-            let renewal = settings.shared.revocations.withEndedLogins(of: claims.subject) {
+            let renewal = settings.shared.revocations.withEndedLogins {
                 $0.decideRenewal(claims, nowS: nowS, lifetimeS: lifetimeS)
             }
             switch renewal {
@@ -132,7 +132,7 @@ extension AccountService {
         _ login: Identifier, of user: Identifier, everywhere: Bool, nowS: UInt64, lifetimeS: UInt64,
         then reply: LoginResult, caller: UInt64
     ) {
-        let end = settings.shared.revocations.withEndedLogins(of: user) {
+        let end = settings.shared.revocations.withEndedLogins {
             $0.makeRevocation(
                 login: login, of: user, everywhere: everywhere, nowS: nowS, lifetimeS: lifetimeS)
         }
@@ -145,7 +145,7 @@ extension AccountService {
         caller: UInt64
     ) {
         let nowS = nowMs / 1000
-        let end = settings.shared.revocations.withEndedLogins(of: user) {
+        let end = settings.shared.revocations.withEndedLogins {
             $0.makeRevocation(ofAll: user, nowS: nowS)
         }
         storeRevocation(end, nowS: nowS, isBan: isBan, then: reply, caller: caller)

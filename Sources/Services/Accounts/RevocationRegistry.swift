@@ -12,7 +12,6 @@ public final class RevocationRegistry: Sendable {
         var revocations = Revocations()
         var futureIssueTimes = FutureIssueTimes()
         var databaseReadMs = Int64.max
-        var checkAdminPassword: (@Sendable () -> Void)?
     }
 
     private let state = Guarded(State())
@@ -21,18 +20,13 @@ public final class RevocationRegistry: Sendable {
     /// Increases with every revocation.
     @inlinable public var changes: Int { history.count }
 
-    /// `body` may ask only about `user`.
-    func withEndedLogins<Value: Sendable>(
-        of user: Identifier, _ body: (borrowing EndedLogins) -> Value
-    ) -> Value {
-        prepareLookup(of: user)
-        return state.withLock { body($0.ended) }
+    func withEndedLogins<Value: Sendable>(_ body: (borrowing EndedLogins) -> Value) -> Value {
+        state.withLock { body($0.ended) }
     }
 
-    private func prepareLookup(of user: Identifier) {
-        guard user == .admin else { return }
-        let checkAdminPassword = state.withLock { $0.checkAdminPassword }
-        checkAdminPassword?()
+    /// Call before any token is checked.
+    func setAdminTags(_ adminTags: [AdminPasswordTag]) {
+        state.withLock { $0.ended.setAdminTags(adminTags) }
     }
 
     /// Returns the keys of the records that `end` makes needless. Only `AccountService` checks refresh
@@ -63,8 +57,7 @@ public final class RevocationRegistry: Sendable {
     )
         -> EndedLogins.Era
     {
-        prepareLookup(of: user)
-        return state.withLock { state in
+        state.withLock { state in
             let era = state.ended.era(of: user)
             let revokedS = state.revocations.revokedUpToS(
                 user: user, session: session, isPrivileged: isPrivileged, nowS: nowS)
@@ -109,25 +102,5 @@ public final class RevocationRegistry: Sendable {
     /// The memory of the revocations of application tokens, and of the history.
     var bytes: Int {
         state.withLock { $0.revocations.bytes + $0.futureIssueTimes.bytes } + history.bytes
-    }
-}
-
-// MARK: For `AdminPassword`
-
-extension RevocationRegistry {
-    /// Call before any token is checked.
-    func beforeEachLookupOfAdmin(_ check: @escaping @Sendable () -> Void) {
-        state.withLock { $0.checkAdminPassword = check }
-    }
-
-    func setAdminTags(_ adminTags: [AdminPasswordTag]) {
-        state.withLock { $0.ended.setAdminTags(adminTags) }
-    }
-
-    /// Revokes without notifying the shards, which have not accepted a login of the admin yet. A
-    /// notification would end the admin's new session.
-    func applyBeforeFirstLookup(_ end: EndedLogins.End, nowS: UInt64) {
-        // The records that this makes needless expire by themselves.
-        state.withLock { _ = $0.ended.apply(end, nowS: nowS) }
     }
 }

@@ -278,7 +278,7 @@ public struct TokenAuthenticator: ~Copyable {
     }
 
     private func isInForce(_ claims: Claims) -> Bool {
-        shared.revocations.withEndedLogins(of: claims.subject) { $0.isInForce(claims) }
+        shared.revocations.withEndedLogins { $0.isInForce(claims) }
     }
 
     @inline(never)

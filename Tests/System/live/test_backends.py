@@ -17,7 +17,6 @@ from harness.members import ADMIN
 from harness.node import Node, binary
 from harness.ports import free_port
 from harness.receiver import PUSH_KEYS, Receiver
-from harness.resp import Redis
 from harness.spread import Spread
 from harness.subscribers import SIGNING_KEY, Socket, Stream, make_token
 
@@ -181,21 +180,16 @@ def test_another_admin_password_ends_the_admins_logins_for_good(scene):
     node.drain()
 
 
-def test_the_first_sessions_with_another_admin_password_stay_open(scene):
-    """The node hashes the password after it is ready. These requests may come before that."""
+def test_another_admin_password_counts_even_if_the_node_is_killed_as_soon_as_it_is_ready(scene):
     node = scene.start()
-    stolen = log_in_as_admin(node, ADMIN)
+    # The real hash takes long enough for the kill to overtake it.
     del node.env["NEEDLETAIL_TEST_CHEAP_HASH"]
-    for password in "second password", "third password":
+    restart(node)
+    stolen = log_in_as_admin(node, ADMIN)
+    for password in "another password", ADMIN:
         node.env["ADMIN_PASSWORD"] = password
         restart(node)
-        with closing(Redis(node)) as redis:
-            assert redis("AUTH", password) == "OK"
-            check_ended(node, stolen)
-            stolen = log_in_as_admin(node, password)
-            assert is_accepted(node, stolen["access_token"]) is True
-            assert redis("PING") == "PONG"
-        assert "ADMIN_PASSWORD has changed" in node.log()
+    check_ended(node, stolen)
 
 
 def test_another_admin_password_ends_logins_that_the_directory_knows_nothing_of(scene):
