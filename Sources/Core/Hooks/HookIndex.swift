@@ -19,7 +19,7 @@ public struct HookIndex {
         }
     }
 
-    private static let topicBytes = 128
+    static let topicBytes = 128
 
     private var topicsOfHook: [UInt64: SmallSet] = [:]
     private var hooksOfTopic: [UInt64: SmallSet] = [:]

@@ -104,7 +104,7 @@ public enum Problem: String, CaseIterable, Sendable {
         case .pushRefused:
             "GET /admin/activity has the service's reason. Check --push-contact, VAPID_PRIVATE_KEY and the clock."
         case .hooksNearlyFull:
-            "Raise --client-memory, or delete hooks. Beyond a million records, use a second cluster."
+            "Raise --client-memory, or delete hooks. Beyond a million devices, use a second cluster."
         case .outboxAway: "The node's output says why. Start PostgreSQL, or fix OUTBOX_URL."
         case .outboxNotMigrated: "Run needletail migrate with OUTBOX_URL, or upgrade the node."
         case .outboxTaken: "Remove OUTBOX_URL here, or stop the other and run needletail migrate."

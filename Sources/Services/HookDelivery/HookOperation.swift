@@ -45,7 +45,7 @@ public struct HookOperation: Sendable {
 
     /// A `seen` may reach the sender before the entry does, or while no node sends.
     private static let seenLifeMs: Int64 = 3_600_000
-    /// Without a bound, one user's `seen` records could use up the records of hooks.
+    /// Without a bound, one user's `seen` records could use up the memory of shard 0.
     private static let seenPerPrincipalMax = 256
 
     /// A page of a search looks at this many hooks, or bytes of their topics, in a few milliseconds.
@@ -118,12 +118,9 @@ public struct HookOperation: Sendable {
                 return (.noContent, .json([]))
             }
             if unsafe store.hookRecord(name) == nil { evictOldestSeenRecord(in: &store) }
-            let status =
-                isAtRecordLimit(in: &store)
-                ? .outOfMemory
-                : store.writeHookRecord(
-                    name, Array(offset.text.utf8) + log.text, of: caller.principal,
-                    expiry: .at(store.wallMs + old.hook.waitMs + Self.seenLifeMs))
+            let status = store.writeHookRecord(
+                name, Array(offset.text.utf8) + log.text, of: caller.principal,
+                expiry: .at(store.wallMs + old.hook.waitMs + Self.seenLifeMs))
             service.applyRecordChange(key: name.key, in: &store)
             return Self.errorReply(forWrite: status) ?? (.noContent, .json([]))
         default: return (.ok, .json(json(for: old, service: service, in: &store).bytes))
@@ -201,41 +198,46 @@ public struct HookOperation: Sendable {
             )
         }
         guard !caller.mayAdminister else { return nil }
-        if old == nil, !caller.isBackend,
-            countOtherHooks(drafted: drafted, service: service, in: &store) >= Hook.perPrincipalMax
-        {
-            return Self.errorReply(.tooManyRequests, "You have 32 hooks: delete one")
+        guard hook.topics.count > old?.topics.count ?? 0 else { return nil }
+        let space = service.indexSpace(in: &store)
+        if !caller.isBackend {
+            let others = otherHooks(drafted: drafted, service: service, in: &store)
+            if old == nil, others.count >= Hook.perPrincipalMax {
+                return Self.errorReply(.tooManyRequests, "You have 32 hooks: delete one")
+            }
+            // A hook that is not stored yet counts like this one.
+            if space.isNearlyFull, !HookIndexSpace.isWithinShare(others.map { $0 ?? hook } + [hook])
+            {
+                return Self.errorReply(
+                    .tooManyRequests,
+                    "The node is nearly full of hooks, and yours have too many topics: delete one")
+            }
         }
-        if old == nil, isAtRecordLimit(in: &store) {
-            return Self.errorReply(.tooManyRequests, "The node has too many hooks")
-        }
-        if hook.topics.count > old?.topics.count ?? 0,
-            service.indexBytes > service.indexBytesMax(in: &store)
-        {
-            return Self.errorReply(
-                .tooManyRequests, "The node has too many hooks for --client-memory")
-        }
-        return nil
+        guard space.isFull else { return nil }
+        return Self.errorReply(.tooManyRequests, "The node has too many hooks for --client-memory")
     }
 
-    /// The caller's hooks, and those that may be about to be theirs.
-    private func countOtherHooks(
+    /// The caller's other hooks, with nil for each that may be about to be theirs.
+    private func otherHooks(
         drafted: Set<RecordName>, service: HookService, in store: inout Store
-    ) -> Int {
+    ) -> [Hook?] {
         var after: [UInt8] = []
         let own = HookRecord.hook(id: Array(id.prefix(Identifier.textCount + 1))).key
         // Revoked hooks may still be stored beside those that count.
-        let stored = store.nextHookKeys(
+        let keys = store.nextHookKeys(
             withPrefix: own, after: &after, count: 2 * Hook.perPrincipalMax)
-        var keys = Set(
-            (stored ?? []).filter {
-                guard case .hook(let id) = HookRecord($0) else { return false }
-                return service.hookUnlessRevoked(store.hook(id), in: &store) != nil
-            })
+        var hooks: [[UInt8]: Hook?] = [:]
         for name in drafted where name.table == ReservedTable.hooks && name.key.starts(with: own) {
-            keys.insert(name.key)
+            hooks.updateValue(nil, forKey: name.key)
         }
-        return keys.subtracting([HookRecord.hook(id: id).key]).count
+        for key in keys ?? [] {
+            guard case .hook(let id) = HookRecord(key),
+                let stored = service.hookUnlessRevoked(store.hook(id), in: &store)
+            else { continue }
+            hooks.updateValue(stored.hook, forKey: key)
+        }
+        hooks.removeValue(forKey: HookRecord.hook(id: id).key)
+        return Array(hooks.values)
     }
 
     /// Makes the key for Web Push, unless there is one. Also returns whether there is one afterwards.
@@ -277,11 +279,6 @@ public struct HookOperation: Sendable {
         if let oldest = dated.min(by: { $0.stamp < $1.stamp }) {
             store.writeHookRecord(oldest.name, nil)
         }
-    }
-
-    private func isAtRecordLimit(in store: inout Store) -> Bool {
-        !caller.mayAdminister
-            && store.keyspace.recordCount(of: ReservedTable.hooks) >= HookService.recordsMax
     }
 
     /// Why the caller could not make this hook. The rule is that of `subscribe`.

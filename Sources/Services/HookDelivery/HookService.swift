@@ -52,8 +52,6 @@ public final class HookService {
         trigger: HookTrigger, hooks: [(topic: UInt64, rest: Set<UInt64>.Iterator)]
     )
 
-    /// Users can make no more hooks when the node has this many records of hooks.
-    static let recordsMax = 1_000_000
     /// How long a request waits when there is no memory or descriptor for it.
     private static let memoryRetryMs: Int64 = 1000
 
@@ -117,9 +115,7 @@ public final class HookService {
     init(_ exchange: HookExchange) { self.exchange = exchange }
 
     var hookCount: Int { indexes[0].count + indexes[1].count }
-    var indexBytes: Int { indexes[0].bytes + indexes[1].bytes + browsers.bytes }
-    /// Users can add no more topics beyond this.
-    func indexBytesMax(in store: inout Store) -> Int { store.replyMemory.client.bytesMax / 4 }
+    private var indexBytes: Int { indexes[0].bytes + indexes[1].bytes + browsers.bytes }
     public var isOn: Bool { filter != nil }
     /// nil: there is no map, and this node sends for all groups or none.
     var groups: GroupSet? { filter?.groups }
@@ -254,7 +250,7 @@ public final class HookService {
         case .seen(let id, _):
             guard let (log, offset) = readSeenRecord(name, in: &store) else { return }
             queue.markLogSeen(log, upTo: offset, for: store.hookNumber(id), atMs: store.wallMs)
-        case .lastPush, .checkpoint, .assignment, .formerCheckpoint, .pushKey: break
+        case .lastPush, .checkpoint, .assignment, .formerCheckpoint, .pushKey, .indexBytes: break
         }
     }
 
@@ -729,23 +725,42 @@ public final class HookService {
         exchange.metrics.withLock { $0 = metrics }
         reportLateWebhooks(atMs: store.wallMs)
         pushReports.updateProblems(atMs: store.wallMs)
+        storeIndexBytes(in: &store)
         reportNearlyFull(in: &store)
         updateMemoryUsage(in: &store)
     }
 
-    /// An announcement adds records for a moment, so those are a problem only after a minute.
+    /// How full the index is on the nodes that send, by this node's `--client-memory`.
+    func indexSpace(in store: inout Store) -> HookIndexSpace {
+        var bytes = indexBytes
+        // Without a hook no node sends, and none corrects the record.
+        if !isSending, exchange.isInUse {
+            bytes = max(bytes, storedIndexBytes(in: &store))
+        }
+        return HookIndexSpace(usedBytes: bytes, clientBytesMax: store.replyMemory.client.bytesMax)
+    }
+
+    private func storedIndexBytes(in store: inout Store) -> Int {
+        store.hookRecordValue(.indexBytes).flatMap { Int(String(decoding: $0, as: UTF8.self)) } ?? 0
+    }
+
+    /// Every node takes new hooks, but only those that send have an index.
+    private func storeIndexBytes(in store: inout Store) {
+        guard isSending, store.isInCluster,
+            indexSpace(in: &store).differsNoticeably(from: storedIndexBytes(in: &store))
+        else { return }
+        store.writeHookRecord(.indexBytes, Array("\(indexBytes)".utf8))
+    }
+
     private func reportNearlyFull(in store: inout Store) {
-        let hasManyRecords =
-            store.keyspace.recordCount(of: ReservedTable.hooks) > Self.recordsMax / 5 * 4
         let wasNearlyFull = isNearlyFull
-        isNearlyFull = hasManyRecords || indexBytes > indexBytesMax(in: &store) / 5 * 4
+        isNearlyFull = indexSpace(in: &store).isNearlyFull
         guard isNearlyFull != wasNearlyFull else { return }
         guard isNearlyFull else { return problems.clear(.hooksNearlyFull) }
-        let limit = hasManyRecords ? "their million records" : "their quarter of --client-memory"
         problems.raise(
             .hooksNearlyFull,
-            "The hooks take over 80 % of \(limit). At 100 %, no user can add a device.",
-            afterMs: hasManyRecords ? Problem.recentMs : 0)
+            "The hooks take over 80 % of their part of --client-memory. Users with very many topics "
+                + "can add no more. At 100 %, no user can add a device.")
     }
 
     /// Call once in each period, also on a node that does not send.

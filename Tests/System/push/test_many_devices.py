@@ -15,12 +15,13 @@ from harness import MEASURING, until
 from harness.http1 import Connection
 from harness.members import parallel_map
 from harness.quiet import QuietClient
+from harness.receiver import PUSH_KEYS
 from push.crowd import DEVICES_PER_USER, CountingService, hook_request, register
-from push.scene import BACKEND, OPERATOR
+from push.scene import BACKEND, OPERATOR, user_token
 from rehearsal.traffic import in_own_process
 
-#: The limit of the records of all hooks, and the client memory that a device with one topic takes.
-RECORDS_MAX, INDEX_BYTES = 1_000_000, 256
+#: The most devices of any node, and the client memory that a device with one topic takes.
+DEVICES_MAX, INDEX_BYTES = 1 << 20, 256
 #: The most logs in one request.
 BATCH_USERS = 10_000
 #: So many renew at the same time, so that one slow reply does not lower the rate.
@@ -213,7 +214,7 @@ def test_what_devices_cost_on_one_node(service, scene, device_count):
     [
         pytest.param("4MiB", id="small"),
         pytest.param("256MiB", id="large", marks=pytest.mark.measure),
-        # Here the million records end first.
+        # Here the index ends before its quarter does.
         pytest.param("2GiB", id="million", marks=pytest.mark.measure),
     ],
 )
@@ -226,7 +227,7 @@ def test_the_admin_is_warned_before_users_get_429(scene, client_memory):
         return "hooks_nearly_full" in scene.problems()
 
     scene.start("--client-memory", client_memory, "--max-value", "64KiB", "--max-memory", "2GiB")
-    capacity = min(RECORDS_MAX, scene.metric("client_memory_limit_bytes") // 4 // INDEX_BYTES)
+    capacity = min(DEVICES_MAX, scene.metric("client_memory_limit_bytes") // 4 // INDEX_BYTES)
     roomy, tight, too_many = (capacity * percent // 100 for percent in (78, 82, 101))
     assert add(range(roomy)).keys() == {201}
     assert not is_warned()
@@ -244,3 +245,29 @@ def test_the_admin_is_warned_before_users_get_429(scene, client_memory):
             for hook in scene.request(200, "GET", "/admin/hooks?limit=100").json["hooks"]:
                 http.expect(204, "DELETE", "/admin/hooks/" + hook["id"], token=OPERATOR)
     assert not is_warned()
+
+
+@pytest.mark.parametrize("is_cluster", [False, True], ids=["one", "three"])
+def test_users_with_very_many_topics_leave_room_for_the_devices_of_others(scene, is_cluster):
+    """In the cluster they come to a node that sends no pushes, and so has no index of its own."""
+
+    def put(user, name, topic_count):
+        push = {"endpoint": f"http://127.0.0.1:9/{user}/{name}", "keys": PUSH_KEYS}
+        hook = {"topics": [f"news/{user}/{name}/{number}" for number in range(topic_count)], "push": push}
+        return http.request("PUT", f"/hooks/{name}", hook, user_token(user, read=["news/*"])).status
+
+    (scene.start_three if is_cluster else scene.start)("--client-memory", "16MiB", "--max-value", "64KiB")
+    with closing(Connection(scene.node)) as http:
+        assert put("first", "phone", 1) == 201
+    if is_cluster:
+        until(lambda: any("sending hooks" in node.log() for node in scene.nodes), "no node sends")
+    node = next(node for node in scene.nodes if "sending hooks" not in node.log())
+    # Together they ask for more than there is.
+    greedy_count = (16 << 20) // 4 // (32 * 65 * 128) + 2
+    with closing(Connection(node, LONG_TIMEOUT_S)) as http:
+        statuses = [put(f"greedy{user}", f"h{name}", 64) for user in range(greedy_count) for name in range(32)]
+        assert set(statuses) == {201, 429}
+        assert [put("alice", name, 3) for name in ("phone", "laptop", "tablet")] == [201] * 3
+        assert put("bob", "phone", 64) == 201
+        assert put("greedy0", "h0", 64) == 200, "a renewal must still work"
+    until(lambda: "hooks_nearly_full" in scene.problems(), "the admin is not warned")

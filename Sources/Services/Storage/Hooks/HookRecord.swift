@@ -21,6 +21,8 @@ public enum HookRecord {
     /// A node's checkpoint for a group from before its present assignment.
     case formerCheckpoint(group: Int, Origin)
     case pushKey
+    /// The memory of the index on the nodes that send, for the nodes that have none.
+    case indexBytes
 
     private static let tag: [UInt8] = {
         let offset = unsafe ReservedTable.name(of: ReservedTable.hooks).withUnsafeBytes {
@@ -78,6 +80,7 @@ public enum HookRecord {
         case .formerCheckpoint(let group, let origin):
             Self.formerCheckpoint(group: group) + "\(origin)".utf8
         case .pushKey: Self.tag + "v".utf8
+        case .indexBytes: Self.tag + "i".utf8
         }
     }
 
