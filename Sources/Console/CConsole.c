@@ -331,6 +331,9 @@ static const unsigned char options_md[] = {
 static const unsigned char architecture_md[] = {
 #embed "../../docs/internals/ARCHITECTURE.md"
 };
+static const unsigned char promises_md[] = {
+#embed "../../docs/internals/promises.md"
+};
 static const unsigned char where_is_what_md[] = {
 #embed "../../docs/internals/where-is-what.md"
 };
@@ -483,6 +486,7 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/docs/cli.md", MARKDOWN, cli_md),
     FILE("/assets/docs/options.md", MARKDOWN, options_md),
     FILE("/assets/docs/ARCHITECTURE.md", MARKDOWN, architecture_md),
+    FILE("/assets/docs/promises.md", MARKDOWN, promises_md),
     FILE("/assets/docs/where-is-what.md", MARKDOWN, where_is_what_md),
     FILE("/assets/docs/compiler-workarounds.md", MARKDOWN, compiler_workarounds_md),
     FILE("/assets/docs/GLOSSARY.md", MARKDOWN, glossary_md),
