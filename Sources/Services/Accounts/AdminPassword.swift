@@ -50,7 +50,8 @@ public struct AdminPassword: Sendable {
         var start = LastStart(tag: tag, revokedUpToS: last?.revokedUpToS ?? 0)
         if let last, tags.contains(where: { $0.hasSameKeyButOtherPassword(as: last.tag) }) {
             log.info("ADMIN_PASSWORD has changed, so all logins of the admin end")
-            start.revokedUpToS = max(nowS, loggedOutS + 1)
+            // A login that follows a revocation within its second has the next second as its time.
+            start.revokedUpToS = max(nowS, loggedOutS + 1, last.revokedUpToS + 1)
         }
         if start != last { write(start) }
         guard start.revokedUpToS > loggedOutS, start.revokedUpToS > nowS - Token.lifetimeMaxS
