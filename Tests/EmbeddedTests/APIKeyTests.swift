@@ -16,6 +16,22 @@ import Testing
         #expect(programs.map { $0.call("PUT /notes/key/a", value(1))?.status } == [401, 201])
     }
 
+    @Test func `the API key of a disabled user stays refused if it is used during a start`() {
+        let node = TestNode(options: ["test-cheap-hash": ""])
+        let admin = node.connect(as: .admin)
+        admin.send("POST /auth/alice", #"{"secret":"a long secret"}"#)
+        let key = node.connect(token: admin.awaitReply()?.json?["token"]?.string).makeAPIKey()
+        let write = "PUT /notes/key/\(node.key(onShard: 1, in: "notes"))"
+        node.connect(token: key.secret).require(write, value(1))
+        admin.require("PATCH /admin/users/alice", #"{"is_active":false}"#)
+        node.restart { node.shards[0].pause() }
+        let program = node.connect(token: key.secret, toShard: 1)
+        #expect(program.call(write, value(2))?.status == 401)
+        node.shards[0].resume()
+        node.runUntilIdle()
+        #expect(program.call(write, value(3))?.status == 401)
+    }
+
     @Test func `a node that was behind shows no later entry to a deleted API key`() {
         let cluster = TestCluster()
         let (owner, admin) = (cluster[0].connectLoggedIn(), cluster[0].connect(as: .admin))

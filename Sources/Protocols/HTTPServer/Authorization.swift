@@ -170,7 +170,8 @@ public enum Authorization {
             section != nil && shard.shardCount > 1 && shard.settings.isLocalMode
             && request.namesThisMachine
         let credential = shard.credential(of: authentication)
-        guard let section else { return }
+        // A node that loads may not know yet that this credential has ended.
+        guard let section, !shard.isLoading else { return }
         shard[.http].callers.store(
             section, caller: credential.caller(atMs: shard.turn.wallMs),
             endsAtMs: min(credential.endsAtMs, shard.turn.wallMs + CallerCache.lifetimeMs),

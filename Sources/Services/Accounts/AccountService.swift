@@ -276,9 +276,7 @@ public enum LoginRoute: UInt8 {
     /// Adds an account that is in the store already: at start, or after a change elsewhere.
     public mutating func addStoredAccount(_ account: Account) {
         logins.addStoredAccount(account)
-        // The keys come first. Otherwise a shard could drop one from its cache, and accept it again.
-        settings.shared.keys.setKeys(of: account.id, enabled: account.state == .active)
-        settings.shared.revocations.updatePassword(of: account)
+        settings.shared.apply(account)
     }
 
     /// The clients who wait for a password hash, and whose token has been revoked meanwhile.

@@ -55,10 +55,18 @@ public struct SharedCredentials: Sendable {
 
     /// Takes over the logins and API keys of earlier runs.
     public func restore(from loaded: Loading.Loaded) {
-        for account in loaded.shards[0].value.accounts { revocations.updatePassword(of: account) }
+        for account in loaded.shards[0].value.accounts { apply(account) }
         // Loading has left out those that have expired.
         for end in loaded.found.endedLogins { _ = revocations.apply(end, nowS: 0) }
         for key in loaded.found.apiKeys { keys.add(key) }
+    }
+
+    /// Puts an account's password and state into effect for its tokens and API keys. At a start this
+    /// must precede its API keys, because other shards serve before shard 0 has the accounts.
+    func apply(_ account: Account) {
+        // The keys come first. Otherwise a shard could drop one from its cache, and accept it again.
+        keys.setKeys(of: account.id, enabled: account.state == .active)
+        revocations.updatePassword(of: account)
     }
 }
 
@@ -213,6 +221,12 @@ public struct TokenAuthenticator: ~Copyable {
         }
         cache.revoke(where: isRevoked)
         longTokens.revoke(where: isRevoked)
+    }
+
+    /// Makes each credential pass the whole check again.
+    public mutating func clearCaches() {
+        cache.revoke { _ in true }
+        longTokens.revoke { _ in true }
     }
 
     /// Why `caller` did not accept these header values.

@@ -169,8 +169,10 @@ public struct TestNode {
     }
 
     /// Kills the node and starts it again. A power cut also loses some of what was not synced.
-    public func restart(cuttingPower: Bool = false) {
+    /// `beforeFirstTurn` runs when the files are read, and no shard has taken its records over.
+    public func restart(cuttingPower: Bool = false, beforeFirstTurn: () -> Void = {}) {
         try! node.restart(cuttingPower: cuttingPower)
+        beforeFirstTurn()
         runUntilIdle()
     }
 }

@@ -249,7 +249,7 @@ extension Shard {
         store.catalog.refresh()
         updateTableConsistency()
         updateKeyspaceMetrics()
-        streamServer.handle(.loaded, on: &self)
+        didFinishLoading()
     }
 
     private mutating func pollClusterFileIsWritten(number: UInt64) -> Bool {

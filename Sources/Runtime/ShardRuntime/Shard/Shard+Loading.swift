@@ -32,7 +32,14 @@ extension Shard {
         if store.keyspace.recordCount(of: ReservedTable.hooks) > 0 || hooks.isInUse {
             hooks.wakeService()
         }
-        if !isLoading { streamServer.handle(.loaded, on: &self) }
+        if !isLoading { didFinishLoading() }
         notifyObservers(of: .recordsArrived)
+    }
+
+    /// Call when `isLoading` has become false.
+    mutating func didFinishLoading() {
+        // A credential that was shown meanwhile may have been checked before its account was known.
+        accounts.authenticator.clearCaches()
+        streamServer.handle(.loaded, on: &self)
     }
 }

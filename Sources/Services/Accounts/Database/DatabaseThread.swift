@@ -64,8 +64,12 @@ public final class DatabaseThread: @unchecked Sendable {
                 "DATABASE_URL: --dir already has accounts or API keys, and this version can't "
                     + "move them; unset DATABASE_URL, or start with a new --dir")
         }
+        let credentials = mirror.credentials
         do throws(Postgres.Failure) {
-            try mirror.readAllRows { accounts += $0 }
+            try mirror.readAllRows { page in
+                for account in page { credentials.apply(account) }
+                accounts += page
+            }
         } catch {
             throw LoadFailure("\(error)")
         }

@@ -1,0 +1,63 @@
+"""Bans and new passwords hold with `DATABASE_URL`, also through a start, an outage and a careless UPDATE."""
+
+import subprocess
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+
+from harness import until
+from harness.http1 import Connection
+from harness.members import ADMIN
+from harness.node import Node, binary
+from harness.ports import free_port
+from harness.postgres import Session
+
+SECRET = "the secret of alice"
+
+
+@pytest.fixture
+def database(postgres):
+    name = postgres.new_database()
+    url = postgres.url(name)
+    subprocess.run([binary(), "migrate"], env={"DATABASE_URL": url}, check=True, capture_output=True)
+    with closing(Session(url)) as sql:
+        yield SimpleNamespace(name=name, url=url, sql=sql)
+
+
+@pytest.fixture
+def node(home, database):
+    environment = {"DATABASE_URL": database.url, "ADMIN_PASSWORD": ADMIN}
+    with Node(binary(), home + "/data", env=environment, shards=1, port=free_port()) as started:
+        yield started.wait_ready()
+
+
+def log_in(node, name="alice", secret=SECRET):
+    with closing(Connection(node)) as connection:
+        return connection.token(name, secret)
+
+
+def make_key(node, token):
+    return node.request("POST", "/apikeys", {"name": "program"}, token).json["key"]
+
+
+def write(node, credential):
+    return node.request("PUT", "/notes/key/a", {"value": 1}, credential).status
+
+
+def test_a_token_of_the_old_password_that_was_shown_during_the_start_is_refused(node, database):
+    stolen = log_in(node)
+    log_in(node, "bob", "another secret")
+    node.drain()
+    database.sql(
+        "UPDATE needletail.accounts "
+        "SET password_hash = (SELECT password_hash FROM needletail.accounts WHERE name = 'bob')"
+    )
+    # The lock keeps the node loading.
+    database.sql("BEGIN; LOCK TABLE needletail.accounts")
+    node.start()
+    until(lambda: " loaded " in node.log(), "the node does not read its files", node)
+    assert node.request("GET", "/admin/problems", None, stolen).status in (401, 403)
+    database.sql("COMMIT")
+    assert write(node.wait_ready(), stolen) == 401
+    assert write(node, log_in(node, secret="another secret")) == 201
