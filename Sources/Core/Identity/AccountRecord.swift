@@ -59,4 +59,18 @@ extension Account {
             id: id, name: name, email: email, password: password, state: state,
             createdAtMs: createdAtMs)
     }
+
+    /// A disabled account in place of one that `init(encoded:)` refuses. The change that has made it
+    /// unreadable may be a ban, so the user must not keep the former state. nil: it names no user.
+    public init?(disablingUnreadable encoded: [UInt8]) {
+        guard let object = JSONText(object: encoded),
+            let id = object.string(forField: "id").flatMap({ Identifier($0.bytes) }),
+            let name = object.string(forField: "name").flatMap({ UserName($0.bytes) })
+        else { return nil }
+        let isDeleted = object.string(forField: "state") == Array("deleted".utf8)
+        let zeroes = [UInt8](repeating: 0, count: Digest.byteCount)
+        self.init(
+            id: id, name: name, password: PasswordHash(unmatchable: zeroes.bytes, cost: .standard),
+            state: isDeleted ? .deleted : .inactive, createdAtMs: 0)
+    }
 }

@@ -61,3 +61,26 @@ def test_a_token_of_the_old_password_that_was_shown_during_the_start_is_refused(
     database.sql("COMMIT")
     assert write(node.wait_ready(), stolen) == 401
     assert write(node, log_in(node, secret="another secret")) == 201
+
+
+@pytest.mark.parametrize("erasure", ["email = ''", "password_hash = '$scrypt$'"])
+def test_a_user_who_is_deleted_and_erased_in_one_update_loses_all_access(node, database, erasure):
+    token = log_in(node)
+    key = make_key(node, token)
+    assert [write(node, token), write(node, key)] == [201, 201]
+    database.sql(f"UPDATE needletail.accounts SET state = 'deleted', {erasure}")
+    until(lambda: write(node, token) == write(node, key) == 401, "the user can still write", node, pause=0.05)
+    assert node.request("POST", "/auth/alice", {"secret": SECRET}).status == 401
+    assert "unreadable row" in node.log()
+    node.drain()
+    node.start()
+    assert [write(node.wait_ready(), token), write(node, key)] == [401, 401]
+
+
+def test_a_user_can_log_in_again_once_an_unreadable_row_is_corrected(node, database):
+    key = make_key(node, log_in(node))
+    database.sql("UPDATE needletail.accounts SET email = 'no address'")
+    until(lambda: write(node, key) == 401, "the user can still write", node, pause=0.05)
+    database.sql("UPDATE needletail.accounts SET email = 'alice@example.org'")
+    until(lambda: write(node, key) == 201, "the API key does not work again", node, pause=0.05)
+    assert write(node, log_in(node)) == 201

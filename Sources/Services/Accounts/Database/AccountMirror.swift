@@ -65,18 +65,21 @@ public struct AccountMirror {
             let id = row[1]
             let json = Array(row[2].utf8)
             if table == "accounts" {
-                if let account = Account(encoded: json.bytes) {
+                let readable = Account(encoded: json.bytes)
+                if let account = readable ?? Account(disablingUnreadable: json) {
                     owners.registerName(of: account)
                     accounts.append(account)
-                    continue
                 }
+                if readable != nil { continue }
             } else if let id = Self.parseIdentifier(id) {
                 // A key that can't be decoded is treated as deleted.
                 let key = json.isEmpty ? nil : StoredKey(encoded: json)
                 replaceKey(id, with: key)
                 if key != nil || json.isEmpty { continue }
             }
-            log.warn("unreadable row in the database", ("table", table), ("id", id))
+            log.warn(
+                "unreadable row in the database", ("table", table), ("id", id),
+                ("hint", "this account or API key is disabled until you correct its row"))
         }
         if !accounts.isEmpty { adopt(accounts) }
     }
