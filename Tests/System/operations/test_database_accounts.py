@@ -84,3 +84,14 @@ def test_a_user_can_log_in_again_once_an_unreadable_row_is_corrected(node, datab
     database.sql("UPDATE needletail.accounts SET email = 'alice@example.org'")
     until(lambda: write(node, key) == 201, "the API key does not work again", node, pause=0.05)
     assert write(node, log_in(node)) == 201
+
+
+def test_a_node_without_its_database_does_not_say_that_a_user_is_gone(node, database, postgres):
+    """Another node may have created the user meanwhile, and a deletion that gets 404 counts as complete."""
+    admin = log_in(node, "admin", ADMIN)
+    assert node.request("DELETE", "/admin/users/alice", None, admin).status == 404
+    with closing(Session(postgres.url("postgres"))) as sql:
+        sql(f"ALTER DATABASE {database.name} ALLOW_CONNECTIONS false")
+        sql(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{database.name}'")
+    until(lambda: "database unreachable" in node.log(), "the node does not notice the outage", node)
+    assert node.request("DELETE", "/admin/users/alice", None, admin).status == 503

@@ -217,6 +217,23 @@ def test_a_logout_that_is_refused_during_loading_changes_nothing(scene):
     assert put(node.wait_ready(), token, "k").status == 201
 
 
+def test_a_loading_node_does_not_say_that_a_user_is_gone(scene):
+    """A deletion that gets 404 counts as complete, so the admin would not repeat it."""
+    environment = {"ADMIN_PASSWORD": ADMIN, **scene.faults.environment}
+    node = scene.enter_context(Node(binary(), scene.work + "/node", env=environment, port=free_port()))
+    admin = admin_token(node.wait_ready())
+    assert node.request("POST", "/auth/alice", {"secret": "the secret of alice"}).status == 200
+    node.drain()
+    scene.faults.arm("sync", HANG)
+    node.start()
+    until(lambda: scene.faults.hits("sync"), "the node does not load", node)
+    assert node.request("DELETE", "/admin/users/alice", None, admin).status == 503
+    assert node.request("PATCH", "/admin/users/alice", {"is_active": False}, admin).status == 503
+    assert node.request("GET", "/admin/users", None, admin).status == 503
+    scene.faults.disarm("sync")
+    assert node.wait_ready().request("DELETE", "/admin/users/alice", None, admin).status == 200
+
+
 @pytest.mark.parametrize("path", ["/ws", "/%77s"])
 def test_a_websocket_waits_until_the_rules_are_loaded(scene, path):
     """It used to be served by the default rules, so anybody could hear a private table's messages."""

@@ -34,15 +34,14 @@ enum AccountRoutes {
         }
         server.route(
             .get, "/admin/users", summary: "List the users", query: ["limit", "cursor"],
-            access: .admin, traits: .servedWhileLoading
+            access: .admin
         ) { call, request, shard in try call.submit(listCommand(for: request), on: &shard) }
         server.route(
             .patch, "/admin/users/{user...}", summary: "Enable or disable a user", body: .bytes,
-            access: .admin, traits: .servedWhileLoading
+            access: .admin
         ) { call, request, shard in try call.submit(changeCommand(for: request), on: &shard) }
         server.route(
-            .delete, "/admin/users/{user...}", summary: "Delete a user", access: .admin,
-            traits: .servedWhileLoading
+            .delete, "/admin/users/{user...}", summary: "Delete a user", access: .admin
         ) { call, request, shard in try call.submit(changeCommand(for: request), on: &shard) }
     }
 

@@ -174,6 +174,10 @@ extension Shard {
     private mutating func runAccountOperation(
         _ order: AccountCommand, by author: Caller, for caller: LoginCaller
     ) {
+        // The accounts in memory may lack the user, and the admin would take 404 for a deletion.
+        if case .change = order, accounts.database?.isUnavailable == true {
+            return completeLogin(with: .busy, for: caller)
+        }
         guard case .change = order, store.isInCluster, accounts.database == nil else {
             return executeAccountOperation(order, by: author, for: caller)
         }
