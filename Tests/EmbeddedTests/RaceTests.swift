@@ -129,6 +129,30 @@ import Testing
         #expect(alice.isClosed)
     }
 
+    @Test func `a ban holds on a node whose own change of the account is confirmed late`() {
+        let cluster = TestCluster(options: ["test-cheap-hash": "", "signup": "open"])
+        let admins = cluster.nodes.map { $0.connect(as: .admin) }
+        let login = cluster[0].connect(token: nil)
+        login.send("POST /auth/alice", #"{"secret":"a long secret"}"#)
+        let key = cluster[0].connect(token: login.awaitReply()?.json?["token"]?.string).makeAPIKey()
+        let program = cluster[0].connect(token: key.secret)
+        program.require("PUT /notes/key/a", value(1))
+        cluster.threads[0].holdsVerdicts = true
+        #expect(admins[0].call("PATCH /admin/users/alice", #"{"is_active":true}"#) == nil)
+        // The first verdict is that of the read which precedes the change.
+        cluster.threads[0].holdsVerdicts = false
+        cluster.threads[0].step()
+        cluster.threads[0].holdsVerdicts = true
+        cluster.runUntilIdle()
+        admins[1].require("DELETE /admin/users/alice")
+        cluster.threads[0].holdsVerdicts = false
+        cluster.runUntilIdle()
+        #expect(admins[0].reply?.status == 503)
+        #expect(program.call("PUT /notes/key/a", value(2))?.status == 401)
+        login.send("POST /auth/alice", #"{"secret":"a long secret"}"#)
+        #expect(login.awaitReply()?.status == 401)
+    }
+
     // MARK: Long work
 
     @Test(arguments: ["POST /admin/snapshot", "GET /admin/backup"])

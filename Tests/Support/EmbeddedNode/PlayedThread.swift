@@ -14,6 +14,8 @@ public final class PlayedThread: TestThread {
     public var isLagging = false
     /// The shards draft their requests, but the proposal is not stored yet.
     public var holdsProposals = false
+    /// The proposal is stored, but its verdict comes after later proposals of other nodes.
+    public var holdsVerdicts = false
     /// A backup does not get the write leases, so its snapshot waits for its cut.
     public var holdsCuts = false
     /// All that the shards have sent to this thread.
@@ -27,6 +29,7 @@ public final class PlayedThread: TestThread {
     private var rounds: DraftRounds
     private var isDrafting = false
     private var proposal: (round: DraftRounds.Combined, sequence: UInt64)?
+    private var roundAwaitingVerdict: DraftRounds.Combined?
     private var incoming: [(entries: [Entry], sender: Origin, guardStamp: Stamp)] = []
     private var barriers: [UInt64: (left: Int, then: (_ isPassed: Bool) -> Void)] = [:]
     private var waits: [(isOver: () -> Bool, then: () -> Void)] = []
@@ -122,7 +125,7 @@ public final class PlayedThread: TestThread {
     }
 
     override func endFaults() {
-        (isLagging, holdsProposals, holdsCuts) = (false, false, false)
+        (isLagging, holdsProposals, holdsVerdicts, holdsCuts) = (false, false, false, false)
         super.endFaults()
     }
 
@@ -232,6 +235,7 @@ public final class PlayedThread: TestThread {
     // MARK: Rounds
 
     private func advanceRound() -> Bool {
+        if roundAwaitingVerdict != nil { return sendVerdictUnlessHeld() }
         if proposal != nil { return !holdsProposals && commitProposal() }
         guard isDrafting || rounds.isWanted, !rounds.awaitsDrafts else { return false }
         if rounds.hasRound(on: journal.sequence),
@@ -256,14 +260,21 @@ public final class PlayedThread: TestThread {
 
     /// If another node's proposal has come first, the shards draft again once this node has it.
     private func commitProposal() -> Bool {
-        guard hasWholeLog, let shards = proposal?.round.shards else { return false }
+        guard hasWholeLog, let round = proposal?.round else { return false }
         let isStored = appendProposal()
         proposal = nil
         guard isStored else { return true }
         isDrafting = false
         applyNextProposal()
         exchange.committedStamp.store(journal.next.committedStamp.rawValue, ordering: .releasing)
-        for shard in shards { exchange.send(.verdict(isCommitted: true), to: shard) }
+        roundAwaitingVerdict = round
+        _ = sendVerdictUnlessHeld()
+        return true
+    }
+
+    private func sendVerdictUnlessHeld() -> Bool {
+        guard !holdsVerdicts, let round = roundAwaitingVerdict.take() else { return false }
+        for shard in round.shards { exchange.send(.verdict(isCommitted: true), to: shard) }
         return true
     }
 

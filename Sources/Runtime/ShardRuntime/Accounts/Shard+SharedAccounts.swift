@@ -29,7 +29,12 @@ extension Shard {
         } then: { shard, result in
             switch result {
             case .success(false): shard.storeAccountInCluster(record, replacing: former)
-            case .success(true): shard.didStoreAccountRecord(serial: record.serial, failure: nil)
+            case .success(true):
+                // The service has got the account from the strong log, and perhaps a later change
+                // with it, such as a ban. A success would put this older account back.
+                let isLatest = service.value.logins.account(named: account.name) == account
+                shard.didStoreAccountRecord(
+                    serial: record.serial, failure: isLatest ? nil : .unconfirmed)
             case .failure(let failure):
                 shard.didStoreAccountRecord(serial: record.serial, failure: failure)
             }
