@@ -448,10 +448,22 @@ extension Logins.Verdict {
                 busy += 1
             }
         }
-        #expect(busy == 90)
-        #expect(office.logins.waitingCount == 10)
-        #expect(office.collectVerdicts().count == 10)
+        // Each of four addresses gets two places, and two stay free.
+        #expect(busy == 92)
+        #expect(office.logins.waitingCount == 8)
+        #expect(office.collectVerdicts().count == 8)
         #expect(office.logins.waitingCount == 0)
+    }
+
+    @Test func `a flood of equal logins from one address keeps no other address out`() {
+        var office = Office { $0.callersMax = 100 }
+        for caller in 0..<UInt64(200) {
+            _ = office.requestLogin(
+                "nobody", "s", from: "10.0.0.1", caller: caller, onlyKnown: true)
+        }
+        #expect(office.logins.waitingCount == 50)
+        #expect(office.requestLogin("alice", "s", from: "10.0.0.2", caller: 200) == nil)
+        #expect(office.collectVerdicts()[200]?.isCreated == true)
     }
 
     @Test func `accounts under way count against the bound, and those there still log in`() {

@@ -274,7 +274,7 @@ public struct Logins: ~Copyable {
         if case .verdict(let verdict) = decideNextStep(for: &attempt, nowNs: nowNs) {
             return verdict
         }
-        guard attemptOfCaller.count < settings.callersMax else { return .busy }
+        guard hasCapacityForCaller(from: address) else { return .busy }
         if let index = attempts.firstIndex(where: { $0.isSame(as: attempt) }) {
             attempts[index].callers.insert(caller)
             attemptOfCaller[caller] = attempts[index].number
@@ -288,6 +288,16 @@ public struct Logins: ~Copyable {
         attempts.append(attempt)
         if !isHashing { advanceAttempts(nowNs: nowNs) }
         return nil
+    }
+
+    /// An address may have only as many waiting clients as there are free places. Equal logins share
+    /// one attempt, so the limit on attempts does not keep one address from taking all places.
+    private func hasCapacityForCaller(from address: IPAddress) -> Bool {
+        var ownCount = 0
+        for attempt in attempts where attempt.address.customerBlock == address.customerBlock {
+            ownCount += attempt.callers.count
+        }
+        return ownCount < settings.callersMax - attemptOfCaller.count
     }
 
     private func priority(of name: UserName, from address: IPAddress, nowNs: UInt64) -> Rank {
