@@ -466,6 +466,23 @@ extension Logins.Verdict {
         #expect(office.collectVerdicts()[200]?.isCreated == true)
     }
 
+    @Test func `an e-mail address that has moved to another account still logs in`() {
+        var office = Office()
+        let email = EMailAddress(Array("ada@example.org".utf8))!
+        let random = [UInt8](repeating: 0, count: 32)
+        let password = PasswordHash(unmatchable: random.span.bytes, cost: .standard)
+        var old = Account(
+            id: identifier(1), name: name("old"), email: email, password: password, createdAtMs: 0)
+        office.logins.addStoredAccount(old)
+        office.logins.addStoredAccount(
+            Account(
+                id: identifier(2), name: name("new"), email: email, password: password,
+                createdAtMs: 0))
+        old.email = nil
+        office.logins.addStoredAccount(old)
+        #expect(office.logins.name(of: email) == name("new"))
+    }
+
     @Test func `accounts under way count against the bound, and those there still log in`() {
         var office = Office { $0.accountsMax = 2 }
         #expect(office.logsIn("a", "s")?.isCreated == true)

@@ -62,7 +62,10 @@ public struct Users: ~Copyable {
     public mutating func addOrUpdate(_ account: Account) {
         let index = indexByName[account.name] ?? UInt32(accounts.count)
         if Int(index) < accounts.count {
-            if let former = accounts[Int(index)].email { indexByEMail[former] = nil }
+            // Another account may have taken the address over, and have arrived first.
+            if let former = accounts[Int(index)].email, indexByEMail[former] == index {
+                indexByEMail[former] = nil
+            }
             accounts[Int(index)] = account
         } else {
             indexByName[account.name] = index
