@@ -26,6 +26,9 @@ public struct Salvage: Sendable {
     /// The intact blocks of the snapshot.
     private var blocks: [SnapshotFooter.Block] = []
 
+    /// The number of shards in the last run.
+    public var shardCount: Int { recovery.epochs.last?.count ?? 1 }
+
     /// Checks all files. Throws only on an I/O error.
     public init(_ disk: any Disk) throws(DiskFailure) {
         var damage: [Damage] = []
@@ -186,9 +189,8 @@ public struct Salvage: Sendable {
 
     // MARK: Repair
 
-    /// Writes what can be read into an empty directory: the sound blocks of the snapshot, and each
-    /// journal up to the first damage in it. A node starts there without complaint; `report` lists
-    /// the missing data.
+    /// Writes what can be read into an empty directory: the sound blocks of the snapshot, each
+    /// journal up to the first damage in it, and the uploaded files. `report` lists the missing data.
     public func writeRepairedCopy(from disk: any Disk, into other: any Disk) throws(DiskFailure) {
         guard let (manifest, segments) = recovery.planDirectoryCopy(verdicts) else { return }
         try other.makeDirectory(FileNames.journals)
@@ -199,7 +201,20 @@ public struct Salvage: Sendable {
         if let snapshot = recovery.snapshot {
             try copyIntactBlocks(from: disk, snapshot: snapshot, into: other)
         }
+        try Salvage.copyUploadedFiles(from: disk, into: other)
         try manifest.write(to: other)
+    }
+
+    private static func copyUploadedFiles(from disk: any Disk, into other: any Disk)
+        throws(DiskFailure)
+    {
+        let names = try disk.list(FileNames.files).filter { FileNames.isFileVersionName($0[...]) }
+        guard !names.isEmpty else { return }
+        try other.makeDirectory(FileNames.files)
+        for name in names {
+            try copyFile(from: disk, path: "\(FileNames.files)/\(name)", bytes: .max, into: other)
+        }
+        try other.syncDirectory(FileNames.files)
     }
 
     private static func copyFile(

@@ -2,7 +2,9 @@ import Accounts
 import Replication
 import Storage
 import Glibc
+import HTTPAPI
 import Journal
+import Keyspace
 import Machine
 public import Options
 
@@ -46,6 +48,9 @@ public enum CheckCommand {
                 + "in \(request.directory)")
         guard let target = request.repairInto else { return isSound ? 0 : 1 }
         try writeRepairedCopy(found, from: fd, into: target)
+        if !found.report.isSound {
+            print("rules and revocations may be lost too: check them before clients connect")
+        }
         print("written: the readable data is in \(target)")
         return 0
     }
@@ -148,6 +153,14 @@ public enum CheckCommand {
             try found.writeRepairedCopy(from: disk, into: other)
         } catch {
             throw LoadFailure(error, in: target)
+        }
+        let loading = Loading(
+            FileDisk(directory: fd), in: target, shardCount: found.shardCount,
+            keyspace: Keyspace.Settings(seed: Randomness.uint64()),
+            parseSettings: TableSettingsBody.readStored, log: Logger(level: .warn, format: .text))
+        let droppedCount = try loading.dropUnfitChanges()
+        if droppedCount > 0 {
+            print("\(droppedCount) changes are left out, because what they changed is lost")
         }
     }
 }

@@ -392,6 +392,22 @@ def test_a_restore_that_gets_413_names_the_max_value_with_which_it_works(sandbox
         assert redis.pipeline(("LLEN", "list")) == [1000]
 
 
+def test_a_node_starts_in_a_repaired_directory_although_a_list_that_it_extended_is_lost(sandbox):
+    node = sandbox.node("data", shards=1)
+    with closing(Redis(node)) as redis:
+        redis("RPUSH", "lost", random.Random(SEED).randbytes(50_000))
+        assert node.request("POST", "/admin/snapshot", None, log_in(node)).status == 200
+        redis.pipeline(("RPUSH", "lost", "a"), ("RPUSH", "kept", "a"), ("RPUSH", "kept", "b"))
+    node.kill()
+    with open(sandbox.path("data/storage.db"), "r+b") as file:
+        file.seek(25_000)
+        file.write(bytes(100))
+    said = sandbox.do("check", "data", "--repair", "repaired")
+    with closing(Redis(sandbox.node("repaired"))) as redis:
+        assert [redis("LRANGE", key, 0, -1) for key in ("lost", "kept")] == [[], ["a", "b"]]
+    assert b"1 changes are left out" in said
+
+
 def test_after_a_clean_stop_storage_db_has_the_last_write(sandbox):
     for value in "first", "second":
         node = sandbox.node("old")

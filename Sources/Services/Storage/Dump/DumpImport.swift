@@ -261,7 +261,7 @@ public struct DumpImport {
 
 extension SnapshotFile {
     /// The snapshot of a new node with one shard.
-    public static func forEmptyNode(on disk: FileDisk) throws(DiskFailure) -> SnapshotFile {
+    public static func forEmptyNode(on disk: any Disk) throws(DiskFailure) -> SnapshotFile {
         let epoch = Epoch(
             node: NodeID(high: Randomness.uint64(), low: Randomness.uint64()), number: 1,
             salt: Randomness.uint64(), shards: 1)
@@ -269,7 +269,7 @@ extension SnapshotFile {
     }
 
     /// Ends such a snapshot, and writes the manifest of a run that did nothing else.
-    public func publishAsOnlyRun(adding rows: SnapshotRows, on disk: FileDisk) throws(DiskFailure) {
+    public func publishAsOnlyRun(adding rows: SnapshotRows, on disk: any Disk) throws(DiskFailure) {
         try writeBlock(rows)
         try finish(ends: [0])
         try publish()

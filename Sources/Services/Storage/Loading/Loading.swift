@@ -44,6 +44,8 @@ public struct Loading: Sendable {
     public var onlyGroups: GroupSet?
     /// What the cluster file says of the journals; nil: the node is no member of a cluster.
     public var memberEnds: JournalEnds?
+    /// Only a repair leaves out a change that does not fit its value. A start refuses it.
+    private var skipsUnfitChanges = false
 
     public init(
         _ disk: any Disk, in directory: String, shardCount: Int = 1, keyspace: Keyspace.Settings,
@@ -156,6 +158,31 @@ public struct Loading: Sendable {
         return try loadShards(recovery, verdicts: try examineJournals(recovery))
     }
 
+    /// Lets a node start with the files that a repair has salvaged, and returns how many changes that
+    /// has cost.
+    ///
+    /// A journal may have an append to a log or a list that was lost with a damaged block. If so, one
+    /// snapshot of the other records replaces all files.
+    public func dropUnfitChanges() throws(LoadFailure) -> Int {
+        var lenient = self
+        lenient.skipsUnfitChanges = true
+        let loaders = try lenient.loadReadOnly()
+        let count = loaders.reduce(0) { $0 + $1.value.unfitChangeCount }
+        guard count > 0 else { return 0 }
+        do throws(DiskFailure) {
+            let snapshot = try SnapshotFile.forEmptyNode(on: disk)
+            let rows = SnapshotRows(shard: 0)
+            for loader in loaders { try loader.value.writeRecords(to: snapshot, through: rows) }
+            try snapshot.publishAsOnlyRun(adding: rows, on: disk)
+            for name in try disk.list(FileNames.journals) {
+                try disk.remove("\(FileNames.journals)/\(name)")
+            }
+        } catch {
+            throw LoadFailure(error, in: directory)
+        }
+        return count
+    }
+
     private func mappingJournalFailure<Result>(
         _ body: () throws(JournalFailure) -> Result
     ) throws(LoadFailure) -> Result {
@@ -206,7 +233,7 @@ public struct Loading: Sendable {
                 let loader = ShardLoader(
                     number: number, keyspace: try Keyspace.make(keyspace), registry: registry,
                     owners: owners, contentTypes: contentTypes, parseSettings: parseSettings,
-                    isAdminHook: isAdminHook)
+                    isAdminHook: isAdminHook, skipsUnfitChanges: skipsUnfitChanges)
                 loaders.append(MoveBox(loader))
             } catch {
                 throw LoadFailure("\(error)")

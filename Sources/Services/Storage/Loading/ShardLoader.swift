@@ -41,6 +41,9 @@ public struct ShardLoader: ~Copyable {
     private(set) var clearings: [ClearingRecord] = []
     public private(set) var found = StoredValues()
     private(set) var failure: LoadFailure?
+    private let skipsUnfitChanges: Bool
+    /// The changes that were left out, because the value that they change is lost.
+    private(set) var unfitChangeCount = 0
 
     /// The table, the owner and the content type of the previous record. The next record often has
     /// the same ones.
@@ -54,7 +57,7 @@ public struct ShardLoader: ~Copyable {
     init(
         number: Int, keyspace: consuming Keyspace, registry: TableRegistry, owners: OwnerNumbers,
         contentTypes: ContentTypes, parseSettings: @escaping Loading.SettingsParser,
-        isAdminHook: @escaping Loading.HookTest
+        isAdminHook: @escaping Loading.HookTest, skipsUnfitChanges: Bool
     ) {
         self.number = number
         tables = Tables(seed: 0)
@@ -64,6 +67,7 @@ public struct ShardLoader: ~Copyable {
         self.contentTypes = contentTypes
         self.parseSettings = parseSettings
         self.isAdminHook = isAdminHook
+        self.skipsUnfitChanges = skipsUnfitChanges
     }
 
     @unsafe mutating func apply(_ record: borrowing JournalRecord, at nowMs: Int64) {
@@ -79,6 +83,7 @@ public struct ShardLoader: ~Copyable {
             failure = LoadFailure(
                 "a shard can hold 32 GiB, and the records of one take more: start with more --shards"
             )
+        case .baseMismatch where skipsUnfitChanges: unfitChangeCount += 1
         case .baseMismatch:
             let name = unsafe String(decoding: record.key, as: UTF8.self)
             failure = LoadFailure(
@@ -219,6 +224,24 @@ public struct ShardLoader: ~Copyable {
                     of: key, in: .shared, adding: true, updating: &loader.tables)
             else { return }
             loader.registry.changeSettings(of: table, to: settings)
+        }
+    }
+
+    /// Adds all loaded records to a snapshot, through `rows`.
+    mutating func writeRecords(to snapshot: SnapshotFile, through rows: SnapshotRows)
+        throws(DiskFailure)
+    {
+        var known = Tables(seed: 0)
+        registry.refreshCopy(&known)
+        let (owners, types) = (owners, contentTypes)
+        var cursor: UInt64 = 0
+        var isMore = true
+        while isMore {
+            isMore = unsafe keyspace.scanRecords(&cursor, bytesMax: SnapshotWalk.stepBytesMax) {
+                unsafe rows.add(
+                    JournalRecord(walked: $0, tables: known, owners: owners, types: types))
+            }
+            if rows.isFull { try snapshot.writeBlock(rows) }
         }
     }
 
