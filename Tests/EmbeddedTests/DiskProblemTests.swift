@@ -39,6 +39,25 @@ import Testing
         #expect(reports == [true, false] && metric("journal_error", of: cluster[0]) == 0)
     }
 
+    @Test func `FLUSHDB on a full disk answers OK only if the keys are gone`() {
+        // The journal is left with space for some records, and with almost none.
+        for sizes in [[20_000], [20_000, 1000, 1]] {
+            let node = TestNode(shards: 1)
+            let redis = node.connectRedis()
+            node.disk.capacity = node.disk.bytesUsed
+            var count = 0
+            for size in sizes {
+                let value = String(repeating: "x", count: size)
+                while redis.call("SET \(count) \(value)") == "OK" { count += 1 }
+            }
+            let isFlushed = redis.call("FLUSHDB") == "OK"
+            #expect(isFlushed == (sizes.count == 1))
+            node.disk.capacity = .max
+            node.restart()
+            #expect(node.connectRedis().call("DBSIZE") == (isFlushed ? "0" : "\(count)"))
+        }
+    }
+
     @Test func `a request for a snapshot ends when the disk of another shard fails`() {
         let node = TestNode(options: ["fsync": "always"])
         let (admin, redis) = (node.connect(as: .admin), node.connectRedis(toShard: 1))

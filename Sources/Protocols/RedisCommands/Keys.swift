@@ -615,11 +615,12 @@ extension Call {
         if metadata.command == .flushdb {
             // The table may have become ordered while the command waited for its locks.
             if store.writesNeedMajority(in: context.table) { return refuseWrite(.needsMajority) }
-            store.clearTable(context.table)
+            guard store.clearTable(context.table) else { return refuseWrite(.unwritable) }
         } else {
             store.recordFlush(of: nil)
             for database in 0..<Int64(RESPDatabases.count) {
-                if let table = store.tables.number(ofDatabase: database) { store.clearTable(table) }
+                guard let table = store.tables.number(ofDatabase: database) else { continue }
+                guard store.clearTable(table) else { return refuseWrite(.unwritable) }
             }
         }
         out.writeOK()

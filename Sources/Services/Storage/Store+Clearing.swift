@@ -80,16 +80,21 @@ extension Store {
         pendingChanges.recordFlush(of: table, atMs: wallMs)
     }
 
-    public mutating func clearTable(_ table: TableNumber) {
+    /// False: records are left, because the journal has no space.
+    public mutating func clearTable(_ table: TableNumber) -> Bool {
         recordFlush(of: table)
-        if keyspace.recordCount(of: table) > Self.clearedAtOnceMax, clearByMarker(table) { return }
         var left = keyspace.recordCount(of: table)
+        if left > Self.clearedAtOnceMax, clearByMarker(table) { return true }
         while left > 0 {
-            guard hasJournalCapacity(changes: Self.clearBudget) else { return }
+            // On a full disk, one marker may still fit.
+            guard hasJournalCapacity(changes: min(left, Self.clearBudget)) else {
+                return clearByMarker(table)
+            }
             left = keyspace.deleteRecords(in: table, budget: Self.clearBudget, at: wallMs)
             dispatchChanges()
             commitPoint.reveal(upTo: keyspace.position)
         }
+        return true
     }
 
     /// Hides all records of a table by journaling a marker. False: there is no space for it.
