@@ -51,6 +51,26 @@ import Testing
         #expect(node.connectRedis().call("MGET \(a) \(b)") == "[1 1]")
     }
 
+    @Test func `the keys of a FLUSHDB that a kill has interrupted stay away after the next one`() {
+        let node = TestNode(shards: 1)
+        func fill(_ redis: RedisConnection, prefix: String) {
+            redis.call("MSET " + (0..<2000).map { "\(prefix)\($0) 1" }.joined(separator: " "))
+        }
+        let first = node.connectRedis()
+        fill(first, prefix: "old")
+        node.slowDown(usPerClockReading: 200)
+        first.send("FLUSHDB")
+        node.stepUntil { first.reply == "OK" }
+        node.slowDown(usPerClockReading: 0.1)
+        node.restart()
+        let second = node.connectRedis()
+        fill(second, prefix: "new")
+        #expect(second.call("FLUSHDB") == "OK")
+        node.run(forMs: 1000)
+        node.restart()
+        #expect(node.connectRedis().call("DBSIZE") == "0")
+    }
+
     // MARK: The cut of a backup
 
     @Test func `a backup has all that was agreed before its cut, and merges go on after it`() {

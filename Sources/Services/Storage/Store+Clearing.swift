@@ -11,10 +11,16 @@ struct Clearings {
     /// The record `marker` marks the table as cleared, at `position` in the journal.
     private var queue: [(table: TableNumber, marker: RecordName, position: CommitPosition)] = []
     private(set) var dueMs: UInt64?
+    /// The tables whose markers an earlier run has left. The start has dropped their records without
+    /// journaling that, so only these markers keep the records from returning.
+    private var inherited: Set<TableNumber> = []
 
+    /// `replacesMarker`: the record `marker` existed already.
     mutating func add(
-        _ table: TableNumber, marker: RecordName, at position: CommitPosition, nowMs: UInt64
+        _ table: TableNumber, marker: RecordName, at position: CommitPosition, nowMs: UInt64,
+        replacesMarker: Bool = false
     ) {
+        if replacesMarker, !queue.contains(where: { $0.table == table }) { inherited.insert(table) }
         queue.append((table, marker, position))
         dueMs = nowMs
     }
@@ -28,10 +34,11 @@ struct Clearings {
 
     mutating func endSlice(nowMs: UInt64) { dueMs = queue.isEmpty ? nil : nowMs }
 
-    /// The first table is empty now. Returns the marker to delete; nil: the table was cleared again.
+    /// The first table is empty now. Returns the marker to delete; nil: it is still needed.
     mutating func finishFirst() -> RecordName? {
         let done = queue.removeFirst()
-        return queue.contains { $0.table == done.table } ? nil : done.marker
+        let isClearedAgain = queue.contains { $0.table == done.table }
+        return isClearedAgain || inherited.contains(done.table) ? nil : done.marker
     }
 }
 
@@ -111,9 +118,12 @@ extension Store {
             tag += 1
         } while self.shard(of: marker.bytes, in: ReservedTable.cleared) != shard
         let record = RecordName(table: ReservedTable.cleared, key: marker)
-        guard writeInternalRecord(record, Array("true".utf8)).isStored else { return false }
+        let status = writeInternalRecord(record, Array("true".utf8))
+        guard status.isStored else { return false }
         keyspace.clearTable(table, upTo: keyspace.clock.last)
-        clearings.add(table, marker: record, at: keyspace.position, nowMs: nowMs)
+        clearings.add(
+            table, marker: record, at: keyspace.position, nowMs: nowMs,
+            replacesMarker: status == .updated)
         holdRepliesIfStrong(table)
         commitPoint.reveal(upTo: keyspace.position)
         return true
