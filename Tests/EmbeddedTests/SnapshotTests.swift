@@ -73,6 +73,21 @@ import Testing
 
     // MARK: The cut of a backup
 
+    @Test func `a backup waits for a change that is parked behind a lock`() {
+        let cluster = TestCluster()
+        let (admin, there) = (cluster[0].connect(as: .admin), cluster[1].connect(as: .admin))
+        cluster[0].snapshotWorker.pause()
+        admin.call("GET /admin/backup")
+        let lock = cluster[0].lock("a", in: "notes")
+        there.require("PUT /notes/key/a", value(#""parked for a while""#))
+        cluster[0].snapshotWorker.resume()
+        cluster.run(forMs: 200)
+        #expect(admin.reply == nil)
+        lock.release()
+        cluster.run(forMs: 200)
+        #expect(admin.reply?.text.contains("parked for a while") == true)
+    }
+
     @Test func `a backup has all that was agreed before its cut, and merges go on after it`() {
         let cluster = TestCluster()
         let (admin, there) = (cluster[0].connect(as: .admin), cluster[1].connect(as: .admin))
