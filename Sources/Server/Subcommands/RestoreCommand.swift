@@ -46,7 +46,6 @@ public enum RestoreCommand {
         try readBackup(source, fd: fd, backup.add)
         try backup.finish()
         try upload.send(backup)
-        try upload.requireAllLogs()
         print("restored \(upload.count) records into \(url.address)")
         print("left out: usage counts, and \(upload.pendingChanges) pending changes of hooks")
         print("users must log in again, unless the nodes have the same JWT_SECRET as before")

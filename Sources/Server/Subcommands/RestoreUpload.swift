@@ -121,6 +121,7 @@ final class RestoreUpload {
                     bytes, space: .shared, table: ReservedTable.name(of: ReservedTable.owners))
             }
             try flush()
+            try requireAllLogs()
             _ = try post([], query: "?mark=finished")
         } catch {
             guard hasBegun else { throw error }
@@ -129,7 +130,7 @@ final class RestoreUpload {
     }
 
     /// Asks the node whether it has each log that was sent, and names those that are not whole.
-    func requireAllLogs() throws {
+    private func requireAllLogs() throws {
         var missingCount = 0
         for (table, logs) in sentLogs {
             for start in stride(from: 0, to: logs.count, by: Self.logsPerCheck) {
@@ -141,8 +142,7 @@ final class RestoreUpload {
             }
         }
         guard missingCount == 0 else {
-            throw LoadFailure(
-                "\(missingCount) logs were evicted, deleted or trimmed meanwhile; \(Self.remedy)")
+            throw LoadFailure("\(missingCount) logs were evicted, deleted or trimmed meanwhile")
         }
     }
 

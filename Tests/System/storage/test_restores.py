@@ -224,6 +224,7 @@ def test_a_restore_fails_and_names_a_log_that_was_deleted_meanwhile(scene, momen
     ended = scene.restore_in_steps(node, delete)
     assert (deletions, ended.returncode, scene.entries(node, "inbox/a")) == ([200], 1, 404)
     assert "inbox/a" in ended.stderr and "the restore is incomplete" in ended.stderr
+    eventually(lambda: "restore_unfinished" in node.status(), "the node hides that a log is missing")
 
 
 def test_a_log_that_a_restore_replaces_is_counted_and_named(scene):
