@@ -197,7 +197,7 @@ extension Connection {
         _ format: ReplyFormat, _ outcome: Outcome, on shard: inout Shard
     ) {
         if outcome.position > 0 {
-            revealedTurn = shard.turn.number
+            revealedCommit = shard.turn.commitNumber
         }
         if outcome.status.isRefusal {
             unsafe shard.reportRefusal(self, status: outcome.status, error: outcome.error)

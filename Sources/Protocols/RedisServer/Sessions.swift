@@ -273,7 +273,7 @@ enum Sessions {
                 to: shard.shardIndex, ticket: ticket, at: &shard.storage.store.commitPoint)
         } else {
             if revealed > 0 {
-                connection.revealedTurn = shard.turn.number
+                connection.revealedCommit = shard.turn.commitNumber
             }
             let isSent =
                 unsafe shard[.redis].out.isPlain

@@ -337,6 +337,19 @@ def test_a_write_that_finds_no_space_is_not_acknowledged_and_lost_nothing(scene)
     scene.restarted(directory, alice, shards=2).drain()
 
 
+def test_a_write_behind_a_long_reply_is_not_acknowledged_if_it_finds_no_space(home):
+    """With epoll, the last send of the reply completes at once, and the write is served after the commit point."""
+    faults = Faults(home)
+    with Node(binary(), home + "/data", "--io", "epoll", env=faults.environment, shards=1) as node:
+        http = Connection(node.wait_ready())
+        token = http.token("alice", "the secret of alice")
+        http.expect(201, "PUT", "/notes/key/long", {"value": "x" * 300_000}, token)
+        faults.arm("pwrite", errno.ENOSPC)
+        http.send(encode_request("GET", "/notes/key/long") + encode_request("PUT", "/notes/key/a", {"value": 1}, token))
+        with suppress(ConnectionError):
+            assert [http.read().status, http.read().status] == [200, 503]
+
+
 # Failing.
 
 

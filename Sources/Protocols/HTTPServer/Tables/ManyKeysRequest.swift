@@ -339,7 +339,7 @@ import Wire
             }
             defer { shard.peers.forwarding.endReplyOfManyReplicas() }
             shard.deliverReplyInOrder(ticket) { shard, connection, format in
-                if position > 0 { connection.revealedTurn = shard.turn.number }
+                if position > 0 { connection.revealedCommit = shard.turn.commitNumber }
                 guard let refusal else {
                     return connection.replyText(
                         format, status: .ok, text: reply, on: &shard)

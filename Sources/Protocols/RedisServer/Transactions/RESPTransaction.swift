@@ -779,7 +779,7 @@ final class RESPTransaction {
             queue.runsScripts, locks.sets.allSatisfy({ $0.shard == here })
         {
             if let connection = shard.connection(ofTicket: ticket) {
-                connection.revealedTurn = shard.turn.number
+                connection.revealedCommit = shard.turn.commitNumber
             }
             return end(reply: singleReply, on: &shard)
         }

@@ -15,6 +15,7 @@ extension Shard {
         guard store.hasJournal else { return }
         invariant(!store.isDrafting, "a turn ends inside a draft")
         if !store.writeJournal() { withholdRepliesOfFailedCommit() }
+        turn.commitNumber &+= 1
         if unsafe !mail.revealingReplies.isEmpty {
             unsafe mail.revealingReplies.removeAll(keepingCapacity: true)
         }
@@ -41,10 +42,10 @@ extension Shard {
         }
     }
 
-    /// Closes the connections that have a reply which reveals a write of this turn.
+    /// Closes the connections that have a reply which reveals a write of this commit.
     private mutating func closeConnectionsWithUncommittedReplies() {
         for index in transport.connectionNumbers {
-            if transport.connection(index).revealedTurn == turn.number {
+            if transport.connection(index).revealedCommit == turn.commitNumber {
                 close(transport.connection(index))
             }
         }

@@ -6,6 +6,9 @@ public import Wire
 public struct Turn {
     /// Counts turns, to tell whether something happened in this one.
     package internal(set) var number: UInt32 = 0
+    /// The number of the next commit point. A request that is served while output is sent belongs to
+    /// the commit point of the next turn, so `number` can't tell.
+    package internal(set) var commitNumber: UInt32 = 1
     /// When the turn began, on the monotonic clock.
     public internal(set) var startNs: UInt64 = 0
     /// When the connection that is being served began its share of the turn.

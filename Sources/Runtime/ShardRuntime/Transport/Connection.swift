@@ -138,9 +138,9 @@ public struct Connection: BitwiseCopyable {
         @inline(__always) get { slot.value.turn }
         @inline(__always) nonmutating set { slot.value.turn = newValue }
     }
-    @inlinable package var revealedTurn: UInt32 {
-        @inline(__always) get { slot.value.revealedTurn }
-        @inline(__always) nonmutating set { slot.value.revealedTurn = newValue }
+    @inlinable package var revealedCommit: UInt32 {
+        @inline(__always) get { slot.value.revealedCommit }
+        @inline(__always) nonmutating set { slot.value.revealedCommit = newValue }
     }
 }
 

@@ -71,8 +71,8 @@ public struct ConnectionSlot {
     /// discarded, while it lingers or on an event stream, count too.
     @usableFromInline var turnRequests: Int32 = 1
     @usableFromInline var turnBytes: Int32 = 1
-    /// The last turn in which a reply revealed a write.
-    @usableFromInline var revealedTurn: UInt32 = 0
+    /// The `Turn.commitNumber` of the last reply that revealed a write.
+    @usableFromInline var revealedCommit: UInt32 = 0
 
     @usableFromInline var deadlineMs: UInt64 = 0
     /// When the timer wheel will check the connection; never later than the deadline.

@@ -120,10 +120,10 @@ extension Shard {
         unsafe proposeWork(work, ticket: ticket)
     }
 
-    /// Records that a reply of this turn shows the outcome. If the journal then fails, it is
-    /// withheld.
+    /// Records that a reply shows the outcome. If the journal fails at the next commit point, the
+    /// reply is withheld.
     package func markUncommittedReply(revealing outcome: Outcome, to connection: Connection) {
-        if outcome.position > 0 { connection.revealedTurn = turn.number }
+        if outcome.position > 0 { connection.revealedCommit = turn.commitNumber }
     }
 
     /// Who pays for the memory of a caller's work. Behind a proxy, a connection carries many users' requests.
