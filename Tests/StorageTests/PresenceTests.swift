@@ -11,7 +11,11 @@ import Testing
     var index = PresenceIndex()
 
     init() {
-        index.updateView(PresenceClusterView(origin: 2, living: [1, 2, 3], mayEnd: true), at: 0)
+        index.updateView(Self.view(living: [1, 2, 3]), at: 0)
+    }
+
+    static func view(living: Set<Origin>, isCurrent: Bool = true) -> PresenceClusterView {
+        PresenceClusterView(origin: 2, living: living, isCurrent: isCurrent, mayEnd: isCurrent)
     }
 
     func step(at nowMs: Int64, hasRecord: Bool = true) -> Presence.Step? {
@@ -47,7 +51,7 @@ import Testing
 
     @Test mutating func `the linger of a dead node begins at its death, and again if it writes`() {
         marker(1)
-        index.updateView(PresenceClusterView(origin: 2, living: [2, 3], mayEnd: true), at: 50_000)
+        index.updateView(Self.view(living: [2, 3]), at: 50_000)
         #expect(!index.isPresent(7))
         #expect(step(at: 50_000) == .wait(untilMs: 60_000))
         marker(1, at: 70_000)
@@ -56,8 +60,16 @@ import Testing
 
     @Test mutating func `a node without a majority ends nothing`() {
         marker(1)
-        index.updateView(PresenceClusterView(origin: 2, living: [2], mayEnd: false), at: 0)
+        index.updateView(Self.view(living: [2], isCurrent: false), at: 0)
         #expect(step(at: 1_000_000) == .wait(untilMs: nil))
+    }
+
+    @Test mutating func `a node that returns writes its old marker only once it has caught up`() {
+        marker(2)
+        index.updateView(Self.view(living: [1, 2, 3], isCurrent: false), at: 0)
+        #expect(step(at: 100) == .wait(untilMs: nil))
+        index.updateView(Self.view(living: [1, 2, 3]), at: 500)
+        #expect(step(at: 500) == .write(PresenceMarker(origin: 2, terms: terms, leftMs: 500)))
     }
 
     @Test mutating func `only a node that has the record ends its presence`() throws {

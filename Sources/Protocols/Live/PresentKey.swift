@@ -129,20 +129,23 @@ struct PresentKey {
     static func refreshClusterView(restartingLingers: Bool = false, on shard: inout Shard) {
         guard !shard.store.events.presences.isEmpty else { return }
         let (origin, wallMs) = (shard.store.pendingChanges.origin, shard.turn.wallMs)
-        var view = PresenceClusterView(
-            origin: origin, living: [origin], mayEnd: !shard.store.isInCluster)
+        let isLate =
+            shard.store.events.presences.viewDueMs.map { wallMs > $0 + pauseMsMax } ?? false
+        var living: Set<Origin> = [origin]
+        var isCurrent = !shard.store.isInCluster
         if shard.store.isInCluster, let cluster = shard.peers.exchange.view.withLock({ $0 }) {
-            let living = Set(cluster.nodes.filter(\.isAlive).map(\.origin) + [origin])
+            living.formUnion(cluster.nodes.filter(\.isAlive).map(\.origin))
             // A node without a majority ends no presence: the clients may well be on the other side.
             // Of two nodes, each decides by itself.
             let hasMajority = 2 * living.count > cluster.nodes.count || cluster.nodes.count == 2
-            view = PresenceClusterView(
-                origin: origin, living: living.union(cluster.reachableByOthers),
-                mayEnd: hasMajority && cluster.isCaughtUp)
+            living.formUnion(cluster.reachableByOthers)
+            isCurrent =
+                hasMajority && cluster.isCaughtUp && !isLate
+                && !shard.store.events.presences.isViewSettling(at: wallMs)
         }
-        if shard.refusesNewStreams || shard.isLoading { view.mayEnd = false }
-        let isLate =
-            shard.store.events.presences.viewDueMs.map { wallMs > $0 + pauseMsMax } ?? false
+        let mayEnd = isCurrent && !shard.refusesNewStreams && !shard.isLoading
+        let view = PresenceClusterView(
+            origin: origin, living: living, isCurrent: isCurrent, mayEnd: mayEnd)
         shard.store.events.presences.updateView(
             view, restartingLingers: restartingLingers || isLate, at: wallMs)
         shard.store.events.presences.viewDueMs =

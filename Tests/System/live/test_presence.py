@@ -285,3 +285,31 @@ def test_a_node_that_was_frozen_brings_its_holders_back_and_ends_no_others(scene
     scene.is_quiet(watcher, "online", seconds=5)
     tabs[0].close()
     assert watcher.next() == ("Expired", "node1")
+
+
+@pytest.mark.all
+@pytest.mark.parametrize("fault", ["killed", "frozen"])
+def test_a_node_that_returns_without_its_holders_ends_no_record_that_was_written_meanwhile(scene, fault):
+    nodes = scene.start_three()
+    watcher = watch(nodes[0])
+    tabs = [hold(nodes[2], scene.alice, key) for key in KEYS]
+    assert sorted(watcher.next() for _ in KEYS) == [("Updated", key) for key in KEYS]
+    if fault == "killed":
+        nodes[2].kill()
+    else:
+        nodes[2].freeze()
+    for tab in tabs:
+        tab.close()
+    assert sorted(watcher.next() for _ in KEYS) == [("Expired", key) for key in KEYS]
+    for key in KEYS:
+        scene.put(f"/online/key/{key}", "kept")
+        assert watcher.next() == ("Updated", key)
+    if fault == "killed":
+        nodes[2].start()
+    else:
+        nodes[2].signal(signal.SIGCONT)
+    nodes[2].wait_ready()
+    # The three nodes would end a hold one after another, two seconds apart.
+    scene.is_quiet(watcher, "online", seconds=9)
+    for node in nodes:
+        until(lambda: node.request("GET", "/online/keys").json == [*KEYS, "marker"], "a record is gone", node)

@@ -41,12 +41,15 @@ public struct PresenceClusterView: Equatable, Sendable {
     public var origin: Origin
     /// With this node.
     public var living: Set<Origin>
-    /// False while the node may lack markers of others, or is about to stop.
+    /// False while the node may lack what others have done to markers, also to its own.
+    public var isCurrent: Bool
+    /// False unless it `isCurrent`, and also if the node is about to stop.
     public var mayEnd: Bool
 
-    public init(origin: Origin, living: Set<Origin>, mayEnd: Bool) {
+    public init(origin: Origin, living: Set<Origin>, isCurrent: Bool, mayEnd: Bool) {
         self.origin = origin
         self.living = living
+        self.isCurrent = isCurrent
         self.mayEnd = mayEnd
     }
 }
@@ -135,6 +138,9 @@ public struct Presence {
         if let own = markers.first(where: { $0.origin == view.origin }) {
             if !hasRecord, rank != nil, view.mayEnd { return .deleteMarker }
             if own.leftMs == nil {
+                // The others may have ended the presence while this node was away. A write would
+                // bring its marker back, which would then end whatever the key holds by now.
+                guard view.isCurrent else { return .wait(untilMs: nil) }
                 return .write(PresenceMarker(origin: own.origin, terms: own.terms, leftMs: nowMs))
             }
         }

@@ -30,7 +30,7 @@ public struct PresenceIndex {
     private var sweep: [UInt64] = []
     private var nextPart = SplitMap<Presence>.partCount
     private var sinceMs: Int64 = 0
-    private var view = PresenceClusterView(origin: 0, living: [], mayEnd: false)
+    private var view = PresenceClusterView(origin: 0, living: [], isCurrent: false, mayEnd: false)
     /// When the cluster view must be refreshed; nil on a single node.
     public var viewDueMs: Int64?
     public private(set) var isEmpty = true
@@ -45,6 +45,12 @@ public struct PresenceIndex {
         if isEmpty { return nil }
         if !sweep.isEmpty || nextPart < SplitMap<Presence>.partCount { return 0 }
         return [firstTick.map { $0 * Self.tickMs }, viewDueMs].compactMap { $0 }.min()
+    }
+
+    /// Whether the view has been out of date only a moment ago. After a pause of the process, the
+    /// cluster thread needs time to notice what this node has missed.
+    public func isViewSettling(at nowMs: Int64) -> Bool {
+        !view.isCurrent && nowMs < sinceMs + Presence.turnMs
     }
 
     /// `restartsLingers`: every linger begins again, even if the view is the same.
