@@ -163,6 +163,9 @@ extension WebSocketSession {
     /// Replaces the connection's token, before or after the old one expires. From now on the client
     /// gets only events that the new token may read.
     private func renewToken(_ request: SocketRequest, on shard: inout Shard) {
+        // A stream gets no events once its token has expired, but its timer may not have fired yet,
+        // as for a client that reads slowly. If it went on, it would lack those events in silence.
+        if StreamTokens.endIfTokenHasExpired(connection, on: &shard) { return }
         let authentication = shard.authenticate(token: request.token)
         guard case .user = authentication else {
             let nowS = shard.turn.wallMs / 1000

@@ -1,0 +1,27 @@
+"""A WebSocket whose client is slow, or whose frames come in pieces."""
+
+import select
+
+from harness import TIMEOUT_S
+from harness.subscribers import Socket, Stream, make_token
+
+
+def test_a_slow_reader_that_renews_its_token_too_late_learns_that_it_has_missed_events(scene):
+    node = scene.start("--test-routes", shards=1)
+    scene.rules("inbox", read="granted")
+    witness = Stream(node, "/inbox/subscribe/ann?from=start", scene.admin)
+    assert witness.next() == ("following", "ann")
+    slow = Socket(node, make_token("ann", 15, read=["inbox/*"]))
+    assert slow("subscribe", table="inbox", keys=["ann", "long"], **{"from": "start"}) == 200
+    assert sorted(slow.event()["event"] for _ in range(3)) == ["expiring", "following", "following"]
+    scene.put("/inbox/key/long", "x" * 4_000_000, scene.admin)
+    assert select.select([slow.socket], [], [], TIMEOUT_S)[0]
+    node.advance_clock(15)
+    assert scene.status("POST", "/inbox/append/ann", "news", scene.admin) == 201
+    assert witness.next() == ("Appended", "ann")
+    slow.send_only("auth", token=make_token("ann", read=["inbox/*"]))
+    # The node reads both connections in one loop, so it has the token before the client reads on.
+    assert node.request("GET", "/ready").status == 200
+    assert slow.receive()["key"] == "long"
+    assert slow.receive() == {"event": "expired"}
+    assert slow.receive() == 1008
