@@ -4,6 +4,7 @@ import select
 
 from harness import TIMEOUT_S
 from harness.subscribers import Socket, Stream, make_token
+from harness.websocket import frame
 
 
 def test_a_slow_reader_that_renews_its_token_too_late_learns_that_it_has_missed_events(scene):
@@ -25,3 +26,18 @@ def test_a_slow_reader_that_renews_its_token_too_late_learns_that_it_has_missed_
     assert slow.receive()["key"] == "long"
     assert slow.receive() == {"event": "expired"}
     assert slow.receive() == 1008
+
+
+def test_a_pong_that_arrives_in_two_pieces_does_not_end_the_socket(scene):
+    node = scene.start("--test-routes", shards=1)
+    socket_, pong = Socket(node), frame(b"", opcode=10)
+    # The reply to the operation shows that the node has the pong's first byte.
+    socket_.send(frame(b'{"id":1,"op":"ping"}') + pong[:1])
+    assert socket_.receive()["status"] == 200
+    socket_.send(pong[1:] + frame(b"", opcode=9))
+    while socket_.read_exactly(2) != b"\x8a\x00":
+        pass
+    node.advance_clock(31)
+    assert node.request("GET", "/ready").status == 200
+    socket_.send_only("ping")
+    assert socket_.receive() == {"id": 1, "status": 200}

@@ -55,6 +55,9 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
 
     public init() {}
 
+    /// Whether a message has begun, and its last part is still to come.
+    public var isInMessage: Bool { message != .none }
+
     /// Reads the next step from `bytes`, which begin where the last step ended. Unmasking is in
     /// place, so a part must be read only once. After `needMore` the bytes are unchanged.
     public mutating func read(

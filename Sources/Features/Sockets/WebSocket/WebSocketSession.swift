@@ -121,6 +121,7 @@ final class WebSocketSession: StreamHandler {
         }
         shard.countRequest(of: connection)
         ending.recordActivity()
+        if !reader.isInMessage { incompleteSinceMs = 0 }
         heartbeatDueMs = shard.turn.nowMs + shard.settings.heartbeatMs
         let unmasked = unsafe RawSpan(unsafeBuffer: UnsafeRawBufferPointer(all))
         switch step {
@@ -153,22 +154,16 @@ final class WebSocketSession: StreamHandler {
     {
         let payload = bytes.slice(part.payload)
         if isEnding || purpose == .events {
-            if part.isLast {
-                incompleteSinceMs = 0
-            } else {
-                recordIncompleteBytes(payload.count, atMs: shard.turn.nowMs)
-            }
+            if !part.isLast { recordIncompleteBytes(payload.count, atMs: shard.turn.nowMs) }
             return
         }
         if part.isFirst, part.isLast, !wouldOvertakeOrderedWrite(payload, on: &shard) {
-            incompleteSinceMs = 0
             return handleMessage(payload, isText: part.isText, on: &shard)
         }
         guard appendToMessage(payload, on: &shard) else { return }
         guard part.isLast else {
             return recordIncompleteBytes(payload.count, atMs: shard.turn.nowMs)
         }
-        incompleteSinceMs = 0
         let whole = message
         isMessagePostponed = part.isText && wouldOvertakeOrderedWrite(whole.bytes, on: &shard)
         guard !isMessagePostponed else { return }
