@@ -36,7 +36,9 @@ public enum StreamTopics {
     public static func removeTopic(
         _ topic: Streams.RequestedTopic, from stream: SubscriberID, on shard: inout Shard
     ) -> Bool {
-        guard let subscription = shard[.subscribers].subscription(of: stream, to: topic) else {
+        let named = Topic(
+            topic.table, isKey: topic.isKey, topic.key, hasher: shard.store.keyspace.hasher)
+        guard let subscription = shard[.subscribers].subscription(of: stream, to: named) else {
             return false
         }
         let change = shard[.subscribers].unsubscribe(subscription)
@@ -103,14 +105,10 @@ extension Subscribers {
         return named.contains(Int(self[stream].shard)) ? id.positions : nil
     }
 
-    fileprivate func subscription(of stream: SubscriberID, to topic: Streams.RequestedTopic)
-        -> SubscriptionID?
-    {
-        streams.subscriptions(of: stream).first {
-            let known = self.topic(of: $0)
-            return known.table == topic.table && known.isKey == topic.isKey
-                && known.key == topic.key
-        }
+    /// One message may ask this for a thousand long keys, so only the topics' numbers are compared.
+    fileprivate func subscription(of stream: SubscriberID, to topic: Topic) -> SubscriptionID? {
+        guard let id = streams.topics.id(of: topic) else { return nil }
+        return streams.subscriptions(of: stream).first { self[$0].topic == id }
     }
 
     /// nil: a limit is reached.

@@ -644,6 +644,22 @@ def test_subscriptions_of_pusher_with_many_fields(arena):
 
 
 @also_measured
+def test_long_lists_of_keys_on_a_socket_with_many_long_topics(arena):
+    def keys(numbers):
+        return [f"{number:01024}" for number in numbers]
+
+    def subscribed_sockets(count):
+        sockets = [Socket(arena.attacker, arena.token) for _ in range(count)]
+        for one in sockets:
+            assert one("subscribe", keys=keys(range(256))) == 200
+        return sockets
+
+    for op in "subscribe", "unsubscribe":
+        form = arena.operation("keys", op, keys=keys(range(256, 1280)))
+        arena.attack(form._replace(connect=subscribed_sockets), size=(2, 1))
+
+
+@also_measured
 def test_transactions_of_dear_commands(arena):
     single = arena.command("string", ["BITCOUNT", KEY])
 

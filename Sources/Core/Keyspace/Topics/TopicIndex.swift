@@ -97,8 +97,7 @@ public struct TopicIndex: ~Copyable {
     /// Adds a subscription; nil at the limit.
     public mutating func subscribe(to topic: Topic, streamNumber: UInt32) -> SubscriptionID? {
         guard subscriptions.count < subscriptions.countMax else { return nil }
-        let known = find(
-            hash: topic.hash, table: topic.table, mark: topic.mark, key: topic.key.bytes)
+        let known = self.id(of: topic)
         guard let entry = known ?? add(topic),
             let id = subscriptions.insert(Subscription(topic: entry, streamNumber: streamNumber))
         else { invariantBroken("there are more topics than subscriptions") }
@@ -181,6 +180,11 @@ public struct TopicIndex: ~Copyable {
             }
             length = next + 1
         }
+    }
+
+    /// nil: nobody has subscribed to exactly this topic.
+    public func id(of topic: Topic) -> TopicID? {
+        find(hash: topic.hash, table: topic.table, mark: topic.mark, key: topic.key.bytes)
     }
 
     public func firstSubscription(ofTopic id: TopicID) -> SubscriptionID { entries[id].first }
