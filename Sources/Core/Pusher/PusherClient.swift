@@ -22,7 +22,7 @@ public struct PusherClient {
         /// Answered by `didHoldPresence`. An empty value stands for `true`.
         case hold(ChannelKey, value: [UInt8], lingerMs: Int64)
         case release(ChannelKey)
-        /// Answered by `didReadCache`.
+        /// Answered by `didReadCache`, or by `postponeCacheRead`.
         case readCache(ChannelName)
         /// Its webhook follows, or else `eventRefusal`.
         case publish(ChannelName, ChannelEvent)
@@ -33,13 +33,20 @@ public struct PusherClient {
     }
 
     struct Subscription {
-        enum Stage { case listening, listing, holding, readingCache, joined }
+        enum Stage {
+            case listening, listing, holding
+            /// The cache is read later. Its record is then no older than the events so far.
+            case awaitingCache
+            case readingCache, joined
+        }
 
         let channel: ChannelName
         var stage = Stage.listening
         var roster: RosterView?
 
-        var hasSucceeded: Bool { stage == .readingCache || stage == .joined }
+        var hasSucceeded: Bool { stage == .readingCache || sharesEvents }
+        /// Whether its events need not pass `receiveEvent`.
+        var sharesEvents: Bool { stage == .awaitingCache || stage == .joined }
     }
 
     struct User {
@@ -55,7 +62,7 @@ public struct PusherClient {
     public private(set) var tenant: Tenant
     private var isChargedByUserID = false
     var subscriptions: [Subscription] = [] {
-        didSet { hasJoinedAll = subscriptions.allSatisfy { $0.stage == .joined } }
+        didSet { hasJoinedAll = subscriptions.allSatisfy(\.sharesEvents) }
     }
     var user: User?
     var eventRate = TokenBucket()
@@ -137,6 +144,21 @@ public struct PusherClient {
             subscriptions[index].stage == .holding
         else { return [] }
         return isRefused ? [.close(.overCapacity)] : completeSubscription(at: index)
+    }
+
+    /// The node does not read the channel's cache until `resumeCacheRead` returns the channel.
+    public mutating func postponeCacheRead(of channel: ChannelName) {
+        guard let index = subscriptionIndex(of: channel) else { return }
+        subscriptions[index].stage = .awaitingCache
+    }
+
+    /// The next channel whose cache is to be read now; nil if none waits.
+    public mutating func resumeCacheRead() -> ChannelName? {
+        guard let index = subscriptions.firstIndex(where: { $0.stage == .awaitingCache }) else {
+            return nil
+        }
+        subscriptions[index].stage = .readingCache
+        return subscriptions[index].channel
     }
 
     /// `record` is the JSON of the cache's record; nil if there is none.

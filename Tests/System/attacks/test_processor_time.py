@@ -644,6 +644,14 @@ def test_subscriptions_of_pusher_with_many_fields(arena):
 
 
 @also_measured
+def test_subscriptions_to_a_cache_channel_with_a_long_event(arena):
+    channels.trigger(arena.node, "cache-long", data='"é' * 30_000)
+    text = channels.message("pusher:subscribe", {"channel": "cache-long"})
+    form = Form("pusher:subscribe", "keys", lambda _: text, partial(arena.websockets, path=channels.PATH))
+    arena.attack(form, size=(CONNECTIONS_MAX, 1))
+
+
+@also_measured
 def test_long_lists_of_keys_on_a_socket_with_many_long_topics(arena):
     def keys(numbers):
         return [f"{number:01024}" for number in numbers]

@@ -96,6 +96,22 @@ def test_events_reach_every_kind_of_channel_but_not_the_socket_that_is_left_out(
     node.drain()
 
 
+def test_a_crowd_gets_the_last_event_of_each_of_its_cache_channels(scene):
+    node = scene.start()
+    names = [f"cache-{number}" for number in range(10)]
+    for name in names:
+        trigger(node, name, "last", name)
+    clients = [Client(node) for _ in range(20)]
+    for client in clients:
+        client.send(b"".join(message("pusher:subscribe", {"channel": name}) for name in names))
+    for client in clients[::2]:
+        client.close()
+    expected = [(SUCCEEDED, name, {}) for name in names] + [("last", name, name) for name in names]
+    for client in clients[1::2]:
+        assert sorted(client.next() for _ in expected) == sorted(expected)
+        assert client.drain_events() == []
+
+
 def test_a_member_with_two_tabs_is_one_member_and_leaves_with_the_last(scene):
     node = scene.start()
     alice = Client(node).join(ROOM, "alice", {"name": "Alice"})

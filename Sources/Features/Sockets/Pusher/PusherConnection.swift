@@ -6,6 +6,7 @@ import Keyspace
 import Live
 import Machine
 import Monitoring
+import Pools
 import Pusher
 import Safety
 import ShardRuntime
@@ -28,6 +29,8 @@ final class PusherConnection: StreamTranslator {
     /// The memory of the frames that were made for this client since its output was last empty.
     private var unsentBytes = 0
     private var held: HeldBytes?
+    /// It has a place in `CacheReads`, where one stands for all its channels.
+    private var awaitsCacheTurn = false
 
     private var connection: Connection { session.connection }
     /// nil once the connection has ended.
@@ -181,16 +184,7 @@ final class PusherConnection: StreamTranslator {
         case .release(let key):
             let name = RecordName(table: table, key: key.bytes)
             PresentClients.releasePresences(of: stream, on: &shard) { $0.name == name }
-        case .readCache(let channel):
-            PusherTable.submit(.get, .cache(channel), on: &shard) { shard, result in
-                self.applyInput(on: &shard) { client in
-                    guard result.status == .ok || result.status == .notFound else {
-                        return [.close(.overCapacity)]
-                    }
-                    let record = result.status == .ok ? result.body : nil
-                    return client.didReadCache(channel, record: record)
-                }
-            }
+        case .readCache(let channel): readCacheInTurn(of: channel, on: &shard)
         case .publish(let channel, let event):
             PusherTable.submit(
                 .publish, .events(channel), value: event.value, as: .pusherClient, on: &shard
@@ -219,6 +213,44 @@ final class PusherConnection: StreamTranslator {
         shard.runLater(onShard: shard.shardIndex) { [session] shard in
             guard session.isActive else { return }
             session.beginClose(WebSocketCode(rawValue: reason.code), reason.reason, on: &shard)
+        }
+    }
+
+    // MARK: Cache channels
+
+    private func readCacheInTurn(of channel: ChannelName, on shard: inout Shard) {
+        let tenant = shard.tenant(of: connection)
+        let reads = shard[.routes].state(orMake: CacheReads.init)
+        if reads.tryBegin(for: tenant) { return readCache(of: channel, for: tenant, on: &shard) }
+        client.postponeCacheRead(of: channel)
+        if !exchange(&awaitsCacheTurn, with: true) { reads.enqueue(self, for: tenant) }
+    }
+
+    private func readCache(of channel: ChannelName, for tenant: Tenant, on shard: inout Shard) {
+        PusherTable.submit(.get, .cache(channel), on: &shard) { shard, result in
+            shard.runInTurn(of: tenant) { shard in
+                self.applyInput(on: &shard) { client in
+                    guard result.status == .ok || result.status == .notFound else {
+                        return [.close(.overCapacity)]
+                    }
+                    let record = result.status == .ok ? result.body : nil
+                    return client.didReadCache(channel, record: record)
+                }
+                Self.readNextCache(for: tenant, on: &shard)
+            }
+        }
+    }
+
+    private static func readNextCache(for tenant: Tenant, on shard: inout Shard) {
+        let reads = shard[.routes].state(orMake: CacheReads.init)
+        while let next = reads.popNextOrEnd(for: tenant) {
+            guard next.stream != nil, let channel = next.client.resumeCacheRead() else {
+                next.awaitsCacheTurn = false
+                continue
+            }
+            // More of its channels may wait.
+            reads.enqueue(next, for: tenant)
+            return next.readCache(of: channel, for: tenant, on: &shard)
         }
     }
 }

@@ -1,7 +1,7 @@
 import Buffers
 import Machine
 import Monitoring
-package import Pools
+public import Pools
 
 /// Runs the shard's work as its `Scheduler` and the node's CPU quota allow.
 ///
@@ -165,6 +165,12 @@ extension Shard {
     ) {
         if !turn.isBusy { chargeStepTime(to: tenant) }
         scheduling.add(work, as: kind, for: tenant)
+    }
+
+    /// Runs `step` later, when it is the tenant's turn, and charges its time to the tenant. The caller
+    /// must bound how many steps wait.
+    public mutating func runInTurn(of tenant: Tenant, _ step: @escaping (inout Shard) -> Void) {
+        scheduleWork(.job(step), as: .request, for: tenant)
     }
 
     /// Whether a connection's input has to wait for its tenant's turn. It stays unread until then.
