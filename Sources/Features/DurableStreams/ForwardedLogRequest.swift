@@ -20,6 +20,11 @@ final class ForwardedLogRequest: LiveResponse {
     }
 
     private let name: KeyName
+    /// The log that the client has named. A step may concern another.
+    private let calledName: LogName
+    /// Each attempt packs it anew, because a replica refuses it if its user has lost a credential since.
+    private let caller: Caller
+    /// What follows the caller in the flow's message.
     private let request: [UInt8]
     private let memory: HeldBytes
     private let isWrite: Bool
@@ -31,10 +36,12 @@ final class ForwardedLogRequest: LiveResponse {
     private var receiver: ((inout Shard, Part) -> Void)?
 
     private init(
-        _ name: KeyName, request: [UInt8], memory: HeldBytes, isWrite: Bool, isLive: Bool,
-        at nowMs: UInt64
+        _ name: KeyName, calledName: LogName, caller: Caller, request: [UInt8], memory: HeldBytes,
+        isWrite: Bool, isLive: Bool, at nowMs: UInt64
     ) {
         self.name = name
+        self.calledName = calledName
+        self.caller = caller
         self.request = request
         self.memory = memory
         self.isWrite = isWrite
@@ -112,10 +119,8 @@ final class ForwardedLogRequest: LiveResponse {
         _ call: DurableCall, at name: LogName, step: ForkStep?, bytes: [UInt8], token: Stamp?,
         on shard: inout Shard
     ) -> ForwardedLogRequest? {
-        var packer = Packer()
-        packer.put(call.name.stored)
         let caller = call.credential.caller(atMs: shard.turn.wallMs)
-        shard.packAuthor(caller, into: &packer)
+        var packer = Packer()
         packer.put(call.credential.endsAtMs)
         packer.put(caller.login.id)
         packer.put(call.network)
@@ -128,7 +133,8 @@ final class ForwardedLogRequest: LiveResponse {
         guard memory.tryGrow(by: packer.bytes.count) else { return nil }
         let isWrite = step.map { $0 != .read && $0 != .inspect } ?? call.format.contains(.withToken)
         let forwarded = ForwardedLogRequest(
-            KeyName(name), request: packer.bytes, memory: memory, isWrite: isWrite,
+            KeyName(name), calledName: call.name, caller: caller, request: packer.bytes,
+            memory: memory, isWrite: isWrite,
             isLive: step == nil && call.request.live != .no, at: shard.turn.nowMs)
         forwarded.openFlow(on: &shard)
         return forwarded
@@ -142,10 +148,13 @@ final class ForwardedLogRequest: LiveResponse {
                 self.finish(failure: .retryLater(ErrorText(Shard.noReplica)), on: &$0)
             }
         }
+        var start = Packer()
+        start.put(calledName.stored)
+        shard.packAuthor(caller, into: &start)
         var packer = Packer()
         packer.put(name)
         packer.put(stamps: shard.lastWriteStamps(inGroup: group))
-        packer.put(request)
+        packer.put(start.bytes + request)
         flow = shard.openFlow(to: replica, shard: group, kind: .http, first: packer.bytes) {
             shard, _, event in
             switch event {

@@ -6,6 +6,7 @@ All tests share four nodes with two copies, and the last ones stop some of them.
 
 import itertools
 import random
+import signal
 import statistics
 import threading
 import time
@@ -157,6 +158,30 @@ def test_a_token_holds_up_only_its_own_client(cluster):
                 redis("SCRIPT", "KILL")
         assert set(values) == {"old"}
         assert [waiting.read().json["value"], waiting.read().status] == ["old", 201]
+
+
+def test_a_sign_out_that_crosses_a_request_fails_no_other_request_for_that_key(cluster):
+    node = stranger(cluster, "rooms")
+    node.expect(201, "POST", "/rooms/append/k", {"value": 1}, cluster.token)
+    phone, laptop = make_token("carol", sid="phone"), make_token("carol", sid="laptop")
+    with link(node) as shared, link(node) as reader:
+        for client in [shared, reader]:
+            client.expect(200, "GET", "/rooms/key/k", token=laptop)
+        # When it wakes, the node forwards these requests before it has heard of the sign-out.
+        node.freeze()
+        try:
+            revocation = {"sub": "carol", "sid": "phone"}
+            assert (
+                cluster.holders("k", "rooms")[0].request("POST", "/token/revoke", revocation, cluster.token).status
+                < 300
+            )
+            tokens = [phone, laptop, make_token("dave")]
+            shared.send(b"".join(encode_request("GET", "/rooms/key/k", None, token) for token in tokens))
+            reader.send(encode_request("GET", "/rooms/log/k", None, laptop))
+        finally:
+            node.process.send_signal(signal.SIGCONT)
+        shared.read()
+        assert [shared.read().status, shared.read().status, reader.read().status] == [200, 200, 200]
 
 
 def test_a_pipeline_keeps_its_order(cluster):

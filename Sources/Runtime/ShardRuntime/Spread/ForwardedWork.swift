@@ -138,12 +138,16 @@ extension Unpacker {
 /// The formats of forwarded work and of its reply. The work has one number and one last argument,
 /// and its kind and form say what they are.
 extension Shard {
-    mutating func packWork(_ work: TableWork, addsTable: Bool, token: Stamp?) -> [UInt8] {
+    mutating func packWork(
+        _ work: TableWork, addsTable: Bool, token: Stamp?
+    ) -> (bytes: [UInt8], authorRange: Range<Int>) {
         var packer = Packer()
         packer.put(work.kind.rawValue)
         packer.put(work.form.rawValue)
         packer.put(work.consistency.rawValue)
+        let authorStart = packer.bytes.count
         packAuthor(work.caller, into: &packer)
+        let authorRange = authorStart..<packer.bytes.count
         packer.put(Array(store.contentTypes.text(of: work.contentType)))
         packer.put(work.needsSync)
         packer.put(work.isHead)
@@ -159,11 +163,11 @@ extension Shard {
             packer.put(UInt32(query.limit))
             packer.put(query.states?.rawValue ?? 0)
             packer.put(query.name?.bytes ?? [])
-            return packer.bytes
+            return (packer.bytes, authorRange)
         }
         guard work.kind == .append else {
             packer.put(optional: unsafe (work.ifNoneMatch ?? work.from).map { unsafe Array($0) })
-            return packer.bytes
+            return (packer.bytes, authorRange)
         }
         let options = unsafe work.appendOptions
         packer.put(Int64(options.count ?? -1))
@@ -175,7 +179,17 @@ extension Shard {
             packer.put(digest.high)
             packer.put(digest.low)
         }
-        return packer.bytes
+        return (packer.bytes, authorRange)
+    }
+
+    /// A replica refuses a flow whose request was packed before its user lost a credential. The same
+    /// bytes would be refused again and again, and with them the other clients' requests for that key.
+    mutating func repackWork(of request: Forwarding.Request) -> [UInt8] {
+        var author = Packer()
+        packAuthor(request.caller, into: &author)
+        var bytes = request.bytes
+        bytes.replaceSubrange(request.authorRange, with: author.bytes)
+        return bytes
     }
 
     mutating func unpackWork(from bytes: [UInt8], on flow: Flow) -> ForwardedWork? {

@@ -7,6 +7,8 @@ import Storage
 package final class Forwarding {
     struct Request {
         let bytes: [UInt8]
+        /// Where `bytes` name the caller, and the guard up to which its credential was valid.
+        let authorRange: Range<Int>
         let ticket: UInt64
         let caller: Caller
         let isWrite: Bool

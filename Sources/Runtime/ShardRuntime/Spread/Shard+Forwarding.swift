@@ -64,9 +64,10 @@ extension Shard {
             unsafe table.map { unsafe KeyName(table: $0, key: Array(work.key)) }
             ?? keyName(of: work)
         let isWrite = work.kind.isWrite
-        let request = unsafe Forwarding.Request(
-            bytes: packWork(work, addsTable: table == nil, token: token), ticket: ticket,
-            caller: work.caller, isWrite: isWrite)
+        let (bytes, authorRange) = unsafe packWork(work, addsTable: table == nil, token: token)
+        let request = Forwarding.Request(
+            bytes: bytes, authorRange: authorRange, ticket: ticket, caller: work.caller,
+            isWrite: isWrite)
         clientMemory.forceAcquire(request.bytes.count, for: request.tenant)
         let known = peers.forwarding.keys[name]
         let key = known ?? Forwarding.Key()
@@ -143,7 +144,10 @@ extension Shard {
             }
         }
         key.flow = flow
-        for request in key.queue.takeRequestsToSend() { sendFlowMessage(request.bytes, on: flow) }
+        for request in key.queue.takeRequestsToSend() {
+            let bytes = key.queue.attempts == 0 ? request.bytes : repackWork(of: request)
+            sendFlowMessage(bytes, on: flow)
+        }
     }
 
     private mutating func retryForwarding(_ key: Forwarding.Key, name: KeyName, isRefused: Bool) {
