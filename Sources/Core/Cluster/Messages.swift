@@ -43,6 +43,9 @@ public struct Entry: Equatable, Sendable {
     /// The `key` of an entry that holds a guard, such as an access rule or a revocation.
     public static let guardMark = Array("guard".utf8)
 
+    /// Whether the record can travel between nodes. Only one from before the first join can be too long.
+    public var fitsInMessage: Bool { value.count <= Keyspace.clusterValueBytesMax + (1 << 20) }
+
     /// Whether the record must be in effect before any later one is merged. See `GuardOrder`.
     public var isGuard: Bool { key == Self.guardMark }
 

@@ -94,6 +94,14 @@ extension Store {
         }
     }
 
+    /// Such a record is from before the first join. No copy has it, so it exists only on this node.
+    public mutating func isTooLongToReplicate(_ name: RecordName) -> Bool {
+        // Making the entry copies the value.
+        let valueCount = unsafe lastVersion(of: name)?.valueCount ?? 0
+        guard valueCount > Keyspace.clusterValueBytesMax else { return false }
+        return replicationEntry(of: name)?.fitsInMessage == false
+    }
+
     /// Removes a record up to a stamp. Only the journal learns of it, so that no restart brings the
     /// record back. Returns false if a newer record stays.
     public mutating func removeLocalCopy(of name: RecordName, upTo stamp: Stamp) -> Bool {

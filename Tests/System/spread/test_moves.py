@@ -406,6 +406,30 @@ def test_going_back_to_one_node_keeps_every_file(home):
         await_status(one, "All is well.")
 
 
+def test_a_value_that_is_too_long_for_a_cluster_stays_on_its_node_when_its_group_leaves(home):
+    with Spread(binary(), home, 1, shards=1) as cluster:
+        first = cluster.nodes[0]
+
+        def ask(*command):
+            with closing(first.connect()) as redis:
+                redis("SELECT", "shop")
+                return redis(*command)
+
+        def set_weight(weight, group_count):
+            eventually(lambda: refusal(first, "CLUSTER", "RESHARD", first.name, weight) == "OK", "no reshard", first)
+            eventually(lambda: f"holds {group_count} of 128" in first.status(), "the groups do not move", first)
+
+        for field in range(4):
+            ask("HSET", "long", field, "x" * 4_200_000)
+        ask("SET", "short", 1)
+        cluster.add()
+        cluster.add()
+        set_weight(0, 0)
+        eventually(lambda: first.metric("keys") <= 1, "the node keeps the records of other nodes", first)
+        set_weight(100, 128)
+        assert [ask("GET", "short"), ask("HLEN", "long")] == ["1", 4]
+
+
 def test_a_file_does_not_count_as_lost_while_its_only_holder_is_busy(home):
     with Spread(binary(), home, 2, "--test-routes", "--client-memory", "64MiB", replicas="all", shards=1) as cluster:
         holder, other = cluster.nodes

@@ -80,7 +80,6 @@ extension Shard {
         guard copy.includes(group: group),
             copy.includes(writeAt: entry.stamp, isDrafted: agreement == .drafted)
         else { return false }
-        // A longer record is from before the first join, and has never left this node.
-        return store.replicationEntry(of: name)?.value.count ?? 0 <= Keyspace.clusterValueBytesMax
+        return !store.isTooLongToReplicate(name)
     }
 }

@@ -23,7 +23,7 @@ extension Shard {
         var isClean = true
         repeat {
             if let name = walk.leftOver.popLast() {
-                guard store.isSpread(name) else { continue }
+                guard store.isSpread(name), !store.isTooLongToReplicate(name) else { continue }
                 let isLocked = hasLocks && mustWaitForLock(store.hash(of: name))
                 if isLocked || !store.removeLocalCopy(of: name, upTo: stamp) { isClean = false }
             } else if walk.isAtEnd {

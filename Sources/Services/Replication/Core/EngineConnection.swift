@@ -137,9 +137,8 @@ final class EngineConnection: Hosted {
     }
 
     /// Whether a record fits in an engine message. One that does not would block all later records.
-    /// Only a record from before the first join can be too long.
     func fitsInMessage(_ entry: Entry) -> Bool {
-        if entry.value.count <= Keyspace.clusterValueBytesMax + (1 << 20) { return true }
+        if entry.fitsInMessage { return true }
         log.error(
             "record too long for the cluster", ("bytes", entry.value.count),
             ("hint", "it stays on this node alone: split it into records of at most 14 MiB"))
