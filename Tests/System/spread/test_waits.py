@@ -6,15 +6,17 @@ The tests with the marker `all` wait for real timeouts.
 import itertools
 import signal
 from contextlib import ExitStack, closing
+from select import select
 
 import pytest
 
 from harness import until
 from harness.faults import HANG, Faults
-from harness.http1 import Connection, encode_request
+from harness.http1 import Connection, Origin, encode_request
 from harness.node import binary
 from harness.resp import Refusal
 from harness.spread import LONG_TIMEOUT_S, Spread
+from harness.subscribers import SIGNING_KEY, make_token
 from harness.threads import stopped_thread
 
 
@@ -49,6 +51,33 @@ def test_a_key_stays_readable_when_its_request_is_lost_in_a_rebuild_of_nats(home
         asker.signal_engine(signal.SIGSTOP)
         assert send(stack, asker, "GET", path).read().status in [200, 503]
         eventually(lambda: asker.request("GET", path).status == 200, "the key stays unreadable", asker)
+
+
+def test_a_flood_of_requests_that_wait_for_replicas_leaves_others_their_lists(home):
+    with (
+        Spread(binary(), home, 3, "--ttl", "60s", shards=1, env={"JWT_SECRET": SIGNING_KEY}) as cluster,
+        ExitStack() as stack,
+    ):
+        asker, slow, _ = cluster.nodes
+        asker.expect(201, "PUT", "/shop/key/k", {"value": 1}, cluster.token)
+        stranger = Origin(asker, "127.0.0.9")
+
+        def is_refused():
+            probe = send(stack, stranger, "GET", "/missing")
+            return select([probe.socket], [], [], 0.2)[0] and probe.read().status == 503
+
+        slow.freeze()
+        try:
+            # Only the replicas know whether a table exists, and anybody may ask.
+            for _ in range(5):
+                flood = stack.enter_context(closing(Connection(stranger)))
+                flood.send(encode_request("GET", "/missing") * 900)
+            eventually(is_refused, "the flood has no limit", asker)
+            lists = [send(stack, asker, "GET", "/shop/keys", token=one) for one in [make_token("alice"), cluster.token]]
+            asker.expect(200, "GET", "/health")
+        finally:
+            slow.process.send_signal(signal.SIGCONT)
+        assert [client.read().json for client in lists] == [["k"], ["k"]]
 
 
 @pytest.mark.all

@@ -108,7 +108,8 @@ final class Listing {
             (listing, connection, table: TableNumber?, shard) in
             listing.startIfPermitted(table, for: connection, on: &shard)
         }
-        shard.findTableOnReplicas(name ?? [], having: freshness, then: found)
+        let tenant = shard.tenant(of: connection)
+        shard.findTableOnReplicas(name ?? [], having: freshness, for: tenant, then: found)
     }
 
     /// The replicas have said whether they know the table.
@@ -331,8 +332,8 @@ final class Listing {
         on shard: inout Shard
     ) {
         requested.insert(source)
-        guard shard.replyMemory.admits(ListingPage.bytesMax, for: shard.tenant(of: connection))
-        else {
+        let tenant = shard.tenant(of: connection)
+        guard shard.replyMemory.admits(ListingPage.bytesMax, for: tenant) else {
             let again = continuation(for: connection) { (listing, connection, _: Void, shard) in
                 listing.requested.remove(source)
                 listing.advance(for: connection, on: &shard)
@@ -345,7 +346,7 @@ final class Listing {
             listing.receive(page.makeListingPage(countedIn: shard.clientMemory), from: source)
             listing.advance(for: connection, on: &shard)
         }
-        shard.gather(job, from: groups, having: freshness, then: received)
+        shard.gather(job, from: groups, having: freshness, for: tenant, then: received)
     }
 
     /// Whether a page with a limit must end here: it is long enough, or the memory for clients is

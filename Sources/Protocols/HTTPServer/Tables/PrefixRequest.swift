@@ -98,17 +98,19 @@ struct PrefixRequest {
         guard deletes else {
             let client = (shard: shard.shardIndex, ticket: ticket, checkedMs: shard.turn.nowMs)
             let job = PrefixCount(walk: walk, credential: credential, client: client)
-            return shard.gather(job, in: table, having: freshness) {
+            return shard.gather(job, in: table, having: freshness, for: tenant) {
                 finish(with: PrefixResult($1), on: &$0)
             }
         }
         let job = PrefixDeletion(walk, credential, by: caller, needsSync: needsSync)
-        shard.gather(job, in: table, having: freshness) { finish(with: PrefixResult($1), on: &$0) }
+        shard.gather(job, in: table, having: freshness, for: tenant) {
+            finish(with: PrefixResult($1), on: &$0)
+        }
     }
 
     /// Asks the replicas for a table that this node does not know, and runs the request if they have it.
     private func run(inUnknownTable name: [UInt8], on shard: inout Shard) {
-        shard.findTableOnReplicas(name, having: freshness) { shard, result in
+        shard.findTableOnReplicas(name, having: freshness, for: tenant) { shard, result in
             guard case .success(let table?) = result else {
                 return finish(
                     with: PrefixResult(result.map { _ in PrefixResult(count: 0) }), on: &shard)

@@ -1,6 +1,7 @@
 import Accounts
 import HTTPAPI
 import Keyspace
+import Pools
 import Safety
 import ShardRuntime
 import Storage
@@ -105,7 +106,8 @@ enum TableRoutes {
         guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
             return
         }
-        shard.findTableOnReplicas(name, having: []) { shard, result in
+        let tenant = shard.tenant(of: connection)
+        shard.findTableOnReplicas(name, having: [], for: tenant) { shard, result in
             shard.deliverReplyInOrder(ticket) { shard, connection, format in
                 switch result {
                 case .success(let table?):

@@ -89,7 +89,7 @@ extension Shard {
         guard let index = mail.pending.index(ofTicket: ticket) else { return }
         let waits = [
             ("forwarded_keys", peers.forwarding.keys.count),
-            ("gathers", mail.gatherCount),
+            ("gathers", mail.gatherSlots.count),
             ("queries", peers.questions.queryCount),
             ("receipts", peers.questions.receiptWaitCount),
             ("leases", peers.leaseWaiters.stepCount + peers.groupWaiters.stepCount),

@@ -36,8 +36,7 @@ import Storage
     /// The requests of this shard's clients that count or delete by prefix, and have no reply yet.
     /// The work may go on after its client has left, so the connection limit does not bound it.
     package var prefixRequests: Pool
-    /// The requests about many groups that this shard has asked for, or serves.
-    var gatherCount = 0
+    var gatherSlots = GatherSlots()
     /// Replies to each shard that found its mailbox full.
     @usableFromInline var backlogs: [[OwnedMessage]]
     /// It includes each shard that has a backlog.

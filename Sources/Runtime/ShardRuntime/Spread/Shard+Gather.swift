@@ -2,6 +2,7 @@ package import Cluster
 import HookDelivery
 package import Keyspace
 import Machine
+package import Pools
 import Replication
 import Safety
 import Storage
@@ -22,6 +23,7 @@ private final class Gathering<Job: GatherJob> {
 
     let job: Job
     let freshness: Freshness
+    let tenant: Tenant
     /// nil once it has been called.
     var then: Callback<Then>?
     var missing: GroupSet
@@ -31,8 +33,9 @@ private final class Gathering<Job: GatherJob> {
     /// nil until a replica has failed.
     var retry: Retry?
 
-    init(_ job: Job, groups: GroupSet, freshness: Freshness, then: @escaping Then) {
+    init(_ job: Job, groups: GroupSet, freshness: Freshness, tenant: Tenant, then: @escaping Then) {
         self.job = job
+        self.tenant = tenant
         missing = groups
         self.freshness = freshness
         self.then = Callback(then)
@@ -74,15 +77,15 @@ private struct GuardedJob<Job: GatherJob>: ShardJob {
 /// Asks one replica of each group. A result covers every group that was asked for, or there is
 /// none.
 extension Shard {
-    /// Both as a caller and as a replica. The work goes on after its client has left.
-    private static var gatheringsMax: Int { 4096 }
-
     /// Runs a job wherever a table's records are.
     package mutating func gather<Job: GatherJob>(
         _ job: Job, in table: TableNumber, having freshness: Freshness = [],
+        for tenant: Tenant = .backend,
         then: @escaping (inout Shard, Result<Job.Output, GatherFailure>) -> Void
     ) {
-        if store.isSpread(table) { return gather(job, from: .all, having: freshness, then: then) }
+        if store.isSpread(table) {
+            return gather(job, from: .all, having: freshness, for: tenant, then: then)
+        }
         let run = { (shard: inout Shard, isCommitted: Bool) in
             guard isCommitted else { return then(&shard, .failure(.stale)) }
             shard.runOnAllShards(job) { shard, parts in
@@ -97,13 +100,14 @@ extension Shard {
     /// Calls `then` once, after it has returned.
     package mutating func gather<Job: GatherJob>(
         _ job: Job, from groups: GroupSet, having freshness: Freshness = [],
+        for tenant: Tenant = .backend,
         then: @escaping (inout Shard, Result<Job.Output, GatherFailure>) -> Void
     ) {
-        let gathering = Gathering(job, groups: groups, freshness: freshness, then: then)
-        mail.gatherCount += 1
-        guard mail.gatherCount <= Self.gatheringsMax else {
-            return finishGathering(gathering, failure: .busy)
+        guard mail.gatherSlots.tryBeginAsking(for: tenant) else {
+            return runLater(onShard: shardIndex) { then(&$0, .failure(.busy)) }
         }
+        let gathering = Gathering(
+            job, groups: groups, freshness: freshness, tenant: tenant, then: then)
         sendGatherRequests(for: groups, gathering: gathering)
     }
 
@@ -180,7 +184,7 @@ extension Shard {
     private mutating func finishGathering<Job>(_ gathering: Gathering<Job>, failure: GatherFailure?)
     {
         guard let then = gathering.then.take() else { return }
-        mail.gatherCount -= 1
+        mail.gatherSlots.endAsking(for: gathering.tenant)
         guard let failure else {
             return then.invoke(&self, .success(Job.Output(joining: gathering.results)))
         }
@@ -199,7 +203,7 @@ extension Shard {
         let writes = unpacker.readStamps()
         guard map <= store.mapView?.map.number ?? 0,
             groups.isSubset(of: store.mapView?.served ?? .all),
-            !isCatchingUp, mail.gatherCount < Self.gatheringsMax,
+            !isCatchingUp, mail.gatherSlots.mayServeMore,
             var job = Job.unpack(from: &unpacker, flow: flow, on: &self), unpacker.isValid
         else { return refuseFlow(flow) }
         job.groups = groups
@@ -207,9 +211,9 @@ extension Shard {
         flow.handler = { _, _, event in
             if case .ended = event { held.isWanted.withLock { $0 = false } }
         }
-        mail.gatherCount += 1
+        mail.gatherSlots.beginServing()
         let reply = { (shard: inout Shard, ending: JobEnd, results: [Job.Output]) in
-            shard.mail.gatherCount -= 1
+            shard.mail.gatherSlots.endServing()
             var packer = Packer()
             packer.put(ending.rawValue)
             Job.Output(joining: results).pack(into: &packer)

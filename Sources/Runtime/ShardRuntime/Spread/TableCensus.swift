@@ -1,5 +1,6 @@
 import Cluster
 package import Keyspace
+package import Pools
 import Safety
 import Storage
 
@@ -164,10 +165,11 @@ extension Shard {
 
     /// Asks the replicas about a spread table of the shared space. nil: it has no records.
     package mutating func findTableOnReplicas(
-        _ name: [UInt8], having freshness: Freshness,
+        _ name: [UInt8], having freshness: Freshness, for tenant: Tenant,
         then: @escaping (inout Shard, Result<TableNumber?, GatherFailure>) -> Void
     ) {
-        gather(TableCensus(.anyRecord(name)), from: .all, having: freshness) { shard, result in
+        let census = TableCensus(.anyRecord(name))
+        gather(census, from: .all, having: freshness, for: tenant) { shard, result in
             guard case .success(let found) = result, !found.tables.isEmpty else {
                 return then(&shard, result.map { _ in nil })
             }
