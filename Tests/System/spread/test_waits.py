@@ -5,7 +5,8 @@ The tests with the marker `all` wait for real timeouts.
 
 import itertools
 import signal
-from contextlib import ExitStack, closing
+import threading
+from contextlib import ExitStack, closing, suppress
 from select import select
 
 import pytest
@@ -78,6 +79,43 @@ def test_a_flood_of_requests_that_wait_for_replicas_leaves_others_their_lists(ho
         finally:
             slow.process.send_signal(signal.SIGCONT)
         assert [client.read().json for client in lists] == [["k"], ["k"]]
+
+
+def test_a_user_whose_reads_wait_for_memory_keeps_nobody_from_that_key(home):
+    options = "--ttl", "60s", "--client-memory", "12MiB", "--max-value", "1MiB"
+    with (
+        Spread(binary(), home, 3, *options, shards=1, env={"JWT_SECRET": SIGNING_KEY}) as cluster,
+        ExitStack() as stack,
+    ):
+        holder, (asker,) = cluster.holders("k", "shop")[0], cluster.non_holders("k", "shop")
+        paths = ["/shop/key/k", *(f"/shop/key/{{k}}{number}" for number in range(10))]
+        paths = [path.replace("{", "%7B").replace("}", "%7D") for path in paths]
+        for path in paths:
+            holder.expect(201, "PUT", path, {"value": "v" * 1_000_000}, cluster.token)
+        mallory, slow_links, is_over = make_token("mallory"), [], threading.Event()
+
+        def trickle():
+            """The node closes a connection that reads nothing."""
+            while not is_over.wait(0.02):
+                for one in slow_links:
+                    with suppress(OSError):
+                        one.socket.recv(8192)
+
+        def lacks_memory():
+            for path in paths[1:]:
+                one = stack.enter_context(closing(Connection(Origin(holder, "127.0.0.9", is_slow=True))))
+                one.send(encode_request("GET", path, token=mallory) * 40)
+                one.socket.setblocking(False)
+                slow_links.append(one)
+            return not select([send(stack, holder, "GET", paths[0], token=mallory).socket], [], [], 1)[0]
+
+        threading.Thread(target=trickle).start()
+        stack.callback(is_over.set)
+        eventually(lambda: lacks_memory() and holder.metric("client_memory_used_bytes") > 5e6, "no shortage", holder)
+        # Each of these reads may wait for 5 s.
+        stack.enter_context(closing(Connection(asker))).send(encode_request("GET", paths[0], token=mallory) * 30)
+        asker.expect(200, "GET", "/health")
+        assert send(stack, asker, "HEAD", paths[0], token=make_token("alice")).head().status == 200
 
 
 @pytest.mark.all

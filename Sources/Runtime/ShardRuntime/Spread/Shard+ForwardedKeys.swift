@@ -1,5 +1,6 @@
 import Cluster
 package import Keyspace
+import Pools
 import Storage
 import Wire
 
@@ -25,11 +26,44 @@ private final class ForwardedKey {
     var isRefusing = false
     /// `runForwardedQueue` is running.
     var isInLoop = false
+    /// The pending read that the next request waits for.
+    private(set) var holdingRead: UInt32?
+    /// The reads that wait for memory and hold nothing up, each with its tenant's later reads.
+    private var slowReads: [Tenant: (sequence: UInt32, later: [Request])] = [:]
 
     init(_ name: KeyName, flow: Flow, proxiedSession: Connection) {
         self.name = name
         self.flow = flow
         self.proxiedSession = proxiedSession
+    }
+
+    func hold(forRead sequence: UInt32) {
+        isHeld = true
+        holdingRead = sequence
+    }
+
+    /// Lets the other requests pass the read that holds them. It no longer counts as running.
+    func setHoldingReadAside(of tenant: Tenant) {
+        guard let sequence = holdingRead.take() else { return }
+        slowReads[tenant] = (sequence, [])
+        runningCount -= 1
+    }
+
+    /// False: the request is no read, or its tenant has no slow one.
+    func queueBehindSlowRead(_ request: Request, of tenant: Tenant) -> Bool {
+        guard request.work.kind == .get, slowReads[tenant] != nil else { return false }
+        slowReads[tenant]?.later.append(request)
+        return true
+    }
+
+    /// Call when a pending request has its result. Returns the reads that were queued behind it.
+    func didFinish(_ sequence: UInt32, of tenant: Tenant) -> [Request] {
+        if holdingRead == sequence { holdingRead = nil }
+        guard slowReads[tenant]?.sequence == sequence else {
+            runningCount -= 1
+            return []
+        }
+        return slowReads.removeValue(forKey: tenant)?.later ?? []
     }
 }
 
@@ -38,6 +72,8 @@ private final class ForwardedKey {
 extension Shard {
     /// A proxied session outlasts every wait for a lease or a majority.
     private static var proxiedSessionIdleMs: UInt64 { 60_000 }
+    /// How long a read that waits for memory holds up its key. Most wait only for the next turn.
+    private static var readHoldMs: UInt64 { 100 }
 
     /// Whether this node serves a key.
     public func servesKey(_ name: KeyName) -> Bool {
@@ -151,6 +187,8 @@ extension Shard {
                 continue
             }
             key.queue.removeFirst()
+            let sender = tenant(of: work.caller, from: key.proxiedSession)
+            if key.queueBehindSlowRead((work, sequence), of: sender) { continue }
             startForwardedWork(work, for: key, sequence: sequence)
         }
     }
@@ -220,7 +258,7 @@ extension Shard {
                 let reply = ForwardedReply(
                     status: result.status, tag: result.tag, extras: result.extras,
                     body: unsafe Array(result.body), reason: result.reason)
-                key.runningCount -= 1
+                let laterReads = key.didFinish(sequence, of: tenant)
                 if isRead || reply.isRefusal,
                     !shard.hasMemoryToCopy(bytes: reply.body.count, for: tenant)
                 {
@@ -230,16 +268,43 @@ extension Shard {
                 } else {
                     shard.sendForwardedReply(reply, for: key, sequence: sequence)
                 }
+                if reply.status == .serviceUnavailable {
+                    // Otherwise each of them would wait as long again.
+                    for (_, later) in laterReads {
+                        shard.sendUnavailable(Outcome.outOfClientMemory, for: key, sequence: later)
+                    }
+                } else if !laterReads.isEmpty {
+                    key.queue.insert(contentsOf: laterReads, at: key.queue.startIndex)
+                }
                 shard.runForwardedQueue(key)
             }
         }
         switch submitted {
         case .done(let outcome): unsafe sendForwardedOutcome(outcome, for: key, sequence: sequence)
         case .busy: key.isRefusing = true
-        case .pending:
+        case .pending where isRead && !isStrong:
             // Reads that wait for memory would all be answered, however full the flow is.
-            let holds = isStrong ? !store.isStrong(work.table) && !isOrdered : isRead
+            key.hold(forRead: sequence)
+            limitHold(ofRead: sequence, by: tenant, keyHash: work.hash, for: key)
+        case .pending:
+            let holds = isStrong && !store.isStrong(work.table) && !isOrdered
             if holds || key.proxiedSession.flags.contains(.awaitsCluster) { key.isHeld = true }
+        }
+    }
+
+    /// A tenant above its share waits seconds for memory, and all clients of the other node share the
+    /// key's queue. So they pass that tenant's reads, as they would on this node. Nobody passes a read
+    /// that waits for a lock.
+    private mutating func limitHold(
+        ofRead sequence: UInt32, by tenant: Tenant, keyHash: UInt64, for key: ForwardedKey
+    ) {
+        after(ms: Self.readHoldMs) { shard in
+            guard key.flow.isOpen, key.holdingRead == sequence else { return }
+            if shard.hasLocks, shard.mustWaitForLock(keyHash) {
+                return shard.limitHold(ofRead: sequence, by: tenant, keyHash: keyHash, for: key)
+            }
+            key.setHoldingReadAside(of: tenant)
+            shard.runForwardedQueue(key)
         }
     }
 
