@@ -337,9 +337,9 @@ def test_a_repeat_changes_nothing_whatever_has_happened_since(site, import_lines
     site.notify("own keep", "new", keep=1)
     before = records(site)
     ended = import_lines(site, lines)
-    expected = {"already there": 20, "no longer there": 5, "beyond keep or keep_for": 7}
-    # The emptied inbox does not show whose entries it has had.
-    assert (ended.code, ended.counts, ended.named_lines) == (0, expected, [21, 22, 23, 24]), ended
+    expected = {"already there": 20, "not stored": 5, "beyond keep or keep_for": 7}
+    # An inbox does not show that it has had the entries which were withdrawn.
+    assert (ended.code, ended.counts, ended.named_lines) == (3, expected, [18, 21, 22, 23, 24]), ended
     assert records(site) == before
 
 
@@ -351,15 +351,26 @@ def test_history_that_a_newer_notification_has_shut_out_is_named(site, import_li
     ended = import_lines(site, lines)
     assert (ended.code, ended.counts) == (3, {"imported": 1, "already there": 2, "not stored": 6}), ended
     assert ended.named_lines == [1, 2, 4, 5, 6, 7]
-    assert 'line 1: not stored: the inbox "late" already has a later entry' in ended.errors
+    assert 'line 1: not stored: the inbox "late" has had a later entry' in ended.errors
 
 
-def test_a_line_whose_fate_the_inbox_does_not_show_is_named(site, import_lines):
-    assert import_lines(site, history("u", 3)).code == 0
-    site.withdraw("u", "n2")
-    site.notify("u", "new")
-    ended = import_lines(site, history("u", 3))
-    assert (ended.code, ended.counts, ended.named_lines) == (0, {"already there": 2, "no longer there": 1}, [3])
+@pytest.mark.parametrize("first_import", [slice(0), slice(1, 2)], ids=["none", "a later line"])
+def test_a_line_that_is_shut_out_fails_although_the_user_has_marked_entries(site, import_lines, first_import):
+    lines = history("u", 2)
+    assert import_lines(site, lines[first_import]).code == 0
+    for _ in range(4):
+        site.mark("u", [site.notify("u", "new")])
+    ended = import_lines(site, lines)
+    assert ended.code == 3 and 1 in ended.named_lines, ended
+
+
+def test_a_line_that_the_first_export_has_missed_fails_in_a_full_inbox(site, import_lines):
+    site.set_rules(keep=5)
+    lines = history("u", 8)
+    assert import_lines(site, lines[:4] + lines[5:7]).code == 0
+    assert import_lines(site, lines[7:]).code == 0
+    ended = import_lines(site, lines)
+    assert (ended.code, ended.named_lines) == (3, [5]), ended
 
 
 def test_an_entry_that_can_never_be_stored_stops_no_other(start_site, import_lines):
@@ -431,7 +442,7 @@ def test_three_nodes_get_the_notifications_once(home, import_lines):
         assert all(stored(site, f"u{user}") == history(f"u{user}", 4) for user in range(2, 30))
         before = records(site)
         ended = import_lines(site, lines + history("late", 1))
-        assert ended.counts == {"already there": 119, "no longer there": 1, "not stored": 1}, ended
+        assert ended.counts == {"already there": 119, "not stored": 2}, ended
         assert records(site) == before
 
 

@@ -116,19 +116,14 @@ final class ImportNode {
         }
     }
 
-    /// An inbox's version, and the stricter of its own limits and its table's.
-    func fetchSummary(of key: [UInt8], tableLimits: InboxLimits) throws
-        -> (version: Int, limits: InboxLimits)
-    {
+    /// The stricter of an inbox's own limits and its table's.
+    func fetchLimits(of key: [UInt8], tableLimits: InboxLimits) throws -> InboxLimits {
         let record = try sendForInbox(path(to: "key", of: key))
-        guard let version = record.integer("version"), let log = record["value"] else {
-            throw Self.unexpected(record)
-        }
+        guard let log = record["value"] else { throw Self.unexpected(record) }
         let oldestTimeMs = Self.timeMs(ago: log.integer("keep_for_ms").map { Int64($0) })
-        let limits = InboxLimits(
+        return InboxLimits(
             keep: min(tableLimits.keep, log.integer("keep") ?? .max),
             oldestTimeMs: max(tableLimits.oldestTimeMs, oldestTimeMs))
-        return (version, limits)
     }
 
     private func path(to operation: String, of key: [UInt8]) -> String {

@@ -7,7 +7,6 @@ struct ImportReport {
     var importedCount = 0
     private(set) var failedCount = 0
     private var presentCount = 0
-    private var goneCount = 0
     private var droppedCount: Int
     private let replacedCount: Int
     private let fileName: String
@@ -20,14 +19,13 @@ struct ImportReport {
     }
 
     var doneCount: Int {
-        importedCount + presentCount + replacedCount + droppedCount + goneCount + failedCount
+        importedCount + presentCount + replacedCount + droppedCount + failedCount
     }
 
     var summary: String {
         var lines = ["imported: \(importedCount)", "already there: \(presentCount)"]
         if replacedCount > 0 { lines.append("replaced by a later line: \(replacedCount)") }
         if droppedCount > 0 { lines.append("beyond keep or keep_for: \(droppedCount)") }
-        if goneCount > 0 { lines.append("no longer there: \(goneCount)") }
         lines.append("not stored: \(failedCount)")
         return lines.joined(separator: "\n")
     }
@@ -41,17 +39,11 @@ struct ImportReport {
         switch verdict {
         case .present: presentCount += 1
         case .dropped: droppedCount += 1
-        case .removed: goneCount += 1
-        case .unknown:
-            goneCount += 1
-            printError(
-                "\(fileName), line \(entry.place.line): not in the inbox \(JSONText(string: key)): "
-                    + "it was removed, unless a newer notification came before the first import")
         case .missing:
             addFailure(
                 of: entry,
-                reason: "the inbox \(JSONText(string: key)) already has a later entry"
-            )
+                reason: "the inbox \(JSONText(string: key)) has had a later entry, "
+                    + "or this one was removed after an earlier import")
         }
     }
 }

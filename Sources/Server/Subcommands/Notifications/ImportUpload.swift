@@ -150,11 +150,11 @@ final class ImportUpload {
         let lines = plan.entries[cursor.inbox.positions].prefix {
             $0.timeMs <= max(refusedMs, newestMs)
         }
-        var verdicts = [InboxContents.Verdict](repeating: .present, count: lines.count)
+        var limits = tableLimits
         if !lines.allSatisfy(contents.has) {
-            let summary = try node.fetchSummary(of: cursor.inbox.key, tableLimits: tableLimits)
-            verdicts = contents.judge(lines, limits: summary.limits, version: summary.version)
+            limits = try node.fetchLimits(of: cursor.inbox.key, tableLimits: tableLimits)
         }
+        let verdicts = lines.map { contents.judge($0, limits: limits) }
         // Nothing in the page explains the refusal. In a cluster, a read can lag briefly.
         if newestMs < refusedMs, verdicts.last == .missing,
             cursor.repeatedPosition != cursor.position
