@@ -92,6 +92,25 @@ import Testing
         #expect(admin.call("GET /inbox/entries/a")?.entries == [0, 1, 2, 3])
     }
 
+    @Test func `a batch that keeps storing entries is not cut off after two minutes`() {
+        let node = TestNode()
+        let admin = node.connect(as: .admin)
+        let locks = ["a", "b"].map { key in
+            admin.require("POST /inbox/append/\(key)", value(0))
+            return node.lock(key, in: "inbox")
+        }
+        #expect(
+            admin.call("POST /inbox/append", batch([("a", 1, ""), ("a", 2, ""), ("b", 3, "")]))
+                == nil)
+        for lock in locks {
+            node.run(forMs: 70_000)
+            lock.release()
+        }
+        node.run(forMs: 100)
+        #expect(
+            admin.reply?.json?["offsets"]?.elements?.map { $0.string != nil } == [true, true, true])
+    }
+
     @Test func `a repeat after a 507 does not put an older entry over a newer one`() {
         let node = TestNode(options: ["quota-bytes": "20000"])
         let (alice, headers) = (node.connect(as: "alice"), ["Idempotency-Key": "k"])

@@ -138,6 +138,7 @@ final class BatchAppend {
             if inFlight == 0 { finish(on: &shard) }
             return
         }
+        shard.recordProgress(ofReply: ticket)
         let start = Clock.cycleCount()
         defer { chargeTimeIfLong(since: start, on: &shard) }
         guard body != nil else { return submitEntries(from: connection, on: &shard) }

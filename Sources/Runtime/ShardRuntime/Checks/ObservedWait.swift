@@ -22,6 +22,8 @@ struct ObservedWait {
 
     mutating func allowAnyTime() { kind = .lengthy }
 
+    mutating func didProgress() { seconds = 0 }
+
     /// Call once a second. True: the request has stalled just now.
     mutating func countSecond(of seen: Kind) -> Bool {
         guard !isStalled else { return false }

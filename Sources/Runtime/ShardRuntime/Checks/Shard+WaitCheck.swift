@@ -18,6 +18,12 @@ extension Shard {
         mail.pending[index].wait.allowAnyTime()
     }
 
+    /// Starts the wait anew. A request of many parts stalls only if one of its parts does.
+    package mutating func recordProgress(ofReply ticket: UInt64) {
+        guard let index = mail.pending.index(ofTicket: ticket) else { return }
+        mail.pending[index].wait.didProgress()
+    }
+
     /// Returns when the shard has to wake for the next check; nil: nothing waits. A wait that begins
     /// later has a connection, whose own deadline wakes the shard.
     mutating func checkWaitsIfDue() -> UInt64? {
