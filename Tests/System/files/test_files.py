@@ -141,6 +141,11 @@ def resident_kib(node, name="VmHWM"):
         return next(int(line.split()[1]) for line in status if line.startswith(name))
 
 
+def run(*arguments):
+    ended = subprocess.run([binary(), *arguments], capture_output=True, text=True, env={"ADMIN_PASSWORD": ADMIN})
+    assert ended.returncode == 0, (arguments[0], ended.stderr)
+
+
 def curl(*arguments):
     return subprocess.run(["curl", "-sS", "--fail", *arguments], check=True, stdout=subprocess.PIPE).stdout
 
@@ -679,10 +684,29 @@ def test_files_are_not_evicted(home):
         assert [metrics(node)["memory"]["records_evicted"] > 0, alice.get("kept")] == [True, b"x"]
 
 
-def test_a_backup_has_the_bytes(home):
-    def run(*arguments):
-        subprocess.run([binary(), *arguments], check=True, capture_output=True, env={"ADMIN_PASSWORD": ADMIN})
+def test_a_start_that_evicts_keeps_my_files(home):
+    names = [f"{number:02}" for number in range(40)]
+    with start(home, "--eviction", "lru", "--max-memory", "32MB", shards=1) as (node, alice):
+        for name in names:
+            alice.put(201, name, name.encode())
+        with closing(Redis(node)) as redis:
+            redis("AUTH", ADMIN)
+            for number in range(2000):
+                redis("SET", f"k{number}", b"v" * 20_000)
+    with start(home, "--eviction", "lru", "--max-memory", "16MB", shards=1) as (node, alice):
+        assert alice.names("") == names
+        assert alice.get("00") == b"00"
 
+
+def test_a_repaired_directory_has_my_files(home):
+    with start(home) as (node, alice):
+        alice.put(201, "film", BYTES[: 3 * MIB])
+    run("check", f"{home}/data", "--repair", f"{home}/repaired")
+    with start(home, name="repaired") as (node, alice):
+        assert alice.get("film") == BYTES[: 3 * MIB]
+
+
+def test_a_backup_has_the_bytes(home):
     with start(home) as (node, alice):
         alice.put(201, "film", BYTES[: 3 * MIB])
         alice.put(201, "empty", b"")
