@@ -62,6 +62,9 @@ final class RestoreUpload {
     /// The reply lists the missing ones, and must fit what `NodeClient` reads as text.
     private static let logsPerCheck = 1000
 
+    /// Each staged file takes a record's memory on the node.
+    private static let stagedFilesMax = 1000
+
     private let node: NodeClient
     private let request: BackupRequest
     private var token: String?
@@ -78,6 +81,12 @@ final class RestoreUpload {
     private var markers: [[UInt8]] = []
     private var hooks: [[UInt8]] = []
     private var ownerNames: [[UInt8]] = []
+    /// The bytes of files are uploaded to this folder, and stay when their own records name them.
+    /// A file's own path may be refused, because a folder can have the same name. No user's name
+    /// begins with a dot.
+    private let stagingFolder = "/file/.restore-\(Randomness.uint64())"
+    /// The numbers that name the files in `stagingFolder`.
+    private var stagedFiles = 0..<0
     private(set) var count = 0
     private(set) var gaps = BackupGaps()
     private(set) var pendingChanges = 0
@@ -100,6 +109,7 @@ final class RestoreUpload {
             } _: { space, table, item in
                 try add(item, space: space, table: table, backup: backup)
             }
+            try deleteStagedFiles()
             // A node drops a marker whose record it does not have.
             for bytes in markers {
                 try addToBatch(
@@ -176,6 +186,7 @@ final class RestoreUpload {
                 let bytes = try prepareForUpload(record, space: space, table: name, backup: backup)
             else { return }
             try addToBatch(bytes, space: space, table: name)
+            if stagedFiles.count >= Self.stagedFilesMax { try deleteStagedFiles() }
         case .head(let bytes, let log):
             placeholder = nil
             gaps.check(log, in: name, of: space)
@@ -209,7 +220,7 @@ final class RestoreUpload {
                 gaps.fileCount += 1
                 return nil
             }
-            entry.id = try uploadFile(path, size: entry.size, as: record.key)
+            entry.id = try stageFile(path, size: entry.size)
             return record.with(value: entry.json)
         }
         guard space == .shared, table.first == UInt8(ascii: "_"),
@@ -278,17 +289,14 @@ final class RestoreUpload {
     }
 
     /// Returns the id that the cluster has given to the bytes.
-    private func uploadFile(_ path: String, size: Int, as key: [UInt8]) throws
-        -> VersionID
-    {
+    private func stageFile(_ path: String, size: Int) throws -> VersionID {
         let fd = unsafe open(path, O_RDONLY | O_CLOEXEC)
         guard fd >= 0 else { throw SystemError("open \(path)", errno) }
         defer { close(fd) }
-        let name = key.map {
-            $0 == FilePath.slash ? "/" : "%" + String(256 + Int($0), radix: 16).dropFirst()
-        }
-        let reply = try sendWithRetries("PUT", path: "/file/" + name.joined(), bytes: size) {
-            offset in
+        // With the node's --file-ttl, the bytes could expire before their record is sent.
+        let target = "\(stagingFolder)/\(stagedFiles.upperBound)?ttl=30d"
+        stagedFiles = stagedFiles.lowerBound..<stagedFiles.upperBound + 1
+        let reply = try sendWithRetries("PUT", path: target, bytes: size) { offset in
             lseek(fd, offset, SEEK_SET)
             return (try? Backups.read(min(size - offset, FileStore.pieceBytes), from: fd, path))
                 ?? []
@@ -298,6 +306,18 @@ final class RestoreUpload {
             throw LoadFailure("the node answered an upload without an id")
         }
         return id
+    }
+
+    /// Sends the waiting records first, because they keep the bytes from then on. A strong table
+    /// refuses a deletion by prefix.
+    private func deleteStagedFiles() throws {
+        try flush()
+        for number in stagedFiles {
+            _ = try sendWithRetries("DELETE", path: "\(stagingFolder)/\(number)", bytes: 0) { _ in
+                []
+            }
+        }
+        stagedFiles = stagedFiles.upperBound..<stagedFiles.upperBound
     }
 
     /// Every request of a restore may be repeated. While the command is stopped, its token may expire,
@@ -328,6 +348,7 @@ final class RestoreUpload {
             let refusal = "restore: the node answered \(status) \(text.prefix(300))"
             switch status {
             case 200, 201: return text
+            case 404 where method == "DELETE": return text
             case 401 where refusedTokenCount < 2:
                 refusedTokenCount += 1
                 token = nil

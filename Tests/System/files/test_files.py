@@ -706,6 +706,26 @@ def test_a_repaired_directory_has_my_files(home):
         assert alice.get("film") == BYTES[: 3 * MIB]
 
 
+@pytest.mark.parametrize("consistency", ["eventual", "strong"])
+def test_a_file_and_a_folder_of_one_name_do_not_stop_a_restore(home, consistency):
+    with start(home) as (node, alice):
+        User(node, "admin").request(200, "PUT", "/files", body={"consistency": consistency})
+        with closing(alice.begin("both", 4, "Expect: 100-continue")) as http:
+            assert http.read().status == 100
+            alice.put(201, "both/inner", b"inner")
+            http.send(b"file")
+            assert http.read().status == 201
+        alice.put(201, "witness", b"swept")
+        run("backup", f"http://127.0.0.1:{node.port}", f"{home}/backup")
+    with Node(binary(), f"{home}/new", "--test-routes", env={"ADMIN_PASSWORD": ADMIN}).wait_ready() as node:
+        run("restore", f"{home}/backup", f"http://127.0.0.1:{node.port}")
+        alice = User(node, "alice")
+        alice.request(200, "DELETE", "witness")
+        wait_for_sweep(node, lambda: len(stored(node)) < 3, "the bytes of a deleted file stay")
+        assert [alice.get("both"), alice.get("both/inner")] == [b"file", b"inner"]
+        assert User(node, "admin").request(200, "GET", "/files/keys").json == ["alice/both", "alice/both/inner"]
+
+
 def test_a_backup_has_the_bytes(home):
     with start(home) as (node, alice):
         alice.put(201, "film", BYTES[: 3 * MIB])
