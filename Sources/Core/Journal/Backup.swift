@@ -72,13 +72,12 @@ public final class BackupWriter {
     private var framer = BackupFramer()
     public private(set) var isAtEnd = false
 
-    /// Opens the files that count. No snapshot may end during this call.
+    /// Opens the snapshot and the journals that count. No snapshot may end during this call.
     ///
     /// If a node runs in the directory, `ends` says up to where its journals are taken. They must
     /// be written up to there.
     public init(
-        _ disk: any Disk, options: [UInt8], endingAt ends: [CommitPosition]? = nil,
-        includesFile: (String) -> Bool = { _ in true }
+        _ disk: any Disk, options: [UInt8], endingAt ends: [CommitPosition]? = nil
     ) throws(JournalFailure) {
         self.disk = disk
         let recovery = try Recovery.open(disk, endingAt: ends)
@@ -99,20 +98,6 @@ public final class BackupWriter {
             }
             files.append(File(path: path, source: .disk(file), bytes: bytes))
         }
-        let versions = try wrappingDiskFailure { () throws(DiskFailure) in
-            try disk.list(FileNames.files)
-        }
-        for name in versions where FileNames.isFileVersionName(name[...]) && includesFile(name) {
-            let path = "\(FileNames.files)/\(name)"
-            do throws(DiskFailure) {
-                let file = try disk.open(path, forWriting: false)
-                defer { disk.close(file) }
-                files.append(File(path: path, source: .closed, bytes: try disk.size(file)))
-            } catch {
-                // A sweep that began earlier may still remove what no record names.
-                if error.errno != 2 { throw .disk(error) }
-            }
-        }
         for (path, bytes) in [(FileNames.options, options), (FileNames.manifest, manifest.bytes)] {
             files.append(File(path: path, source: .memory(bytes), bytes: bytes.count))
         }
@@ -120,6 +105,30 @@ public final class BackupWriter {
 
     deinit {
         for file in files { if case .disk(let open) = file.source { disk.close(open) } }
+    }
+
+    /// Adds the users' files that are on the disk now. Call it once, before the first block. In a
+    /// cluster their bytes arrive later than their records, so this is a step of its own.
+    public func addUserFiles(where isIncluded: (String) -> Bool = { _ in true })
+        throws(JournalFailure)
+    {
+        let versions = try wrappingDiskFailure { () throws(DiskFailure) in
+            try disk.list(FileNames.files)
+        }
+        var found: [File] = []
+        for name in versions where FileNames.isFileVersionName(name[...]) && isIncluded(name) {
+            let path = "\(FileNames.files)/\(name)"
+            do throws(DiskFailure) {
+                let file = try disk.open(path, forWriting: false)
+                defer { disk.close(file) }
+                found.append(File(path: path, source: .closed, bytes: try disk.size(file)))
+            } catch {
+                // A sweep that began earlier may still remove what no record names.
+                if error.errno != 2 { throw .disk(error) }
+            }
+        }
+        let options = files.firstIndex { $0.path == FileNames.options }
+        files.insert(contentsOf: found, at: options ?? files.count)
     }
 
     /// The length of the whole backup.

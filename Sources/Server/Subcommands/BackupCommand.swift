@@ -89,6 +89,7 @@ public enum BackupCommand {
         do throws(JournalFailure) {
             writer = try BackupWriter(
                 disk, options: RestoredOptions.fileContents(for: saved ?? rules))
+            try writer.addUserFiles()
         } catch {
             throw LoadFailure(error, in: path)
         }

@@ -80,9 +80,7 @@ extension FileStore {
     /// The caller has found the bytes missing or of the wrong length. A fetch may have ended since.
     func awaitFetch(_ id: VersionID, isUrgent: Bool, then reply: @escaping Reply<Void>) {
         let knownResult: Result<Void, FileFailure>? = withState { state in
-            guard let version = state.index.versions[id], version.records > 0 else {
-                return .failure(.changed)
-            }
+            guard let version = state.wantedVersion(id) else { return .failure(.changed) }
             if version.isHere {
                 if directory.sizeAndChangeTime(of: FileDirectory.fileName(of: id))?.size
                     == version.size
@@ -113,12 +111,12 @@ extension FileStore {
     private func continueFetch(_ id: VersionID) {
         let (taken, version, source, isKept) = withState {
             (
-                $0.fetches[id]?.progress.take(), $0.index.versions[id], $0.source,
+                $0.fetches[id]?.progress.take(), $0.wantedVersion(id), $0.source,
                 $0.index.isInKeptGroup(id)
             )
         }
         guard var progress = taken, let source else { return }
-        guard let version, version.records > 0, isKept else {
+        guard let version, isKept else {
             return finishFetch(of: id, with: .failure(.changed))
         }
         do throws(FileFailure) {
@@ -179,6 +177,7 @@ extension FileStore {
             let fetch = state.fetches.removeValue(forKey: id) ?? Fetch()
             if case .success = result {
                 state.index.updateVersion(id, nowMs: nowMs) { $0.isHere = true }
+                state.lateForBackup[id] = nil
             }
             guard state.index.missing.contains(id) else { return fetch }
             let pauseMs = min(UInt64(500) << min(fetch.failures, 8), Self.retryMsMax)

@@ -48,6 +48,20 @@ public final class FileStore: Sendable {
         var isSweeping = false
         var isShedding = false
         var backups = 0
+        /// The versions that a record has named during a backup, and that are not here yet. The
+        /// backup may have that record, so they are fetched even if it is gone.
+        var lateForBackup: [VersionID: VersionIndex.Version] = [:]
+
+        /// nil: neither a record nor a backup needs the version.
+        func wantedVersion(_ id: VersionID) -> VersionIndex.Version? {
+            if let version = index.versions[id], version.records > 0 { return version }
+            return lateForBackup[id]
+        }
+
+        mutating func adjustBackupCount(by step: Int) {
+            backups += step
+            if backups == 0 { lateForBackup = [:] }
+        }
     }
 
     static let partialMs: UInt64 = 3_600_000
@@ -125,7 +139,9 @@ public final class FileStore: Sendable {
             withState {
                 $0.index.applyRecordChange(
                     tag, in: folder, entry: entry, origin: origin, nowMs: nowMs)
-                if let id = entry?.id { fetchIfMissing(id, in: &$0) }
+                guard let id = entry?.id, $0.index.missing.contains(id) else { return }
+                if $0.backups > 0 { $0.lateForBackup[id] = $0.index.versions[id] }
+                fetchIfMissing(id, in: &$0)
             }
         }
     }
@@ -171,21 +187,32 @@ public final class FileStore: Sendable {
             reply(0)
             return held
         }
-        findMissingVersions { [self] missing in
-            if missing.isEmpty { return reply(0) }
-            let tally = Guarded((left: missing.count, lost: 0))
-            for id in missing {
-                awaitFetch(id, isUrgent: false) { result in
-                    let (left, lost) = tally.withLock {
-                        $0.left -= 1
-                        if case .failure(.unavailable) = result { $0.lost += 1 }
-                        return $0
-                    }
-                    if left == 0 { reply(lost) }
+        findMissingVersions { [self] in awaitFetches(of: $0, then: reply) }
+        return held
+    }
+
+    /// Waits for the bytes of the records that have arrived since `holdAllVersions`. `reply` gets the
+    /// number of files that no living node has.
+    public func awaitLateVersions(then reply: @escaping @Sendable (Int) -> Void) {
+        guard hasStarted, !hasFailed else { return reply(0) }
+        runWhenRecordsLoaded { [self] in
+            awaitFetches(of: withState { Array($0.lateForBackup.keys) }, then: reply)
+        }
+    }
+
+    private func awaitFetches(of ids: [VersionID], then reply: @escaping @Sendable (Int) -> Void) {
+        if ids.isEmpty { return reply(0) }
+        let tally = Guarded((left: ids.count, lost: 0))
+        for id in ids {
+            awaitFetch(id, isUrgent: false) { result in
+                let (left, lost) = tally.withLock {
+                    $0.left -= 1
+                    if case .failure(.unavailable) = result { $0.lost += 1 }
+                    return $0
                 }
+                if left == 0 { reply(lost) }
             }
         }
-        return held
     }
 
     /// Asks the disk, because somebody may have removed or cut bytes that the index has.
@@ -315,7 +342,7 @@ public final class HeldVersion: Sendable {
     ) {
         store.indexer.enqueue {
             store.withState { state in
-                guard let id else { return state.backups += step }
+                guard let id else { return state.adjustBackupCount(by: step) }
                 state.index.updateVersion(id, nowMs: Clock.monotonicMs() + afterMs) {
                     $0.holds += step
                 }

@@ -14,6 +14,7 @@ import statistics
 import subprocess
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
@@ -816,6 +817,30 @@ def test_damaged_bytes_are_not_copied_and_a_file_that_nobody_has_is_503(home):
         wait_for_bytes(second, MIB)
         first.kill()
         assert alice.at(second).get("film") == BYTES[:MIB]
+
+
+@pytest.mark.all
+def test_a_backup_has_a_file_that_is_replaced_on_another_node_meanwhile(home):
+    def replace_again_and_again():
+        while not is_over.is_set():
+            admin.put(201, "/file/alice/film", BYTES[: 4 * MIB])
+
+    with members(home) as ((first, second, _), alice), ThreadPoolExecutor() as pool:
+        admin, is_over = User(first, "admin"), threading.Event()
+        alice.put(201, "film", BYTES[: 4 * MIB])
+        wait_for_bytes(second, 4 * MIB)
+        for number in range(6):
+            is_over.clear()
+            uploads = pool.submit(replace_again_and_again)
+            try:
+                run("backup", f"http://{second.address}", f"{home}/backup")
+            finally:
+                is_over.set()
+            uploads.result()
+            run("restore", f"{home}/backup", f"{home}/restored{number}")
+            with start(home, name=f"restored{number}") as (_, restored):
+                assert restored.get("film") == BYTES[: 4 * MIB]
+            shutil.rmtree(f"{home}/restored{number}")
 
 
 @pytest.mark.all

@@ -174,13 +174,28 @@ extension LiveBackup {
             }
             heldFiles = shard.fileStore.holdAllVersions(
                 then: shard.inbox.makeCallback { [self] shard, lost in
-                    if lost > 0 {
-                        shard.log.warn(
-                            "backup lacks files that no living node has", ("files", lost))
-                    }
-                    lostFiles = lost
-                    fixStartPoint(at: shard.turn.nowMs)
+                    countLostFiles(lost, log: shard.log)
+                    fixStartPoint(
+                        at: shard.turn.nowMs,
+                        didEndSnapshot: shard.inbox.makeCallback { (shard, backup: LiveBackup) in
+                            backup.awaitLateFiles(on: &shard)
+                        })
                 })
         }
+    }
+
+    /// Another node may have replaced a file during the snapshot. The backup then has the new record
+    /// in place of the old one, so without the new bytes it would lose the file.
+    private func awaitLateFiles(on shard: inout Shard) {
+        shard.fileStore.awaitLateVersions(
+            then: shard.inbox.makeCallback { [self] (shard, lost: Int) in
+                countLostFiles(lost, log: shard.log)
+                beginBlocks()
+            })
+    }
+
+    private func countLostFiles(_ count: Int, log: Logger) {
+        if count > 0 { log.warn("backup lacks files that no living node has", ("files", count)) }
+        lostFiles += count
     }
 }

@@ -22,6 +22,8 @@ public final class LiveBackup: @unchecked Sendable {
     private let ready = Guarded(ReadResult.waiting)
     /// Only the worker touches it. Closing a deleted file waits for the disk, too.
     private var writer: BackupWriter?
+    /// Set before the snapshot is requested, and read only by the worker after that.
+    private var didEndSnapshot: (@Sendable (LiveBackup) -> Void)?
     /// Keeps the bytes of files on the disk while the backup exists. Only its shard sets it.
     public var heldFiles: (any Sendable)?
     /// Files whose bytes no living node has. Only its shard sets it.
@@ -44,9 +46,16 @@ public final class LiveBackup: @unchecked Sendable {
     }
 
     /// Fixes the start: the backup has every change that this node has made so far.
-    public func fixStartPoint(at nowMs: UInt64) {
+    /// `didEndSnapshot` is called on the worker, and must lead to `beginBlocks`.
+    public func fixStartPoint(
+        at nowMs: UInt64, didEndSnapshot: @escaping @Sendable (LiveBackup) -> Void
+    ) {
+        self.didEndSnapshot = didEndSnapshot
         snapshotter.requestSnapshot(for: self, at: nowMs)
     }
+
+    /// Call this once the bytes of the files that the snapshot names are on the disk.
+    public func beginBlocks() { snapshotter.runOnWorker { [self] in readFirstBlock() } }
 
     /// Tells the list of problems that the backup moves.
     public func recordProgress() { snapshotter.recordProgress(of: self) }
@@ -76,7 +85,17 @@ public final class LiveBackup: @unchecked Sendable {
     func openFiles(_ disk: any Disk, endingAt ends: [UInt64]) {
         guard snapshotter.isAdmitted(self) else { return }
         do throws(JournalFailure) {
-            writer = try BackupWriter(disk, options: options, endingAt: ends) {
+            writer = try BackupWriter(disk, options: options, endingAt: ends)
+            didEndSnapshot?(self)
+        } catch {
+            fail("\(error)")
+        }
+    }
+
+    private func readFirstBlock() {
+        guard let writer else { return }
+        do throws(JournalFailure) {
+            try writer.addUserFiles {
                 // See `VersionID.group`.
                 groups.has((Int($0.suffix(2), radix: 16) ?? 0) & 127)
             }
