@@ -5,9 +5,9 @@ import Safety
 /// The bytes on the disk. Every call waits for it, so no shard makes one.
 ///
 /// ```
-/// files/<id>                    a version: complete, and never changed
-/// uploads/<folder>-<target>-<id>  an upload that is running or broke off
-/// uploads/<id>                  a version that is arriving from another node
+/// files/<id>                               a version: complete, and never changed
+/// uploads/<folder>-<target>-<id>[-<base>]  an upload that is running or broke off
+/// uploads/<id>                             a version that is arriving from another node
 /// ```
 ///
 /// A file is open only during a call. So slow clients cannot use up the journal's descriptors.
@@ -25,7 +25,8 @@ struct FileDirectory: Sendable {
     static func fileName(arriving id: VersionID) -> String { "\(uploads)/\(id)" }
 
     static func fileName(of partial: VersionIndex.Partial) -> String {
-        "\(uploads)/\(partial.folder)-\(partial.target)-\(partial.id)"
+        let suffix = partial.base.map { "-\($0)" } ?? ""
+        return "\(uploads)/\(partial.folder)-\(partial.target)-\(partial.id)\(suffix)"
     }
 
     /// Makes the folder if it is missing.

@@ -276,11 +276,13 @@ public final class FileStore: Sendable {
             let tags = name.split(separator: "-").compactMap { Tag($0) }
             let path = "\(FileDirectory.uploads)/\(name)"
             if tags.count == 1 { directory.remove(path) }
-            guard tags.count == 3, let (size, changedMs) = directory.sizeAndChangeTime(of: path)
+            guard (3...4).contains(tags.count),
+                let (size, changedMs) = directory.sizeAndChangeTime(of: path)
             else { continue }
             let ageMs = min(wallMs - min(wallMs, changedMs), Self.partialMs)
             let partial = VersionIndex.Partial(
-                folder: tags[0], target: tags[1], id: tags[2], size: size,
+                folder: tags[0], target: tags[1], id: tags[2], base: tags.dropFirst(3).first,
+                size: size,
                 endsAtMs: nowMs + Self.partialMs - ageMs)
             if let replaced = withState({ $0.index.storePartialUpload(partial) }) {
                 deletePartialFiles([replaced])

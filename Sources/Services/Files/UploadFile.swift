@@ -64,7 +64,10 @@ public struct UploadOptions: Sendable {
     public enum Start: Sendable, Equatable {
         /// Keeps that many bytes of the broken-off upload or, without one, of the file.
         case at(Int)
-        /// Keeps all of them.
+        /// Keeps all of the broken-off upload, whose length the client has asked for.
+        case endOfPartial
+        /// Keeps all of the file. A broken-off upload stands in for it only if the file has not
+        /// changed since that began, or else the newer file would be lost.
         case end
     }
 
@@ -290,10 +293,17 @@ extension FileStore {
     ) throws(FileFailure) -> (UploadFile, Int) {
         if quota.needsSweep(state.index) { throw quota.refuseUntilSweep(log: directory.log) }
         let broken = state.index.partials[target.tag]
-        let available = broken?.size ?? present?.size ?? 0
+        let resumes =
+            switch options.start {
+            case .at(let offset): offset > 0
+            case .endOfPartial: true
+            case .end: broken?.base == present?.id
+            }
+        let resumed = resumes ? broken : nil
+        let available = resumed?.size ?? present?.size ?? 0
         var kept = available
         if case .at(let offset) = options.start { kept = offset }
-        if options.start != .at(0), broken == nil, state.uploading[target.tag] != nil {
+        if options.start != .at(0), resumed == nil, state.uploading[target.tag] != nil {
             throw .unavailable("An upload of this file is still in progress")
         }
         guard (0...available).contains(kept) else { throw .badOffset }
@@ -308,14 +318,17 @@ extension FileStore {
         }
         if broken == nil { try directory.requireFreeSpace(0) }
         _ = state.index.takePartialUpload(target.tag)
-        let partial = VersionIndex.Partial(
-            folder: target.folder, target: target.tag, id: broken?.id ?? .random(),
-            size: broken == nil ? 0 : kept)
+        if let broken, !resumes { deletePartialFiles([broken]) }
+        var partial =
+            resumed
+            ?? VersionIndex.Partial(
+                folder: target.folder, target: target.tag, id: .random(), base: present?.id)
+        partial.size = resumed == nil ? 0 : kept
         state.index.chargeQuotaAndDisk(partial.size, to: target.folder)
         let (running, stored) = state.uploading[target.tag] ?? (0, 0)
         state.uploading[target.tag] = (running + 1, stored)
         let file = UploadFile(partial, quota, storedBefore: stored, in: self)
-        file.extendsFile = broken == nil && kept > 0
+        file.extendsFile = resumed == nil && kept > 0
         return (file, kept)
     }
 }

@@ -34,6 +34,8 @@ struct VersionIndex {
         /// The uploader and the path.
         let target: Tag
         let id: VersionID
+        /// The version that the path had when the upload began; nil: it had no file.
+        let base: VersionID?
         var size = 0
         var endsAtMs: UInt64 = 0
 

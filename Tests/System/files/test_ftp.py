@@ -332,6 +332,40 @@ def test_an_upload_that_broke_off_neither_cuts_my_download_short_nor_spoils_a_re
         assert fetch(client, "log") == b"sent again, and more"
 
 
+def test_my_append_that_broke_off_does_not_undo_what_others_have_appended_since(home):
+    def upload_sizes():
+        with suppress(FileNotFoundError):
+            return [entry.stat().st_size for entry in os.scandir(node.directory + "/uploads")]
+
+    def break_off_an_append():
+        until(lambda: upload_sizes() == [], "a discarded upload stays")
+        with client.transfercmd("APPE log") as data:
+            data.sendall(CONTENT[:200_000])
+            until(lambda: sum(upload_sizes() or []) > 1000, "the upload does not reach the disk")
+            assert (code(client.abort), code(client.getresp)) == (426, 226)
+
+    with Site(home) as node, node.client() as client, node.client(user="admin") as admin:
+        store(client, "log", b"one ")
+        break_off_an_append()
+        store(admin, "/alice/log", b"two ", verb="APPE")
+        store(client, "log", b"three", verb="APPE")
+        assert fetch(client, "log") == b"one two three"
+        # A client that has asked for the length resumes its own file.
+        break_off_an_append()
+        store(admin, "/alice/log", b"another file")
+        whole = b"one two three" + CONTENT[:300_000]
+        store(client, "log", whole[client.size("log") :], verb="APPE")
+        assert fetch(client, "log") == whole
+
+
+def test_of_two_appends_that_create_a_file_the_later_does_not_replace_the_first(home):
+    with Site(home) as node, node.client() as client, node.client(user="admin") as admin:
+        with client.transfercmd("APPE log") as data:
+            store(admin, "/alice/log", b"first", verb="APPE")
+            data.sendall(b"second")
+        assert (code(client.getresp), fetch(client, "log")) == (550, b"first")
+
+
 def test_deleting_a_file_while_i_replace_it_does_not_widen_my_quota(home):
     with Site(home, "--file-quota", "1MiB") as node, node.client() as client, node.client() as other:
         store(client, "a", CONTENT[:900_000])

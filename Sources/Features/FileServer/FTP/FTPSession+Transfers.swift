@@ -34,7 +34,8 @@ extension FTPSession {
         switch command.verb {
         case .stor, .appe:
             var options = UploadOptions()
-            options.start = command.verb == .appe ? .end : .at(offset)
+            let end: UploadOptions.Start = reported?.path == path ? .endOfPartial : .end
+            options.start = command.verb == .appe ? end : .at(offset)
             let then = startTransferOnSuccess(FTPTransfer.upload)
             Upload.begin(path, options, for: client, on: &shard) { shard, result in
                 if self.isOver, case .success(let upload) = result { upload.abort() }

@@ -129,7 +129,10 @@ final class Upload {
         var currentTag: [UInt8]?
         let begun: FileCompletion<UploadFile> = { shard, result in
             // The new version must not replace a later one than that which it extends.
-            if case .success(let file) = result, file.extendsFile { options.ifMatch = currentTag }
+            if case .success(let file) = result, file.extendsFile || options.start == .end {
+                options.ifMatch = currentTag
+                if currentTag == nil { options.ifNoneMatch = Array("*".utf8) }
+            }
             let upload = result.map {
                 Upload($0, path: path, options: options, client: client, memory: memory, on: &shard)
             }
