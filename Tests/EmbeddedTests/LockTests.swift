@@ -39,6 +39,22 @@ import Testing
         #expect(found == "[2 2]" || (found == "[1 1]" && !isAcknowledged))
     }
 
+    @Test func `a write that waited for a transaction's long read survives a kill`() {
+        let node = TestNode(shards: 1)
+        let (redis, alice) = (node.connectRedis(), node.connect(as: "alice"))
+        redis.send(words: ["SADD", "large"] + (0..<8000).map { "\($0)" })
+        node.stepUntil { redis.reply != nil }
+        let lock = node.lock("a")
+        redis.send("MULTI", "GET a", "SMEMBERS large", "EXEC")
+        node.runUntilIdle()
+        #expect(alice.call("PUT /default/key/a", value(1)) == nil)
+        lock.release()
+        node.stepUntil { alice.reply != nil }
+        #expect(alice.reply?.status == 201)
+        node.restart()
+        #expect(node.connectRedis().call("GET a") == "1")
+    }
+
     @Test func `transactions that name their keys in opposite orders both end`() {
         let node = TestNode()
         let (a, b) = (node.key(onShard: 0), node.key(onShard: 1))

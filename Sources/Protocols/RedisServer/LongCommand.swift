@@ -168,15 +168,17 @@ final class LongCommand {
                 LongReplies.accountForLongReply(
                     head.metadata, from: 0, in: &out, for: head.context.caller, &shard.store)
             }
-            if head.ticket != 0 {
-                unsafe CommandMail.postReply(
-                    out.written.bytes, parts: LongReplies.referencedParts(of: out),
-                    revealing: shard.store.commitPoint.revealed, last: last, to: caller,
-                    ticket: head.ticket, on: &shard)
-            }
         }
+        // The reply may end a transaction, and the requests that waited for its locks then run at
+        // once. Their writes must not be journaled as this transaction's, which may have no end.
         shard.store.transactions.leave(for: range)
         shard.store.watchers.endCommand()
+        if isDone, head.ticket != 0 {
+            unsafe CommandMail.postReply(
+                out.written.bytes, parts: LongReplies.referencedParts(of: out),
+                revealing: shard.store.commitPoint.revealed, last: last, to: caller,
+                ticket: head.ticket, on: &shard)
+        }
         shard.store.commitPoint.reveal(upTo: revealedBefore)
         return isDone
     }

@@ -395,6 +395,8 @@ extension Shard {
         // A request that continues may be a transaction that ends at once and releases its locks
         // here, too. The loop below then continues the next one, so that the calls do not nest.
         guard !transactions.isReleasing else { return }
+        invariant(
+            store.transactions.current == 0, "requests would run inside another's transaction")
         transactions.isReleasing = true
         defer { transactions.isReleasing = false }
         var count = Int32(0)
