@@ -77,6 +77,18 @@ import Testing
         #expect(redis.call("DBSIZE") == "0")
     }
 
+    @Test(arguments: [1, 2])
+    func `a FLUSHDB that waits deletes no later write of its own pipeline`(shards: Int) {
+        let node = TestNode(shards: shards)
+        let redis = node.connectRedis()
+        let lock = node.lock("other")
+        redis.send("FLUSHDB", "SET a 1")
+        node.runUntilIdle()
+        lock.release()
+        node.runUntilIdle()
+        #expect(redis.call("GET a") == "1")
+    }
+
     // MARK: Changes of other nodes
 
     @Test func `a change of a locked key waits, and then goes before the requests in line`() {

@@ -317,6 +317,11 @@ enum Dispatch {
             if arguments.count > 2 || !metadata.flags.contains(.fast) {
                 shard.turn.isClockDue = true
             }
+        case .here where metadata.command == .flushdb || metadata.command == .flushall:
+            // Other requests may overtake one that waits for the whole shard. A transaction pauses
+            // its connection, so the client's own later writes are not among them.
+            return Coordinator.beginCoordinatedCommand(
+                connection, session, metadata: metadata, arguments: arguments, on: &shard)
         case .here:
             return CommandMail.sendCommand(
                 for: connection, session, metadata: metadata, arguments: arguments,
