@@ -13,6 +13,25 @@ import Testing
             .flatMap { Int($0) }
     }
 
+    /// Fills the disk, and the journal of the key's shard. Returns the SET that found no space.
+    private func fillJournal(ofKey key: String, in node: TestNode) -> String {
+        node.disk.capacity = node.disk.bytesUsed
+        let redis = node.connectRedis()
+        let write = "SET \(key) \(String(repeating: "x", count: 30_000))"
+        #expect((0..<1000).contains { _ in redis.call(write)?.contains("MISCONF") == true })
+        return write
+    }
+
+    @Test func `a transaction changes nothing while only one of its journals has space`() {
+        let node = TestNode()
+        let key = node.key(onShard: 0)
+        let write = fillJournal(ofKey: node.key(onShard: 1), in: node)
+        let redis = node.connectRedis()
+        redis.send("MULTI", "SET \(key) 1", write)
+        #expect(redis.call("EXEC")?.contains("EXECABORT") == true)
+        #expect(redis.call("GET \(key)") == "nil")
+    }
+
     @Test func `the metrics count the journal's work, and show a failed disk`() {
         let node = TestNode(shards: 1, options: ["fsync": "always"])
         let redis = node.connectRedis()

@@ -345,7 +345,7 @@ final class RESPTransaction {
     /// True: the transaction may run now. Otherwise it has ended, or waits without its locks.
     private func admit(on shard: inout Shard) -> Bool {
         let hasLostLease = writes.hasLostLease(in: &shard.peers)
-        if let refusal = hasLostLease ? Shard.lostLeaseInRESP : refusal(in: &shard.store) {
+        if let refusal = hasLostLease ? Shard.lostLeaseInRESP : refusal(on: &shard) {
             let lead = kind == .exec ? "EXECABORT Transaction discarded because of: " : ""
             end(reply: RESPText.error("\(lead)\(refusal)"), on: &shard)
             return false
@@ -370,9 +370,14 @@ final class RESPTransaction {
         return false
     }
 
-    private func refusal(in store: inout Store) -> StaticString? {
-        if store.isRevoked(caller) { return "NOAUTH The login has ended" }
-        if store.isThrottled(caller), queue.entries.contains(where: { $0.metadata.mayJournalMuch })
+    private func refusal(on shard: inout Shard) -> StaticString? {
+        if shard.store.isRevoked(caller) { return "NOAUTH The login has ended" }
+        // The journals of a full disk run out one after another, so only some shards would write.
+        if kind == .exec, writes.areExpected, locks.sets.count > 1, shard.hasDiskProblem {
+            return RedisError.message(for: .unwritable, isInCluster: shard.store.isInCluster)
+        }
+        if shard.store.isThrottled(caller),
+            queue.entries.contains(where: { $0.metadata.mayJournalMuch })
         {
             return Store.throttledError
         }
