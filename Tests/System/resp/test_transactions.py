@@ -9,7 +9,7 @@ import pytest
 from harness import until
 from harness.http1 import Connection
 from harness.node import Node, binary
-from harness.resp import Redis, Refusal
+from harness.resp import SPIN_SCRIPT, Redis, Refusal, hold_key
 
 SECRET = "a secret of the tests"
 
@@ -90,6 +90,17 @@ def test_a_script_may_have_the_flag_allow_key_locking(home):
             == 1
         )
         node.drain()
+
+
+def test_a_script_in_multi_runs_after_one_that_has_read_for_too_long(home):
+    with start(home, "--test-routes") as node:
+        redis = log_in(node, "admin")
+        write = "return redis.call('SET', KEYS[1], 1)"
+        redis.pipeline(["MULTI"], ["EVAL_RO", SPIN_SCRIPT, 1, "k", 2], ["EVAL", write, 1, "k"])
+        redis.send_only(["EXEC"])
+        for _ in range(15):
+            node.advance_clock(1)
+        assert redis.reply() == [None, "OK"]
 
 
 def test_save_has_the_writes_that_came_before_it_in_a_pipeline(home):

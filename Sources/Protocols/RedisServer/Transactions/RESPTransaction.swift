@@ -516,7 +516,8 @@ final class RESPTransaction {
     /// write is refused only to protect the disk, as when the disk is full.
     private func midwayRefusal(of metadata: CommandMetadata, on shard: inout Shard) -> StaticString?
     {
-        guard kind == .exec, parts.step == 0, batches == nil, !locks.sets.isEmpty else {
+        guard kind == .exec, parts.step == 0, batches == nil, script == nil, !locks.sets.isEmpty
+        else {
             return nil
         }
         if metadata.mayJournalMuch, shard.store.isThrottled(caller, isMidway: true) {
