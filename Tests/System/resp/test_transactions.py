@@ -103,6 +103,28 @@ def test_a_script_in_multi_runs_after_one_that_has_read_for_too_long(home):
         assert redis.reply() == [None, "OK"]
 
 
+def test_a_user_watches_no_more_keys_than_exec_can_check_at_once(home):
+    with start(home) as node:
+        mallory = log_in(node, "mallory")
+        for _ in range(2):
+            mallory("WATCH", *range(4096))
+        with pytest.raises(Refusal, match="at most 8192 keys"):
+            mallory("WATCH", "more")
+        assert mallory.pipeline(["UNWATCH"], ["WATCH", "more"]) == ["OK", "OK"]
+
+
+def test_a_transaction_with_too_many_keys_is_refused_without_locking_them(home):
+    with start(home, "--client-memory", "512MiB") as node:
+        mallory = log_in(node, "mallory")
+        mallory.pipeline(["MULTI"], *[["EXISTS", *["k"] * 130_000]] * 8, ["GET", "held"])
+        hold_key(log_in(node, "admin"), "held", 25)
+        mallory.send_only(["EXEC"])
+        with pytest.raises(Refusal, match="at most 500 ms"):
+            mallory.reply()
+        admin = log_in(node, "admin")
+        until(lambda: admin.send_only(["SCRIPT", "KILL"]) or admin.line() == b"+OK", "EXEC has waited", node)
+
+
 def test_save_has_the_writes_that_came_before_it_in_a_pipeline(home):
     with start(home) as node:
         redis = log_in(node, "admin")

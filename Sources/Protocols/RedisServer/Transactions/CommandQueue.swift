@@ -65,6 +65,7 @@ struct CommandQueue {
     }
 
     private(set) var bytes = 0
+    private(set) var argumentCount = 0
 
     /// Whether any queued command may write.
     var writes: Bool {
@@ -92,6 +93,7 @@ struct CommandQueue {
             currentBlock = []
         }
         bytes += packedBytes
+        argumentCount += command.count
         let offset = currentBlock.count
         currentBlock.append(contentsOf: repeatElement(0, count: packedBytes / 8))
         unsafe currentBlock.withUnsafeMutableBytes { buffer in
@@ -112,6 +114,7 @@ struct CommandQueue {
     ) -> Bool {
         if let held, !held.tryGrow(by: Self.memoryCost(of: command)) { return false }
         unsafe bytes += command.arguments.packedBytes
+        argumentCount += command.argumentCount
         if metadata.flags.contains(.costly) { isCostly = true }
         if metadata.command.runsScript { runsScripts = true }
         entries.append(

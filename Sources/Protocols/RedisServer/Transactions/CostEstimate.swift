@@ -16,6 +16,11 @@ struct CostEstimate {
     /// From here on a transaction counts as long.
     private static var longUs: Int { 10_000 }
 
+    private static var argumentsPerUs: Int { 2 }
+    private static var tooMuchWorkError: StaticString {
+        "ERR a transaction may do at most 500 ms of work, and 70 ms in one step"
+    }
+
     /// The next command to estimate.
     private var next = 0
     private var effortUs = 0
@@ -50,11 +55,15 @@ struct CostEstimate {
         !metadata.isSliced && effortUs > StoreLimits.effortUsMax ? RedisError.tooMuchWork : nil
     }
 
+    /// Why an ordinary user's EXEC would fail by its arguments alone. A shard locks its keys in one
+    /// step, so millions of them must not get that far.
+    static func refusalBeforeLocking(_ queue: CommandQueue) -> StaticString? {
+        queue.argumentCount / argumentsPerUs > StoreLimits.effortUsMax ? tooMuchWorkError : nil
+    }
+
     /// Why an ordinary user may not run this EXEC.
     func refusalOfExec(locksForeignKeys: Bool) -> StaticString? {
-        if effortUs > StoreLimits.effortUsMax {
-            return "ERR a transaction may do at most 500 ms of work, and 70 ms in one step"
-        }
+        if effortUs > StoreLimits.effortUsMax { return Self.tooMuchWorkError }
         return locksForeignKeys && effortUs + possibleUs > Self.foreignEffortUsMax
             ? "ERR a transaction on records of other owners may do at most 100 ms of work" : nil
     }
@@ -78,7 +87,7 @@ struct CostEstimate {
         let sent = ValueSize(bytes: arguments.packedBytes, count: arguments.count - 1)
         next += 1
         target = nil
-        effortUs += arguments.count / 2 + 1
+        effortUs += arguments.count / Self.argumentsPerUs + 1
         possibleUs += sent.bytes / 256
         if !metadata.hasKeys, !metadata.flags.contains(.fast) { possibleUs += 1000 }
         if metadata.command == .publish {

@@ -59,6 +59,12 @@ enum Multi {
         arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
         let context = shard[.redis].sessions[session].context
+        if let refusal = shard[.redis].sessions[session].multi.refusalToWatch(
+            count: arguments.count - 1, for: context.caller)
+        {
+            shard[.redis].out.writeError(refusal)
+            return true
+        }
         let tenant = shard.tenant(of: connection)
         guard
             shard.states[.redis].sessions[session].multi.reserveMemory(
@@ -104,6 +110,11 @@ enum Multi {
         guard let queue = multi.prepareExec(startingWith: context, on: &shard) else {
             shard[.redis].out.writeError(
                 "EXECABORT Transaction discarded because of previous errors.")
+            return true
+        }
+        if context.caller.isOrdinaryUser, let refusal = CostEstimate.refusalBeforeLocking(queue) {
+            shard[.redis].out.writeError(
+                "", "EXECABORT Transaction discarded because of: \(refusal)")
             return true
         }
         let watched = multi.watched

@@ -34,6 +34,8 @@ struct MultiState {
     private static let selectsByNameMax = 1024
     /// The most commands in the transaction of an ordinary user.
     private static let commandsMax = 250_000
+    /// The most keys that an ordinary user's connection watches. EXEC checks them in one step.
+    private static let watchedKeysMax = 8192
 
     /// nil outside a transaction.
     private(set) var queue: CommandQueue?
@@ -145,6 +147,12 @@ struct MultiState {
         watchedBytes = held
         memory.dropUnusedTexts(for: bytes)
         return held.tryGrow(by: bytes)
+    }
+
+    /// Why a client may not watch this many more keys.
+    func refusalToWatch(count: Int, for caller: Caller) -> StaticString? {
+        caller.isOrdinaryUser && watched.count + count > Self.watchedKeysMax
+            ? "ERR a connection watches at most 8192 keys" : nil
     }
 
     mutating func watch(_ keys: [WatchedKey]) { watched += keys }
