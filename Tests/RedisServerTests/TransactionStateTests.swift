@@ -215,6 +215,27 @@ private let bob = Principal(rawValue: 11)
         #expect(waiting.popChangedKey() == jobs)
     }
 
+    @Test mutating func `keys that change in turns are served once each`() {
+        block(1, on: jobs, mails)
+        for key in [jobs, mails, jobs, mails] { waiting.markChanged(key) }
+        #expect(waiting.popChangedKey() == jobs)
+        #expect(waiting.popChangedKey() == mails)
+        #expect(waiting.popChangedKey() == nil)
+    }
+
+    @Test mutating func `readers that a turn has served see a later change too`() {
+        block(1, on: jobs)
+        block(2, on: jobs)
+        let ids = waiting.clientIDs(waitingFor: jobs)
+        waiting.pauseReaders(of: jobs, after: ids[0])
+        waiting.markChanged(jobs)
+        #expect(waiting.popChangedKey() == jobs)
+        #expect(Array(waiting.remainingReaders(of: jobs)) == [ids[1]])
+        waiting.finishReaders(of: jobs)
+        #expect(waiting.popChangedKey() == jobs)
+        #expect(Array(waiting.remainingReaders(of: jobs)) == ids)
+    }
+
     @Test mutating func `clients time out by their deadlines`() {
         block(1, on: jobs, untilMs: 200)
         block(2, on: jobs, untilMs: 100)

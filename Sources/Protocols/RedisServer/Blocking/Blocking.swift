@@ -102,19 +102,24 @@ enum Blocking {
         guard shard.store.transactions.current == 0, shard[.redis].waiting.beginServing() else {
             return
         }
-        var locked: [WaitingKey] = []
+        var withoutLease: [WaitingKey] = []
         let endNs = Clock.monotonicNs() + servingNsMax
         while let key = shard[.redis].waiting.popChangedKey() {
-            guard key.mayBeServed(on: &shard) else {
-                locked.append(key)
+            if key.waitsForLock(on: &shard) { continue }
+            guard key.hasNeededLease(on: &shard) else {
+                withoutLease.append(key)
                 continue
             }
             let isDone =
                 key.serveStreamReaders(untilNs: endNs, on: &shard)
                 && key.servePopWaiters(untilNs: endNs, on: &shard)
-            if !isDone { shard[.redis].waiting.postponeChangedKeys(and: key) }
+            if !isDone || Clock.monotonicNs() > endNs {
+                shard[.redis].waiting.postponeChangedKeys(and: isDone ? nil : key)
+            }
         }
-        shard[.redis].waiting.endServing(skipped: locked)
+        shard[.redis].waiting.endServing(skipped: withoutLease)
+        // The next command of a pipeline may wake as many again.
+        shard.turn.isClockDue = true
     }
 
     /// Runs once a turn: retries the commands of woken clients, and replies to clients that timed
@@ -219,11 +224,22 @@ enum Blocking {
 }
 
 extension WaitingKey {
-    /// No client may take a transaction's writes before the transaction has ended. In a cluster,
-    /// only the write leader hands out elements. Any node serves readers.
-    fileprivate func mayBeServed(on shard: inout Shard) -> Bool {
-        let hash = shard.store.keyspace.hasher.hash(table, name.bytes)
-        if shard.hasLocks, shard.mustWaitForLock(hash) { return false }
+    /// No client may take a transaction's writes before the transaction has ended. True: the key is
+    /// locked, and its clients are served when it has had its turn in the line for that lock.
+    fileprivate func waitsForLock(on shard: inout Shard) -> Bool {
+        guard shard.hasLocks else { return false }
+        let lockSet = KeyLocks.LockSet(keys: [shard.store.keyspace.hasher.hash(table, name.bytes)])
+        guard shard.transactions.locks.isHeldOrReserved(lockSet) else { return false }
+        guard shard[.redis].waiting.beginLockWait(of: self) else { return true }
+        shard.whenUnlocked(lockSet) { shard in
+            shard[.redis].waiting.endLockWait(of: self)
+            Blocking.serveBlockedClients(on: &shard)
+        }
+        return true
+    }
+
+    /// In a cluster, only the write leader hands out elements. Any node serves readers.
+    fileprivate func hasNeededLease(on shard: inout Shard) -> Bool {
         if !shard.store.isInCluster || shard.store.writesNeedMajority(in: table) { return true }
         if shard[.redis].waiting.hasOnlyReaders(self) { return true }
         let group = shard.leaseGroup(of: RecordName(table: table, key: name))
@@ -247,6 +263,7 @@ extension WaitingKey {
                 unsafe found.kind == .list
                 ? unsafe ListEncoding(found.value).count : unsafe Members(found.value).count
             guard count > reservedCount else { return true }
+            if client.isHeldUpByLock(id: id, on: &shard) { continue }
             if client.command == nil { reservedCount += 1 }
             if client.serve(id: id, on: &shard), Clock.monotonicNs() > untilNs { return false }
         }
@@ -259,19 +276,24 @@ extension WaitingKey {
         let isStream =
             unsafe shard.store.keyspace.get(name.bytes, in: table, at: shard.turn.wallMs)?.kind
             == .log
-        if !isStream, !shard.store.watchers.hasBlockedConsumers { return true }
-        let needsMajority = shard.store.writesNeedMajority(in: table)
+        let hasReaders = isStream || shard.store.watchers.hasBlockedConsumers
+        let needsMajority = hasReaders && shard.store.writesNeedMajority(in: table)
         var doneGroups = Set<[UInt8]>()
-        for id in shard[.redis].waiting.clientIDs(waitingFor: self) {
+        for id in hasReaders ? shard[.redis].waiting.remainingReaders(of: self) : [] {
             guard let client = shard[.redis].waiting[id], client.kind == .log,
-                client.group.map({ !needsMajority && !doneGroups.contains($0) }) ?? isStream
+                client.group.map({ !needsMajority && !doneGroups.contains($0) }) ?? isStream,
+                !client.isHeldUpByLock(id: id, on: &shard)
             else { continue }
-            if client.serve(id: id, on: &shard) {
-                if Clock.monotonicNs() > untilNs { return false }
-            } else if let group = client.group {
+            if !client.serve(id: id, on: &shard), let group = client.group {
                 doneGroups.insert(group)
             }
+            // A reader that finds nothing has looked at all its streams too.
+            if Clock.monotonicNs() > untilNs {
+                shard[.redis].waiting.pauseReaders(of: self, after: id)
+                return false
+            }
         }
+        shard[.redis].waiting.finishReaders(of: self)
         return true
     }
 }
@@ -295,6 +317,33 @@ extension WaitingClient {
             guard let connection = shard.connection(ofTicket: ticket) else { return }
             _ = Blocking.unblockClient(connection, error: Shard.notHereReply, on: &shard)
         }
+    }
+
+    /// A command uses all its keys, such as the target of a move, and not only the one that has
+    /// changed. True: another of them is locked, so the client lines up for them as a new command
+    /// does, or is refused as that would be.
+    fileprivate func isHeldUpByLock(id: UInt64, on shard: inout Shard) -> Bool {
+        if isInLineForLocks { return true }
+        guard shard.hasLocks, let command else { return false }
+        let (metadata, context) = (command.entries[0].metadata, command.entries[0].context)
+        let lockSet = command.withArguments(at: 0) {
+            CommandLocks.lockSet(metadata, $0, context: context, on: shard)
+        }
+        guard shard.transactions.locks.isHeldOrReserved(lockSet) else { return false }
+        let mayLock = command.withArguments(at: 0) {
+            CommandLocks.mayLock(metadata, $0, context: context, on: &shard)
+        }
+        guard mayLock else {
+            let error = RESPText.error(RedisError.noPermission)
+            Blocking.unblockWaitingClient(ticket, of: caller, error: error, on: &shard)
+            return true
+        }
+        shard[.redis].waiting.beginLockWait(id: id)
+        shard.whenUnlocked(lockSet) { shard in
+            shard[.redis].waiting.endLockWait(id: id)
+            Blocking.serveBlockedClients(on: &shard)
+        }
+        return true
     }
 
     /// Runs the client's command, or wakes the shard that has it. True: the client has its reply.

@@ -34,6 +34,8 @@ package struct WaitingClient {
     let held: HeldBytes?
     /// The client's shard has been woken and has not answered yet.
     fileprivate(set) var isWoken = false
+    /// One of the command's keys has changed while another was locked.
+    fileprivate(set) var isInLineForLocks = false
 
     var onlyReads: Bool { kind == .log && group == nil }
 }
@@ -75,15 +77,25 @@ package struct WaitingClients {
     /// Deadlines, the latest first, so that expired ones are removed from the end.
     private var deadlines: [(ms: UInt64, id: UInt64)] = []
     /// Keys that have changed since the queues were served.
-    private var changed: [WaitingKey] = []
+    private var changed = KeyLine()
     /// Changed keys for which a turn had no time.
-    private var postponed: [WaitingKey] = []
+    private var postponed = KeyLine()
+    /// Changed keys that are in the line for a lock.
+    private var lockedKeys = Set<WaitingKey>()
+    /// The streams for whose readers a turn had too little time.
+    private var pausedReaders: [WaitingKey: ReaderProgress] = [:]
     /// A loop is serving the changed keys. The commands that it runs must not start another.
     private var isServing = false
 
     private struct ReplyAddress: Hashable {
         let caller: Int
         let ticket: UInt64
+    }
+
+    private struct ReaderProgress {
+        var lastID: UInt64 = 0
+        /// The stream has changed since the first reader looked at it.
+        var isOutdated = false
     }
 
     package init() {}
@@ -152,9 +164,10 @@ package struct WaitingClients {
             Self.remove(id: id, from: &queues.values[index])
             if queues.values[index].isEmpty {
                 queues.remove(at: index)
+                pausedReaders[key] = nil
             } else if client.isWoken {
                 // The element that this client was woken for may now go to another client.
-                changed.append(key)
+                markChanged(key)
             }
         }
     }
@@ -179,15 +192,16 @@ package struct WaitingClients {
 
     /// Records that a key has changed.
     package mutating func markChanged(_ key: WaitingKey) {
-        guard queues[key] != nil, changed.last != key else { return }
+        guard queues[key] != nil else { return }
+        if !pausedReaders.isEmpty { pausedReaders[key]?.isOutdated = true }
         changed.append(key)
     }
 
-    mutating func markAllChanged() { changed = Array(queues.keys) }
-
-    package mutating func popChangedKey() -> WaitingKey? {
-        changed.isEmpty ? nil : changed.removeFirst()
+    mutating func markAllChanged() {
+        for key in Array(queues.keys) { markChanged(key) }
     }
+
+    package mutating func popChangedKey() -> WaitingKey? { changed.popFirst() }
 
     /// False: the keys are being served already.
     mutating func beginServing() -> Bool { !exchange(&isServing, with: true) }
@@ -199,23 +213,15 @@ package struct WaitingClients {
     }
 
     /// Sets the changed keys aside until the next turn, and behind them one that is half served.
-    package mutating func postponeChangedKeys(and unfinished: WaitingKey) {
-        markChanged(unfinished)
-        postponed += exchange(&changed, with: [])
+    package mutating func postponeChangedKeys(and unfinished: WaitingKey?) {
+        if let unfinished { changed.append(unfinished) }
+        postponed.takeAll(from: &changed)
     }
 
     @inline(__always)
     package mutating func beginTurn() {
         if !departed.isEmpty { purgeDepartedClients(keysMax: Self.purgedKeysPerTurn) }
-        if !postponed.isEmpty { resumePostponedKeys() }
-    }
-
-    /// A key that is postponed in every turn must not pile up.
-    private mutating func resumePostponedKeys() {
-        var seen = Set<WaitingKey>()
-        for key in exchange(&postponed, with: []) where seen.insert(key).inserted {
-            markChanged(key)
-        }
+        if !postponed.isEmpty { changed.takeAll(from: &postponed) }
     }
 
     package func clientIDs(waitingFor key: WaitingKey) -> [UInt64] { queues[key] ?? [] }
@@ -223,6 +229,42 @@ package struct WaitingClients {
     /// Whether all clients of a key only read, as XREAD does.
     func hasOnlyReaders(_ key: WaitingKey) -> Bool {
         clientIDs(waitingFor: key).allSatisfy { clients[$0]?.onlyReads != false }
+    }
+
+    // MARK: Locks
+
+    /// False: the key is in line already.
+    mutating func beginLockWait(of key: WaitingKey) -> Bool { lockedKeys.insert(key).inserted }
+
+    mutating func endLockWait(of key: WaitingKey) {
+        lockedKeys.remove(key)
+        markChanged(key)
+    }
+
+    mutating func beginLockWait(id: UInt64) { clients[id]?.isInLineForLocks = true }
+
+    /// The client was passed over meanwhile, so any of its keys may have something for it.
+    mutating func endLockWait(id: UInt64) {
+        clients[id]?.isInLineForLocks = false
+        for key in clients[id]?.keys ?? [] { markChanged(key) }
+    }
+
+    // MARK: Readers of streams
+
+    /// A reader that finds nothing stays in the queue. So a later turn goes on behind it, or the
+    /// last readers of a long queue would never be reached.
+    package func remainingReaders(of key: WaitingKey) -> ArraySlice<UInt64> {
+        let all = clientIDs(waitingFor: key)
+        guard let progress = pausedReaders[key] else { return all[...] }
+        return all.dropFirst(all.partitionPoint { $0 > progress.lastID })
+    }
+
+    package mutating func pauseReaders(of key: WaitingKey, after id: UInt64) {
+        if queues[key] != nil { pausedReaders[key, default: ReaderProgress()].lastID = id }
+    }
+
+    package mutating func finishReaders(of key: WaitingKey) {
+        if pausedReaders.removeValue(forKey: key)?.isOutdated == true { markChanged(key) }
     }
 
     // MARK: Time
@@ -233,6 +275,31 @@ package struct WaitingClients {
     package mutating func popTimedOutClient(at nowMs: UInt64) -> WaitingClient? {
         guard let last = deadlines.last, last.ms <= nowMs else { return nil }
         return remove(id: last.id)
+    }
+}
+
+/// Keys in the order of their arrival. Each is there once, however often it changes.
+private struct KeyLine {
+    private var keys: ArraySlice<WaitingKey> = []
+    private var members = Set<WaitingKey>()
+
+    var isEmpty: Bool { keys.isEmpty }
+
+    mutating func append(_ key: WaitingKey) {
+        if members.insert(key).inserted { keys.append(key) }
+    }
+
+    mutating func popFirst() -> WaitingKey? {
+        guard let key = keys.popFirst() else { return nil }
+        members.remove(key)
+        // A line that was long gives its memory back.
+        if keys.isEmpty, members.capacity > 64 { self = KeyLine() }
+        return key
+    }
+
+    mutating func takeAll(from other: inout KeyLine) {
+        if isEmpty { return swap(&self, &other) }
+        while let key = other.popFirst() { append(key) }
     }
 }
 

@@ -55,9 +55,8 @@ enum CommandLocks {
         _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         on shard: inout Shard
     ) -> Bool {
-        if shard.transactions.skipsLockCheck { return false }
         let lockSet = Self.lockSet(metadata, arguments, context: context, on: shard)
-        return !lockSet.isEmpty && shard.transactions.locks.mustWait(for: lockSet)
+        return !lockSet.isEmpty && shard.transactions.mustWait(for: lockSet)
     }
 
     /// Whether a command may lock its keys, or make others wait behind it for them.

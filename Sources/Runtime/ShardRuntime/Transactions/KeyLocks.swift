@@ -200,7 +200,8 @@ import Storage
         isEmpty = granted.isEmpty && queue.isEmpty && reserved.isEmpty
     }
 
-    private func isHeldOrReserved(_ lockSet: LockSet) -> Bool {
+    /// Whether somebody has one of these keys. Requests that only wait for them don't count.
+    package func isHeldOrReserved(_ lockSet: LockSet) -> Bool {
         if granted.contains(where: { $0.lockSet.intersects(lockSet) }) { return true }
         return !reserved.isEmpty
             && (lockSet.isAll || lockSet.keys.all.contains(where: reserved.contains))
@@ -404,13 +405,13 @@ extension Shard {
         while let next = transactions.locks.takeNextRunnable() {
             if let message = next.message {
                 clientMemory.releaseBuffer(message.count)
-                transactions.skipsLockCheck = true
+                transactions.hasWaitedInLine = true
                 if next.hasLostLease, let withoutLease = next.withoutLease {
                     withoutLease.invoke(&self, message.view)
                 } else {
                     handleMessage(message.view, from: next.caller)
                 }
-                transactions.skipsLockCheck = false
+                transactions.hasWaitedInLine = false
             } else if let step = next.step {
                 step.invoke(&self)
             } else {
@@ -461,13 +462,13 @@ extension Shard {
 
     /// Whether work on one key has to wait for a lock.
     package mutating func mustWaitForLock(_ hash: UInt64) -> Bool {
-        if transactions.skipsLockCheck { return false }
-        return transactions.locks.mustWait(for: KeyLocks.LockSet(keys: [hash]))
+        transactions.mustWait(for: KeyLocks.LockSet(keys: [hash]))
     }
 
     /// Calls `step` when a request for these keys has its turn, perhaps at once. It locks nothing.
-    mutating func whenUnlocked(_ lockSet: KeyLocks.LockSet, _ step: @escaping (inout Shard) -> Void)
-    {
+    package mutating func whenUnlocked(
+        _ lockSet: KeyLocks.LockSet, _ step: @escaping (inout Shard) -> Void
+    ) {
         guard transactions.locks.mustWait(for: lockSet) else { return step(&self) }
         transactions.locks.enqueue(
             KeyLocks.Waiter(

@@ -1,8 +1,8 @@
 /// What the locks, the journal and the snapshots of one shard know about unfinished transactions.
 @usableFromInline package struct OpenTransactions: ~Copyable {
     @usableFromInline package var locks = KeyLocks()
-    /// The current message has already waited for its locks, so it skips the lock check.
-    package internal(set) var skipsLockCheck = false
+    /// The current message has waited for its locks, and has its turn.
+    var hasWaitedInLine = false
     /// A loop is running the work that waited for locks. If that work releases more locks, the same
     /// loop continues, so there is no recursion.
     var isReleasing = false
@@ -19,4 +19,10 @@
 
     /// A transaction or a request for a lock has used up its time in this turn, and continues in the next.
     package var hasUnfinishedWork = false
+
+    /// Whether a request for these keys has to wait. One that has had its turn does not line up
+    /// again. But it may cause work on other keys, so the locks themselves always count.
+    package func mustWait(for lockSet: KeyLocks.LockSet) -> Bool {
+        hasWaitedInLine ? locks.isHeldOrReserved(lockSet) : locks.mustWait(for: lockSet)
+    }
 }
