@@ -72,4 +72,18 @@ import Testing
         node.slowDown(usPerClockReading: 0.1)
         #expect(readers.allSatisfy { $0.reply == nil })
     }
+
+    @Test func `a blocked client is disconnected when its API key expires`() {
+        let node = TestNode()
+        let made = node.connectLoggedIn().require(
+            "POST /apikeys", #"{"name":"guest","expires_in_days":1}"#)
+        node.advanceClock(ms: 86_400_000 - 50_000)
+        let guest = node.connectRedis()
+        #expect(guest.call("AUTH \(made?.json?["key"]?.string ?? "")") == "OK")
+        guest.call("BLPOP jobs 0")
+        node.run(forMs: 45_000)
+        #expect(!guest.isClosed)
+        node.run(forMs: 7000)
+        #expect(guest.isClosed)
+    }
 }

@@ -73,7 +73,7 @@ struct RESPSession: ~Copyable {
 
     var summary: CommandSession {
         CommandSession(
-            credential: Credential(caller: context.caller),
+            credential: Credential(caller: context.caller, endsAtMs: login.endsAtMs),
             subscriptionCount: subscriptions.count, bodyBytes: arriving?.capacity ?? 0,
             waitsToPublish: delay.waitsToPublish,
             tenants: (subscriptions.tenant, multi.watchedBytes?.tenant))

@@ -1,3 +1,4 @@
+import Accounts
 import Glibc
 public import Machine
 import Monitoring
@@ -138,9 +139,11 @@ extension Shard {
         guard connection.state == .open else { return }
         if connection.isEventStream { return streamServer.updateState(of: connection, on: &self) }
         let flags = connection.flags
-        // A client that is blocked in a command such as BLPOP must not take an element after its end.
+        // A client that is blocked in a command such as BLPOP must not take an element after its end,
+        // or after the end of its API key.
         let isBlocked = flags.contains(.blocked)
-        if isBlocked, acceptsNoMoreRequests || flags.contains(.peerEnded) {
+        let loginLeftMs = isBlocked ? msUntilLoginEnds(of: connection) : .max
+        if isBlocked, acceptsNoMoreRequests || flags.contains(.peerEnded) || loginLeftMs == 0 {
             return close(connection)
         }
         let hasOutput =
@@ -181,9 +184,8 @@ extension Shard {
             // get the same timeout.
             if connection.firstBlock == ConnectionSlot.noBlock {
                 let isUnwatched = isBlocked && connection.flags.contains(.receivePaused)
-                setDeadline(
-                    connection, .send,
-                    after: isUnwatched ? ShardSettings.blockedUnreadMs : ShardSettings.sendStallMs)
+                let waitMs = isUnwatched ? ShardSettings.blockedUnreadMs : ShardSettings.sendStallMs
+                setDeadline(connection, .send, after: min(waitMs, loginLeftMs))
             }
         } else if !flags.contains(.refused) {
             // A refused connection keeps its first deadline, whatever it sends.
@@ -195,6 +197,13 @@ extension Shard {
     package mutating func resumeReceiving(_ connection: Connection) {
         guard connection.endReceivePause() else { return }
         if !connection.flags.contains(.peerEnded) { transport.startReceiving(connection) }
+    }
+
+    /// The time until the credential of a client that sends commands expires.
+    @inline(never)
+    private mutating func msUntilLoginEnds(of connection: Connection) -> UInt64 {
+        guard let session = commandServer?.session(of: connection, in: states) else { return .max }
+        return UInt64(clamping: session.credential.endsAtMs - turn.wallMs)
     }
 
     /// A client that has sent its last command still wants those to run that wait in its input.
@@ -255,6 +264,7 @@ extension Shard {
             if connection.flags.contains(.receivePaused) {
                 commandServer?.inputDidOverflow(of: connection, on: &self)
             }
+            if connection.flags.contains(.blocked) { updateState(of: connection) }
         case .send
         where connection.firstBlock != ConnectionSlot.noBlock
             && !connection.flags.contains(.sendInFlight):
