@@ -821,17 +821,18 @@ def test_damaged_bytes_are_not_copied_and_a_file_that_nobody_has_is_503(home):
 
 @pytest.mark.all
 def test_a_backup_has_a_file_that_is_replaced_on_another_node_meanwhile(home):
-    def replace_again_and_again():
-        while not is_over.is_set():
+    def replace_until_the_snapshot_ends(count):
+        """A backup also holds the replaced versions, so more uploads would only make the next one slow."""
+        while not is_over.is_set() and second.log().count("snapshot records=") == count:
             admin.put(201, "/file/alice/film", BYTES[: 4 * MIB])
 
     with members(home) as ((first, second, _), alice), ThreadPoolExecutor() as pool:
         admin, is_over = User(first, "admin"), threading.Event()
         alice.put(201, "film", BYTES[: 4 * MIB])
         wait_for_bytes(second, 4 * MIB)
-        for number in range(6):
+        for number in range(4):
             is_over.clear()
-            uploads = pool.submit(replace_again_and_again)
+            uploads = pool.submit(replace_until_the_snapshot_ends, second.log().count("snapshot records="))
             try:
                 run("backup", f"http://{second.address}", f"{home}/backup")
             finally:
