@@ -420,10 +420,15 @@ def test_the_log_names_a_client_whose_input_does_not_fit(home):
 def test_the_topics_of_users_hooks_get_a_quarter_of_the_memory(home):
     with start(home, "--client-memory", "1MiB", "--max-value", "64KiB", *PUSH) as s:
 
-        def makes(n):
-            return s.push_hook(f"user{n // 32}", f"h{n}", [f"t/{n}.{m}" for m in range(64)]) == 201
+        def makes(user, n):
+            topics = [f"t/{user}.{n}.{m}" for m in range(64)]
+            return s.push_hook(user, f"h{n}", topics, url=f"http://127.0.0.1:9/{user}") == 201
 
-        assert 23 <= until_refused(makes, 64) <= 26
+        # The last fifth is only for users with one such hook.
+        greedy_count = until_refused(lambda n: makes("greedy", n), 64)
+        modest_count = until_refused(lambda n: makes(f"user{n}", n), 64)
+        assert 18 <= greedy_count <= 21
+        assert 23 <= greedy_count + modest_count <= 26
         s.webhook("http://127.0.0.1:9/", "t/*")
 
 
