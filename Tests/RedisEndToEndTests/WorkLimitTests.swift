@@ -145,14 +145,24 @@ import Testing
     @Test func `while a snapshot waits for a long writer, only the user who floods the log waits`()
         throws
     {
+        // The node ends every script after 30 s, which a busy machine can need for the flood.
+        #expect(try (0..<10).contains { _ in try floodBesideScript() })
+    }
+
+    /// False: the script has ended before the flood was refused, so nothing could be judged.
+    private func floodBesideScript() throws -> Bool {
         let server = try NodeConfig(io: .epoll, shards: 2).start([
             "--test-limit", "snapshot-after=1MiB",
         ])
         let (alice, bob) = (try login("alice", server), try login("bob", server))
         let runner = try hold("busy", try RESPCaller(server), try RESPCaller(server))
         let value = String(repeating: "v", count: 1 << 20)
-        let written = try (0..<200).first { _ in try alice.call("SET", "k", value) != "OK" }
-        #expect(try #require(written) > 32)
+        var written = 0
+        while written < 200, try alice.call("SET", "k", value) == "OK" {
+            if try runner.pollReply() { return false }
+            written += 1
+        }
+        try #require((33..<200).contains(written))
         #expect(try alice.call("COPY", "k", "k2").hasPrefix("-TRYAGAIN"))
         #expect(try exec(alice, ["SET a 1"]).contains("TRYAGAIN"))
         let caller = Caller(try server.connect(), try server.token("alice", "a secret"))
@@ -161,6 +171,7 @@ import Testing
         #expect(try !runner.pollReply() && !server.log.contains("info snapshot"))
         #expect(try RESPCaller(server).call("SCRIPT", "KILL") == "OK")
         #expect(becomes { (try? alice.call("SET", "k", "v")) == "OK" })
+        return true
     }
 
     @Test func `a user's patterns are limited over all connections`() throws {
