@@ -77,6 +77,8 @@ class Scene(ExitStack):
         self.context.set_alpn_protocols(["h2"])
         self.context.set_ecdh_curve("X25519")
         self.redis = Redis(self.node)
+        # A connection that has not chosen its protocol yet is closed after a while.
+        self.redis("PING")
         self.write("first")
 
     def write(self, value):
