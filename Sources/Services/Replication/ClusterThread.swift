@@ -146,6 +146,7 @@ final class ClusterThread: ClusterPart {
     }
 
     private func replicate() {
+        syncs.appendWaitingEvictions()
         syncs.enforceUnstoredLimit()
         strong.poll()
         shards.releaseGuardedMessages()
@@ -220,7 +221,7 @@ final class ClusterThread: ClusterPart {
 
     private func handle(_ input: ClusterExchange.ForThread) {
         switch input {
-        case .changed(let entries): if syncs.acceptsChanges { chain.append(newChanges: entries) }
+        case .changed(let entries): syncs.append(newChanges: entries)
         case .synced(let number, let stamp, let shard, let position):
             syncs.shardDidSync(number: number, upTo: stamp, shard: shard, position: position)
         case .walked(let number, let entries, let isEnd):

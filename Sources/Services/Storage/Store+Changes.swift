@@ -163,8 +163,6 @@ extension Store {
     /// Expires, evicts and cleans up a limited number of records. True: the keyspace's metrics are
     /// out of date.
     public mutating func runUpkeep() -> Bool {
-        // A member replicates only a moment after its start. The others would miss an earlier eviction.
-        guard isInCluster || keyspace.clock.origin == 0 else { return false }
         let hasMore = keyspace.runUpkeep(at: wallMs, budget: Self.upkeepBudget)
         if keyspace.changeCount > 0 { dispatchChanges() }
         return upkeep.didRun(

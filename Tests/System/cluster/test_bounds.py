@@ -1,5 +1,6 @@
 """What one client must not do to the data and to the memory of nodes with special options. Each test starts its own nodes."""
 
+import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -109,8 +110,13 @@ def test_a_key_that_a_member_evicts_after_its_start_is_gone_on_all_nodes(home):
         Redis(large).pipeline(*[("SETRANGE", number, 100_000, "x") for number in range(200)])
         await_replication([large, small])
         small.drain()
-        small.start(None, "--shards", "1", "--max-memory", "16MiB").wait_ready()
-        eventually(lambda: small.redis("DBSIZE") < 150, "the node does not evict")
+        # The small node takes part only when its roll call has ended, which now takes seconds.
+        large.freeze()
+        small.start(None, "--shards", "1", "--max-memory", "16MiB")
+        eventually(lambda: "memory limit reached" in small.log()[small.run_start :], "nothing is evicted")
+        large.signal(signal.SIGCONT)
+        small.wait_ready()
+        eventually(lambda: small.redis("DBSIZE") < 150, "the node evicts too little")
         small.redis("DEL", *range(200))
         eventually(lambda: large.redis("DBSIZE") == 0, "deleted keys stay on the other node")
 

@@ -28,6 +28,8 @@ final class Syncs: ClusterPart {
     private static let everyMs: Int64 = 1000
     /// The size limit for changes that wait for the engine.
     private static let unstoredBytesMax = 64 << 20
+    /// The waiting evictions must fit into that limit all at once.
+    private static let evictionBytesMax = unstoredBytesMax / 2
 
     let core: MemberCore
     private var active: Sync?
@@ -45,12 +47,35 @@ final class Syncs: ClusterPart {
     private var isHoldingBack = false
     /// The queue of unstored changes was dropped, and the scan that reads those changes again has not ended.
     private var hasDroppedUnstored = false
+    /// The evictions that wait until the chain takes changes.
+    private var evictions: [Entry] = []
+    private var evictionBytes = 0
 
     init(_ core: MemberCore) { self.core = core }
 
     // MARK: Epochs
 
-    var acceptsChanges: Bool { local.isMember && !isHoldingBack && !isSavingEpoch }
+    private var acceptsChanges: Bool { local.isMember && !isHoldingBack && !isSavingEpoch }
+
+    /// Puts the shards' changes into the chain. While it takes none, the next epoch will read them
+    /// from the shards again. But an eviction leaves nothing to read, so it waits here.
+    func append(newChanges entries: [Entry]) {
+        if acceptsChanges { return chain.append(newChanges: entries) }
+        for entry in entries where entry.isEviction && evictionBytes <= Self.evictionBytesMax {
+            evictions.append(entry)
+            evictionBytes += entry.value.count
+            guard evictionBytes > Self.evictionBytesMax else { continue }
+            let hint = "further evicted keys may stay on the other nodes"
+            log.warn("too many evictions wait for the cluster", ("hint", hint))
+        }
+    }
+
+    /// Once a turn.
+    func appendWaitingEvictions() {
+        guard !evictions.isEmpty, acceptsChanges else { return }
+        chain.append(newChanges: evictions)
+        (evictions, evictionBytes) = ([], 0)
+    }
 
     /// Whether this node has acknowledged writes that its chain may lack. After a restart, only a
     /// majority lets it add them. A minority must keep working, so it does not wait for that.
@@ -220,5 +245,11 @@ final class Syncs: ClusterPart {
         shards.open(after: local.ownReplica.newestClaim)
         clock.hurry(.view)
         log.info("cluster joined", ("ms", Int(clock.runningMs)))
+    }
+}
+
+extension Entry {
+    fileprivate var isEviction: Bool {
+        unsafe value.withUnsafeBytes { unsafe JournalRecord(encoded: $0)?.kind == .evicted }
     }
 }
