@@ -82,7 +82,9 @@ def test_a_backup_that_waits_for_a_script_ends_with_its_credential(is_revoked, n
 @pytest.mark.parametrize("kind", [users.Logout, users.DeletedAdminKey])
 def test_a_request_that_waits_for_a_password_hash_ends_with_its_credential(kind, home):
     rows = [*table.ROUTE_ROWS, *table.SOLITARY_ROUTES.values()]
-    with Node(binary(), home + "/data", env={**SETTINGS, "NEEDLETAIL_TEST_CHEAP_HASH": "0"}) as node:
+    # A hash yields to every other thread of its session. Beside the other tests, it would take many seconds.
+    env = {**SETTINGS, "NEEDLETAIL_TEST_CHEAP_HASH": "0"}
+    with Node(binary(), home + "/data", env=env, launcher=["setsid"]) as node:
         admin = users.Admin(node.wait_ready())
         check(rows, kind, node, admin, lambda: waits.PasswordHashes(node, admin))
 
