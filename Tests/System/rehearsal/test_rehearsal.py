@@ -157,7 +157,7 @@ def missed_bars(rehearsal):
 
 
 # Beside the other tests of the gate, it gets only a fraction of a processor.
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(2700)
 @pytest.mark.early
 def test_a_full_node_in_1_gb_does_its_chores_beside_traffic(home, pytestconfig):
     with Rehearsal(home, SHORT) as rehearsal:
