@@ -37,6 +37,9 @@ public struct JournalSource: Hashable, Sendable {
         var transactions = TransactionsSeen()
         /// About how many keys the journal adds; negative if it removes more.
         var addedKeys = 0
+        /// The stamps of the values that the journal's splices change, sorted. They take at most a
+        /// seventh of the journal's size.
+        var spliceBases: [Stamp] = []
     }
 
     func segment(_ sequence: UInt32) -> Segment {
@@ -62,6 +65,7 @@ public struct JournalSource: Hashable, Sendable {
         guard sequences.first == firstSegment else {
             throw .damage(Damage(segment(firstSegment).path, at: 0, "the file is missing"))
         }
+        defer { verdict.spliceBases.sort() }
         /// The position the next frame has to begin with; nil before the first.
         var next: CommitPosition?
         for index in sequences.indices {
@@ -143,6 +147,7 @@ public struct JournalSource: Hashable, Sendable {
                 verdict.stampMax = max(verdict.stampMax, record.stamp)
                 verdict.transactions.add(record)
                 verdict.addedKeys += record.addedKeys
+                if record.kind == .spliced { verdict.spliceBases.append(record.base) }
             case .transaction(let end):
                 guard end.others.allSatisfy({ $0.shard < epoch.shards }) else { return nil }
                 verdict.transactions.add(end)

@@ -186,6 +186,16 @@ public struct Recovery: Sendable {
         }
     }
 
+    /// Makes the `Replay` for the records that `readRecords` passes to one shard of `count`.
+    public func makeReplay(for shard: Int, of count: Int, verdicts: [[JournalSource.Verdict]])
+        -> Replay
+    {
+        let own = zip(epochs.joined(), verdicts.joined()).compactMap { journal, verdict in
+            journal.mayHaveRecords(for: shard, of: count) ? verdict : nil
+        }
+        return Replay(verdicts: own)
+    }
+
     /// Estimates how many keys a shard has after `readRecords`.
     public func estimatedRecordCount(
         for shard: Int, of count: Int, verdicts: [[JournalSource.Verdict]]

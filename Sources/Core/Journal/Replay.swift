@@ -26,7 +26,16 @@ public import Keyspace
     /// Records of uncommitted transactions, by key hash, in journal order.
     private var uncommitted: [UInt64: [UncommittedChange]] = unsafe [:]
 
-    public init() {}
+    /// See `JournalSource.Verdict.spliceBases`; one list for each journal.
+    private let spliceBases: [[Stamp]]
+    /// When the last change in the journals was made.
+    private let lastChangeMs: Int64
+
+    /// `verdicts` are those of all journals whose records will be applied.
+    public init(verdicts: [JournalSource.Verdict] = []) {
+        spliceBases = verdicts.map(\.spliceBases)
+        lastChangeMs = verdicts.map(\.stampMax.milliseconds).max() ?? 0
+    }
 
     /// Keeps an uncommitted transaction's change to a value that a later splice may build on.
     @unsafe public mutating func stashUncommitted(
@@ -59,10 +68,7 @@ public import Keyspace
         var incoming = unsafe Replay.makeIncoming(
             record, key: key, owner: owner, contentType: contentType)
         let isExpired = record.isExpired(at: now)
-        // A later record may extend the expiry of any value but a short string without repeating
-        // the value. So an expired one is still loaded: it is invisible, and the keyspace removes
-        // it later.
-        if isExpired, record.isShortString, record.isExpired(at: keyspace.agreedTimeMs) {
+        if isExpired, record.isExpired(at: keyspace.agreedTimeMs), mayDropExpired(record) {
             unsafe incoming.convertToTombstone()
         }
         guard record.kind == .spliced, unsafe !incoming.isTombstone else {
@@ -81,6 +87,18 @@ public import Keyspace
         }
         if applied == .baseMismatch, record.isOvertaken || keyspace.evicts { return .stale }
         return applied
+    }
+
+    /// Whether an expired value need not be loaded. No journal records an expiry, so the values that
+    /// an earlier run had already removed may together be far more than fits into memory.
+    ///
+    /// A splice may extend an expiry without repeating the value, so the value that it changes is
+    /// loaded in any case. It is invisible, and the keyspace removes it later.
+    private func mayDropExpired(_ record: borrowing JournalRecord) -> Bool {
+        if record.isShortString { return true }
+        guard record.isExpired(at: lastChangeMs) else { return false }
+        let stamp = record.stamp
+        return !spliceBases.contains { $0.containsWhenSorted(stamp) }
     }
 
     private static func makeIncoming(
@@ -142,5 +160,17 @@ extension IncomingRecord {
         unsafe created = Record.expiryStamp(of: stamp, atMs: expiresAt)
         unsafe expiresAt = 0
         unsafe isTombstone = true
+    }
+}
+
+extension [Stamp] {
+    fileprivate func containsWhenSorted(_ stamp: Stamp) -> Bool {
+        var low = 0
+        var high = count
+        while low < high {
+            let middle = (low + high) / 2
+            if self[middle] < stamp { low = middle + 1 } else { high = middle }
+        }
+        return low < count && self[low] == stamp
     }
 }

@@ -231,9 +231,11 @@ public struct Loading: Sendable {
         for number in 0..<shardCount {
             do throws(ReservationRefused) {
                 let loader = ShardLoader(
-                    number: number, keyspace: try Keyspace.make(keyspace), registry: registry,
-                    owners: owners, contentTypes: contentTypes, parseSettings: parseSettings,
-                    isAdminHook: isAdminHook, skipsUnfitChanges: skipsUnfitChanges)
+                    number: number, keyspace: try Keyspace.make(keyspace),
+                    replay: recovery.makeReplay(for: number, of: shardCount, verdicts: verdicts),
+                    registry: registry, owners: owners, contentTypes: contentTypes,
+                    parseSettings: parseSettings, isAdminHook: isAdminHook,
+                    skipsUnfitChanges: skipsUnfitChanges)
                 loaders.append(MoveBox(loader))
             } catch {
                 throw LoadFailure("\(error)")

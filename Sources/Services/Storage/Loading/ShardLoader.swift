@@ -29,7 +29,7 @@ public struct ShardLoader: ~Copyable {
 
     let number: Int
     public var keyspace: Keyspace
-    private var replay = Replay()
+    private var replay: Replay
     private var tables: Tables
     private let registry: TableRegistry
     private let owners: OwnerNumbers
@@ -55,13 +55,15 @@ public struct ShardLoader: ~Copyable {
     private var lastOwnerNumber = Principal.anonymous.rawValue
 
     init(
-        number: Int, keyspace: consuming Keyspace, registry: TableRegistry, owners: OwnerNumbers,
-        contentTypes: ContentTypes, parseSettings: @escaping Loading.SettingsParser,
-        isAdminHook: @escaping Loading.HookTest, skipsUnfitChanges: Bool
+        number: Int, keyspace: consuming Keyspace, replay: Replay, registry: TableRegistry,
+        owners: OwnerNumbers, contentTypes: ContentTypes,
+        parseSettings: @escaping Loading.SettingsParser, isAdminHook: @escaping Loading.HookTest,
+        skipsUnfitChanges: Bool
     ) {
         self.number = number
         tables = Tables(seed: 0)
         self.keyspace = keyspace
+        self.replay = replay
         self.registry = registry
         self.owners = owners
         self.contentTypes = contentTypes

@@ -1,0 +1,71 @@
+"""A node starts again with the memory that it ran with, and with all its records."""
+
+import pytest
+
+from harness import until
+from harness.node import Node, binary
+from harness.resp import Redis
+
+VALUE = "x" * 15_000
+TTL_S = 600
+WRITES = {
+    "strings": lambda key: [("SET", key, VALUE, "EX", TTL_S)],
+    "hashes": lambda key: [("HSET", key, "a", VALUE), ("EXPIRE", key, TTL_S), ("HSET", key, "b", 1)],
+    "streams": lambda key: [("XADD", key, "*", "a", VALUE[:1500]), ("EXPIRE", key, TTL_S)],
+}
+
+
+def start(home):
+    return Node(binary(), home + "/data", "--test-routes", "--max-memory", "16MiB", shards=1).wait_ready()
+
+
+def restart(node, *options):
+    node.kill()
+    node.port = None
+    node.argv += options
+    node.start()
+    return Redis(node.wait_ready())
+
+
+def let_keys_expire(node, redis, left=0):
+    node.advance_clock(TTL_S + 1)
+    until(lambda: redis("DBSIZE") == left, "the keys do not expire")
+
+
+@pytest.mark.parametrize("kind", WRITES)
+def test_a_start_needs_no_memory_for_the_keys_that_had_expired(home, kind):
+    with start(home) as node:
+        redis = Redis(node)
+        for generation in range(5):
+            if generation > 0:
+                let_keys_expire(node, redis)
+            for batch in range(30 if kind == "streams" else 4):
+                keys = [f"{generation}:{batch}:{number}" for number in range(100)]
+                redis.pipeline(*[command for key in keys for command in WRITES[kind](key)])
+        count = redis("DBSIZE")
+        redis = restart(node)
+        assert "the data takes more than --max-memory" not in node.log()
+        assert redis("DBSIZE") == count
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_a_key_outlasts_a_start_after_the_expiry_that_it_once_had(home, has_snapshot):
+    with start(home) as node:
+        redis = Redis(node)
+        keys = [(kind, f"{kind}{number}") for kind in WRITES for number in range(20)]
+        for kind, key in keys:
+            redis.pipeline(*WRITES[kind](key))
+        if has_snapshot:
+            redis("BGREWRITEAOF")
+            until(lambda: " snapshot " in node.log(), "no snapshot ends")
+        restart(node, "--shards", "3")
+        redis = Redis(node)
+        kept = [key for _, key in keys[::2]]
+        for number, key in enumerate(kept):
+            assert redis("PERSIST", key) if number % 2 else redis("EXPIRE", key, 10 * TTL_S)
+        dumps = [redis("DUMP", key) for key in kept]
+        let_keys_expire(node, redis, left=len(kept))
+        redis("MSET", *[f"later{number // 2}" for number in range(60)])
+        redis = restart(node, "--shards", "2")
+        assert [redis("TYPE", key) != "none" for _, key in keys] == [key in kept for _, key in keys]
+        assert [len(redis("DUMP", key)) for key in kept] == [len(dump) for dump in dumps]
