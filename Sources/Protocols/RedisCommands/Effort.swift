@@ -1,3 +1,4 @@
+import Journal
 import Keyspace
 import Safety
 import Storage
@@ -196,16 +197,27 @@ extension CommandMetadata {
             .getrange, .substr, .object, .bitfieldRO:
             return size.bytes / max(1, size.count) / 4096
         case .copy, .rename, .renamenx, .move, .lrem, .linsert: return copyUs + size.count / 64
-        case .restore:
-            // The first byte is the type: a string, a plain collection, or a compressed one.
-            let type = arguments[3].first ?? 0
-            if type == 0 { return arguments.packedBytes / 128 }
-            return arguments.packedBytes * (type <= 5 ? 40 : 256) / 128
+        case .restore: return restoreEffortUs(arguments)
         default:
             let isWalk =
                 isSliced && hasOneKey || command == .hscan || command == .sscan || command == .zscan
             return isWalk ? size.bytes / 4096 + size.count / 32 : copyUs + 2 * size.count
         }
+    }
+
+    /// A short payload can have a million elements, because its strings may be compressed.
+    private func restoreEffortUs(_ arguments: RESPArguments) -> Int {
+        let payload = arguments[3]
+        // The first byte is the type: a string, a plain collection, or a compact one.
+        let type = payload.first ?? 0
+        if type == 0 {
+            // A string's lengths come first.
+            let unpacked = RDBPayload.unpackedBytes(in: payload.extracting(first: 32))
+            return max(arguments.packedBytes, unpacked) / 128
+        }
+        let effortUs = arguments.packedBytes * (type <= 5 ? 40 : 256) / 128
+        guard effortUs <= Call.commandEffortUsMax else { return effortUs }
+        return max(effortUs, RDBPayload.unpackedBytes(in: payload) / (type <= 5 ? 128 : 4))
     }
 
     /// Pops and random draws cost as much as they take. A negative count draws with repetition,

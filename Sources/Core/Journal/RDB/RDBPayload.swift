@@ -54,10 +54,24 @@ public enum RDBPayload {
 
     public static func decode(_ payload: RawSpan, limits: RDBLimits) throws(Refusal) -> RDBValue {
         guard payload.count > footerCount else { throw .footer }
-        var reader = try makeReader(of: payload, key: [1, 0x6B], limits)
+        // The caller has judged the cost of a payload by its first value, so no other is unpacked.
+        var reader = try makeReader(of: payload, key: [1, 0x6B], limits, itemsMax: 1)
         guard case .entry(let entry) = reader.next(), case .end = reader.next()
         else { throw .content }
         return entry.value
+    }
+
+    /// How long the compressed strings that begin in these first bytes of a payload are when
+    /// unpacked. That can be 88 times their size. Nothing is unpacked or verified.
+    public static func unpackedBytes(in start: RawSpan) -> Int {
+        guard let type = start.first else { return 0 }
+        // The reader skips a record whose key is empty.
+        var file = RDBFormat.header(RDBFormat.versionReadMax) + [type, 0]
+        file.append(bytes: start.extracting(droppingFirst: 1))
+        var reader = RDBReader(limits: RDBLimits(valueBytesMax: 0, keyBytesMax: 0), itemsMax: 1)
+        reader.feed(file)
+        _ = reader.next()
+        return reader.skippedUnpackedBytes
     }
 
     public static func decodeLibraries(_ payload: RawSpan) throws(Refusal) -> [[UInt8]] {
@@ -71,7 +85,7 @@ public enum RDBPayload {
     /// Wraps the payload as an RDB file and returns a reader for it. `key` is inserted after the
     /// payload's first byte.
     private static func makeReader(
-        of payload: RawSpan, key: [UInt8], _ limits: RDBLimits
+        of payload: RawSpan, key: [UInt8], _ limits: RDBLimits, itemsMax: Int = .max
     ) throws(Refusal) -> RDBReader {
         let end = payload.count - footerCount
         let version = Int(payload[end]) | Int(payload[end + 1]) << 8
@@ -87,7 +101,7 @@ public enum RDBPayload {
         file.append(bytes: payload.extracting(min(1, end)..<end))
         file.append(RDBFormat.Opcode.end)
         file += [UInt8](repeating: 0, count: RDBFormat.checksumCount)
-        var reader = RDBReader(limits: limits)
+        var reader = RDBReader(limits: limits, itemsMax: itemsMax)
         reader.feed(file)
         return reader
     }

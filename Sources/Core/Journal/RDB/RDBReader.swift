@@ -33,6 +33,10 @@ public struct RDBReader {
     /// The texts of the libraries of functions.
     public private(set) var libraries: [[UInt8]] = []
     private var librariesBytes = 0
+    /// The lengths that the compressed strings in skipped records claim to have when unpacked.
+    private(set) var skippedUnpackedBytes = 0
+    /// How many more types and opcodes may come before the end.
+    private var itemsLeft: Int
 
     /// Whether it is a file of Valkey 9 or later.
     private var isOfValkey = false
@@ -84,7 +88,10 @@ public struct RDBReader {
         var rounds: UInt64
     }
 
-    public init(limits: RDBLimits) { self.limits = limits }
+    public init(limits: RDBLimits, itemsMax: Int = .max) {
+        self.limits = limits
+        itemsLeft = itemsMax
+    }
 
     /// The reader's offset in the file.
     public var offset: UInt64 { base + UInt64(at) }
@@ -205,6 +212,8 @@ public struct RDBReader {
             state = version >= RDBFormat.versionWithChecksum ? .checksum : .ended
             return
         }
+        guard itemsLeft > 0 else { throw RDBDamage(offset, "there is extra data after the value") }
+        itemsLeft -= 1
         guard let (item, parts) = RDBPart.grammar(after: code, ofValkey: isOfValkey) else {
             throw RDBDamage(offset, "\(code) is not a known type or opcode")
         }
@@ -680,6 +689,7 @@ extension RDBReader {
                 let whole = try peekLength(at: at + 1 + packed.count)
             else { return false }
             at += 1 + packed.count + whole.count
+            skippedUnpackedBytes &+= Int(UInt32(clamping: whole.value))
             bytesToSkip = packed.value
             return true
         }
