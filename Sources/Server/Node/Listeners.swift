@@ -45,6 +45,7 @@ struct Listeners {
 
     private var all: [Socket?] { [main, resp, operations] + ofFeatures.map { $0.socket } }
     var fds: [Int32?] { all.map { $0?.fd } }
+    var ports: [UInt16] { all.compactMap { $0?.address.port } }
     var areLoopback: Bool { all.allSatisfy { $0?.address.isLoopback != false } }
 
     /// Discards the sockets at other addresses: one at 0.0.0.0 would be in the way of 127.0.0.1.

@@ -142,6 +142,7 @@ struct Setup {
         settings.operationsListenerIsLoopback =
             settings.listenerIsLoopback && listeners.operations?.address.isLoopback == true
         settings.hasOperationsListener = listeners.operations != nil
+        settings.listenerPorts = listeners.ports
         settings.hasAdmin = configuration.adminPassword != nil
         settings.isLocalMode = listeners.areLoopback && !settings.hasAdmin
         settings.capacities = capacities

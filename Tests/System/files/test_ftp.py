@@ -550,9 +550,18 @@ def test_port_connects_to_nobody_but_the_client(home):
         victim.setblocking(False)
         with suppress(BlockingIOError):
             assert victim.accept() is None
-        says(client, (f"EPRT |1|127.0.0.1|{free_port()}|", 200), ("LIST", 150))
-        assert code(client.getresp) == 425
+        with socket.socket() as not_listening:
+            not_listening.bind(("127.0.0.1", 0))
+            says(client, (f"EPRT |1|127.0.0.1|{not_listening.getsockname()[1]}|", 200), ("LIST", 150))
+            assert code(client.getresp) == 425
         says(client, ("EPSV ALL", 200), ("PORT 127,0,0,1,200,0", 503), ("PASV", 503))
+
+
+def test_a_user_behind_a_local_proxy_cannot_send_a_file_of_commands_to_the_redis_port(home):
+    with Site(home) as node, node.client() as client:
+        store(client, "commands", b"SET session alice\r\n")
+        for port in node.port, 5432:
+            says(client, (f"EPRT |1|127.0.0.1|{port}|", 504), ("RETR commands", 425))
 
 
 def test_a_stranger_on_a_passive_port_gets_nothing_and_the_client_gets_its_file(home):

@@ -13,6 +13,8 @@ import Wire
 extension FTPSession {
     /// Lower ports belong to the services of the client's machine.
     private static var activePortMin: UInt16 { 1024 }
+    /// From here on Linux chooses ports for clients. Services have fixed ports below.
+    private static var localActivePortMin: UInt16 { 32768 }
 
     /// PASV, EPSV, PORT and EPRT.
     func prepareDataConnection(
@@ -36,8 +38,25 @@ extension FTPSession {
                 504, "Active mode connects only to your own address, on port 1024 or higher",
                 on: &shard)
         }
+        guard !mayReachLocalService(at: port, from: connection, on: &shard) else {
+            FTPMetrics.addressMismatches.add(1, onShard: shard.shardIndex)
+            return reply(
+                504, "This port may belong to a service on the node's machine: use passive mode",
+                on: &shard)
+        }
         activePort = port
         reply(200, "OK", on: &shard)
+    }
+
+    /// Behind a proxy or a tunnel on this machine, every client has the machine's address. A RETR
+    /// could then send a file of commands to a service that trusts local clients, as the node's own
+    /// Redis listener does.
+    private func mayReachLocalService(
+        at port: UInt16, from connection: Connection, on shard: inout Shard
+    ) -> Bool {
+        let fd = shard.transport.fd(of: connection)
+        guard peer.isLoopback || SocketAddress.hasSameHostAtBothEnds(fd) else { return false }
+        return port < Self.localActivePortMin || shard.settings.listenerPorts.contains(port)
     }
 
     private func openPassivePort(

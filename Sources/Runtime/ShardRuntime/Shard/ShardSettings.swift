@@ -42,6 +42,8 @@ public import Wire
     package var respListenerIsLoopback = false
     package var operationsListenerIsLoopback = false
     package var hasOperationsListener = false
+    /// The ports of all listeners, also those of features.
+    public package(set) var listenerPorts: [UInt16] = []
     /// Only this machine reaches the node, and it has no `ADMIN_PASSWORD`.
     public package(set) var isLocalMode = false
     /// Whether there is an `ADMIN_PASSWORD`.
