@@ -89,7 +89,8 @@ public struct Node {
         let settings = try setup.makeShardSettings()
         let modules = try features.makeModules(configuration, shardCount: shardCount, log: log)
         let files = FileStore(
-            directory: setup.info.directory, fileBytesMax: configuration.fileBytesMax,
+            directory: setup.disk.directory, path: setup.info.directory,
+            fileBytesMax: configuration.fileBytesMax,
             quotaBytes: configuration.fileQuotaBytes, syncs: configuration.fsync != .no, log: log)
         let state = try NodeState.make(
             shardCount: shardCount, socketsMax: setup.connectionsMax,

@@ -17,6 +17,10 @@ struct FileDirectory: Sendable {
     /// Writing to the disk begins after each such part, so that the last sync has little to do.
     private static let flushBytes = 8 << 20
 
+    /// All names start from the open directory, as the journal's do. So the bytes stay with their
+    /// records when somebody renames the directory, or puts another in its place.
+    let descriptor: Int32
+    /// Only for messages.
     let path: String
     let syncs: Bool
     let log: Logger
@@ -31,8 +35,10 @@ struct FileDirectory: Sendable {
 
     /// Makes the folder if it is missing.
     func list(_ folder: String) throws(FileFailure) -> [String] {
-        if unsafe mkdir("\(path)/\(folder)", 0o700) == 0 { try sync("") }
-        guard let stream = unsafe opendir("\(path)/\(folder)") else {
+        if unsafe mkdirat(descriptor, folder, 0o700) == 0 { try sync(".") }
+        let fd = try open(folder, O_RDONLY | O_DIRECTORY)
+        guard let stream = unsafe fdopendir(fd) else {
+            defer { close(fd) }
             throw logFailure(of: "open", on: folder)
         }
         defer { unsafe closedir(stream) }
@@ -46,7 +52,7 @@ struct FileDirectory: Sendable {
 
     func sizeAndChangeTime(of name: String) -> (size: Int, changedMs: UInt64)? {
         var status = stat()
-        guard unsafe stat("\(path)/\(name)", &status) == 0 else { return nil }
+        guard unsafe fstatat(descriptor, name, &status, 0) == 0 else { return nil }
         return (status.st_size, UInt64(clamping: status.st_mtim.tv_sec) * 1000)
     }
 
@@ -73,7 +79,7 @@ struct FileDirectory: Sendable {
 
     private var bytesAboveReserve: Int {
         var disk = statvfs()
-        guard unsafe statvfs(path, &disk) == 0, disk.f_blocks > 0 else { return 1 << 60 }
+        guard unsafe fstatvfs(descriptor, &disk) == 0, disk.f_blocks > 0 else { return 1 << 60 }
         guard disk.f_favail >= min(disk.f_files / 10, 10_000) else { return -1 }
         let reserve = min(max(Int(clamping: disk.f_blocks * disk.f_frsize) / 10, 32 << 20), 4 << 30)
         return Int(clamping: disk.f_bavail * disk.f_frsize) - reserve
@@ -121,14 +127,14 @@ struct FileDirectory: Sendable {
     /// Makes a version of a complete file. It is on the disk before any record names it.
     func commitFile(_ name: String, as id: VersionID) throws(FileFailure) {
         if syncs { try sync(name) }
-        guard unsafe rename("\(path)/\(name)", "\(path)/\(Self.fileName(of: id))") == 0 else {
+        guard unsafe renameat(descriptor, name, descriptor, Self.fileName(of: id)) == 0 else {
             throw logFailure(of: "rename", on: name)
         }
         if syncs { try sync(Self.versions) }
     }
 
     func remove(_ name: String) {
-        if unsafe unlink("\(path)/\(name)") != 0, errno != ENOENT {
+        if unsafe unlinkat(descriptor, name, 0) != 0, errno != ENOENT {
             _ = logFailure(of: "remove", on: name)
         }
     }
@@ -140,7 +146,7 @@ struct FileDirectory: Sendable {
     }
 
     private func open(_ name: String, _ flags: Int32) throws(FileFailure) -> Int32 {
-        let fd = unsafe Glibc.open("\(path)/\(name)", flags | O_CLOEXEC, 0o600)
+        let fd = unsafe openat(descriptor, name, flags | O_CLOEXEC, 0o600)
         guard fd >= 0 else { throw logFailure(of: "open", on: name) }
         return fd
     }

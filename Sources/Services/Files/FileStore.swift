@@ -81,8 +81,11 @@ public final class FileStore: Sendable {
     private let isStarted = Atomic(false)
     private let didFailToStart = Atomic(false)
 
-    public init(directory: String, fileBytesMax: Int, quotaBytes: Int, syncs: Bool, log: Logger) {
-        self.directory = FileDirectory(path: directory, syncs: syncs, log: log)
+    /// `directory` is the open descriptor of `path`, and stays open as long as the store is used.
+    public init(
+        directory: Int32, path: String, fileBytesMax: Int, quotaBytes: Int, syncs: Bool, log: Logger
+    ) {
+        self.directory = FileDirectory(descriptor: directory, path: path, syncs: syncs, log: log)
         self.fileBytesMax = fileBytesMax
         self.quotaBytes = quotaBytes
         hasDirectory = self.directory.sizeAndChangeTime(of: FileDirectory.versions) != nil

@@ -365,6 +365,18 @@ def test_a_node_does_not_start_on_files_without_their_journal(home):
     assert (ended.returncode, "no journal" in ended.stderr, len(os.listdir(f"{home}/other/files"))) == (1, True, 1)
 
 
+def test_a_node_keeps_its_files_in_its_renamed_directory_and_leaves_the_one_in_its_place_alone(home):
+    with start(home) as (node, alice):
+        old = alice.put(201, "a", b"old").json["id"]
+        os.rename(f"{home}/data", f"{home}/moved")
+        shutil.copytree(f"{home}/moved/files", f"{home}/data/files")
+        alice.put(201, "a", b"newer")
+        node.directory = f"{home}/moved"
+        assert 5 in stored(node)
+        wait_for_sweep(node, lambda: stored(node) == [5], "the replaced file stays")
+        assert [alice.get("a"), os.listdir(f"{home}/data/files")] == [b"newer", [old]]
+
+
 def test_uploads_go_on_after_i_have_removed_the_folder_of_broken_ones(home):
     with start(home) as (node, alice):
         alice.put(201, "one", b"1")

@@ -7,7 +7,7 @@ import Machine
 /// All paths start from that descriptor. So the node keeps its directory when somebody moves it,
 /// and never uses another one that was put in its place.
 public struct FileDisk: Disk {
-    private let directory: Int32
+    public let directory: Int32
 
     /// `directory` is an open descriptor, which stays open as long as the disk is used.
     public init(directory: Int32) { self.directory = directory }
