@@ -14,7 +14,8 @@ public enum FileFailure: Error, Sendable, Equatable {
         case .exists: "A file or folder with this name exists"
         case .notEmpty: "The folder is not empty"
         case .changed: "The file does not meet the precondition, or has just changed"
-        case .badOffset: "The offset is beyond the end of the file"
+        case .badOffset:
+            "The offset is beyond the end of the file, or of the interrupted upload on this node"
         case .badPath:
             "A path must be at most 1023 bytes of UTF-8, and a name 255; a name must not be . or .., or contain a backslash or control character"
         case .signedOut: "The login has ended: log in again"

@@ -64,8 +64,9 @@ public struct UploadOptions: Sendable {
     public enum Start: Sendable, Equatable {
         /// Keeps that many bytes of the broken-off upload or, without one, of the file.
         case at(Int)
-        /// Keeps all of the broken-off upload, whose length the client has asked for.
-        case endOfPartial
+        /// Keeps that many bytes of the broken-off upload. If that is gone or on another node, the
+        /// file must not stand in for it, or else the new file would begin with the old one's bytes.
+        case inPartial(Int)
         /// Keeps all of the file. A broken-off upload stands in for it only if the file has not
         /// changed since that began, or else the newer file would be lost.
         case end
@@ -296,13 +297,17 @@ extension FileStore {
         let resumes =
             switch options.start {
             case .at(let offset): offset > 0
-            case .endOfPartial: true
+            case .inPartial: true
             case .end: broken?.base == present?.id
             }
         let resumed = resumes ? broken : nil
-        let available = resumed?.size ?? present?.size ?? 0
-        var kept = available
-        if case .at(let offset) = options.start { kept = offset }
+        let presentSize = present?.size ?? 0
+        let (kept, available) =
+            switch options.start {
+            case .at(let offset): (offset, resumed?.size ?? presentSize)
+            case .inPartial(let offset): (offset, resumed?.size ?? 0)
+            case .end: (resumed?.size ?? presentSize, resumed?.size ?? presentSize)
+            }
         if options.start != .at(0), resumed == nil, state.uploading[target.tag] != nil {
             throw .unavailable("An upload of this file is still in progress")
         }

@@ -84,6 +84,14 @@ class User:
             http.send(head("HEAD", self.target(path), self.token))
             return int(http.head().headers.get("upload-offset", 0))
 
+    def break_off(self, path, beginning):
+        """Returns how many bytes the node has kept."""
+        with closing(self.begin(path, len(beginning) + 1)) as http:
+            http.send(beginning)
+            until(lambda: os.path.isdir(f"{self.node.directory}/uploads"), "the upload does not begin")
+            until(lambda: sum(stored(self.node, "uploads")), "the upload does not reach the disk")
+        return until(lambda: self.offset(path), "the broken-off upload is not kept")
+
     def resume(self, path, body):
         offset = until(lambda: self.offset(path), "the broken-off upload is not kept")
         self.put(201, path, body[offset:], f"Content-Range: bytes {offset}-{len(body) - 1}/{len(body)}")
@@ -350,6 +358,7 @@ def test_a_key_that_only_writes_gets_no_checksum_of_what_was_there(home):
         key = alice.request(201, "POST", "/apikeys", body={"name": "camera", "read": [], "write": ["files/alice/*"]})
         camera = User(node, "alice", key.json["key"])
         assert camera.put(201, "pin", b"1234").json["sha256"] == hashlib.sha256(b"1234").hexdigest()
+        camera.break_off("pin", b"1" * 200_000)
         assert camera.put(201, "pin", b"x", "Content-Range: bytes 1-1/2").json["sha256"] == ""
         assert alice.request(200, "GET", "").json["entries"][0]["sha256"] == hashlib.sha256(b"1x").hexdigest()
 
@@ -493,6 +502,17 @@ def test_after_kill_9_the_old_file_is_whole_and_the_upload_resumes_for_an_hour(h
         wait_for_sweep(
             node, lambda: (stored(node), stored(node, "uploads")) == ([len(BYTES)], []), "the sweep leaves files"
         )
+
+
+def test_an_upload_that_resumes_too_late_does_not_get_the_beginning_of_the_old_file(home):
+    with start(home) as (node, alice):
+        alice.put(201, "film", b"old" * 100_000)
+        offset = alice.break_off("film", BYTES[:200_000])
+        node.advance_clock(3601)
+        alice = User(node, "alice")
+        until(lambda: alice.offset("film") == 0, "the broken-off upload does not expire")
+        alice.put(416, "film", BYTES[offset:250_000], f"Content-Range: bytes {offset}-249999/250000")
+        assert alice.get("film") == b"old" * 100_000
 
 
 def test_a_full_disk_stops_uploads_before_the_journal(disk):

@@ -358,6 +358,17 @@ def test_my_append_that_broke_off_does_not_undo_what_others_have_appended_since(
         assert fetch(client, "log") == whole
 
 
+@pytest.mark.parametrize("verb", ["APPE", "STOR"])
+def test_the_rest_of_an_upload_that_was_discarded_after_size_is_not_added_to_another_file(home, verb):
+    with Site(home) as node, node.client() as client, node.client() as other:
+        with uploading(client, "a", b"my "):
+            assert (code(client.abort), code(client.getresp)) == (426, 226)
+        assert client.size("a") == 3
+        store(other, "a", b"another file")
+        assert code(store, client, "a", b"file", verb, rest=3 if verb == "STOR" else None) == 554
+        assert fetch(client, "a") == b"another file"
+
+
 def test_of_two_appends_that_create_a_file_the_later_does_not_replace_the_first(home):
     with Site(home) as node, node.client() as client, node.client(user="admin") as admin:
         with client.transfercmd("APPE log") as data:

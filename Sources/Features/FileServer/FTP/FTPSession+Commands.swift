@@ -69,6 +69,7 @@ extension FTPSession {
             beginChange(replying: FTPReply(250, "Removed"), on: &shard)?.removeFolder(
                 path, on: &shard)
         case .dele:
+            if reportedPartial?.path == path { reportedPartial = nil }
             beginChange(replying: FTPReply(250, "Deleted"), on: &shard)?.deleteFile(
                 path, on: &shard)
         case .rnto:

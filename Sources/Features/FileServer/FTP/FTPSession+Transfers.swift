@@ -34,8 +34,10 @@ extension FTPSession {
         switch command.verb {
         case .stor, .appe:
             var options = UploadOptions()
-            let end: UploadOptions.Start = reported?.path == path ? .endOfPartial : .end
-            options.start = command.verb == .appe ? end : .at(offset)
+            options.start = command.verb == .appe ? .end : .at(offset)
+            if let reported, reported.path == path, options.start != .at(0) {
+                options.start = .inPartial(command.verb == .appe ? reported.size : offset)
+            }
             let then = startTransferOnSuccess(FTPTransfer.upload)
             Upload.begin(path, options, for: client, on: &shard) { shard, result in
                 if self.isOver, case .success(let upload) = result { upload.abort() }

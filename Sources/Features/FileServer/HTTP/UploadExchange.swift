@@ -38,7 +38,7 @@ final class UploadExchange: UploadReceiver {
         _ path: FilePath, target: FileTarget, for client: TransferClient, on shard: inout Shard
     ) {
         var options = UploadOptions()
-        options.start = .at(target.offset)
+        if target.offset > 0 { options.start = .inPartial(target.offset) }
         options.type = target.type
         options.ttlMs = target.ttlMs
         options.ifMatch = target.ifMatch
