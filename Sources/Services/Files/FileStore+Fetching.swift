@@ -1,4 +1,5 @@
 import Machine
+import Pools
 import Safety
 
 /// The other nodes of a cluster. `fetchPiece` waits for the network.
@@ -74,7 +75,13 @@ extension FileStore {
     func fetchIfMissing(_ id: VersionID, in state: inout State) {
         guard state.index.missing.contains(id), state.fetches[id] == nil else { return }
         state.fetches[id] = Fetch()
-        fetchers.enqueue { [self] in continueFetch(id) }
+        enqueueFetch(id, in: state.index.versions[id]?.chargedFolder)
+    }
+
+    /// Folders take turns, so one user's many files do not hold up those of others.
+    private func enqueueFetch(_ id: VersionID, in folder: Tag?, isUrgent: Bool = false) {
+        let tenant = folder.map { Tenant.user(named: $0) }
+        fetchers.enqueue(for: tenant, isUrgent: isUrgent) { [self] in continueFetch(id) }
     }
 
     /// The caller has found the bytes missing or of the wrong length. A fetch may have ended since.
@@ -93,7 +100,7 @@ extension FileStore {
             if fetch.retryMs.take() != nil { fetch.progress = Fetch.Progress() }
             fetch.waiters.append(Callback(reply))
             state.fetches[id] = fetch
-            fetchers.enqueue(isUrgent: isUrgent) { [self] in continueFetch(id) }
+            enqueueFetch(id, in: version.chargedFolder, isUrgent: isUrgent)
             return nil
         }
         if let knownResult { reply(knownResult) }
@@ -104,7 +111,7 @@ extension FileStore {
             state.fetches[id] = nil
             guard state.index.missing.contains(id) else { continue }
             state.fetches[id] = Fetch(failures: fetch.failures, failure: fetch.failure)
-            fetchers.enqueue { [self] in continueFetch(id) }
+            enqueueFetch(id, in: state.index.versions[id]?.chargedFolder)
         }
     }
 
@@ -127,7 +134,7 @@ extension FileStore {
             return finishFetch(of: id, with: .failure(error))
         }
         withState { $0.fetches[id]?.progress = progress }
-        fetchers.enqueue { [self] in continueFetch(id) }
+        enqueueFetch(id, in: version.chargedFolder)
     }
 
     /// True: the version is complete.

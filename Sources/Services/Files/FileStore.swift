@@ -1,5 +1,6 @@
 import Glibc
 public import Machine
+public import Pools
 import Safety
 import Synchronization
 
@@ -156,25 +157,30 @@ public final class FileStore: Sendable {
         }
     }
 
-    /// Runs work that waits for the disk, or takes long.
-    public func runOnWorker(_ task: @escaping @Sendable () -> Void) { workers.enqueue(task) }
+    /// Runs work that waits for the disk, or takes long. Tenants take turns; nil stands for the node.
+    public func runOnWorker(for tenant: Tenant?, _ task: @escaping @Sendable () -> Void) {
+        workers.enqueue(for: tenant, task)
+    }
 
     // MARK: Reading
 
     /// Holds a file's bytes, once they are on this disk, or finds them on another node if this one
     /// need not have them.
-    public func holdVersion(of entry: FileEntry, then reply: @escaping Reply<HeldVersion>) {
+    public func holdVersion(
+        of entry: FileEntry, for tenant: Tenant, then reply: @escaping Reply<HeldVersion>
+    ) {
         guard let id = entry.id else { return reply(.failure(.isFolder)) }
         runWhenRecordsLoaded { [self] in
             let held = HeldVersion(id, in: self)
             // The indexer counts the hold before it may hand the version over to its replicas.
-            runOnWorkerAfterIndexer { [self] in
+            runOnWorkerAfterIndexer(for: tenant) { [self] in
                 let isWhole =
                     directory.sizeAndChangeTime(of: FileDirectory.fileName(of: id))?.size
                     == entry.size
                 if isWhole { return reply(.success(held)) }
                 guard withState({ $0.index.isInKeptGroup(id) }) else {
-                    return readers.enqueue { [self] in reply(findOnOtherNodes(id, size: entry.size))
+                    return readers.enqueue(for: tenant) { [self] in
+                        reply(findOnOtherNodes(id, size: entry.size))
                     }
                 }
                 awaitFetch(id, isUrgent: true) { reply($0.map { held }) }
@@ -257,8 +263,8 @@ public final class FileStore: Sendable {
         }
     }
 
-    private func runOnWorkerAfterIndexer(_ task: @escaping TaskQueue.Task) {
-        indexer.enqueue { [self] in workers.enqueue(task) }
+    private func runOnWorkerAfterIndexer(for tenant: Tenant, _ task: @escaping TaskQueue.Task) {
+        indexer.enqueue { [self] in workers.enqueue(for: tenant, task) }
     }
 
     func deletePartialFiles(_ partials: [VersionIndex.Partial]) {
@@ -362,8 +368,8 @@ public final class HeldVersion: Sendable {
     public var bufferBytes: Int { remote == nil ? 0 : FileStore.pieceBytes }
 
     /// Runs a task that calls `read`, one at a time.
-    public func runOnReaderThread(_ task: @escaping @Sendable () -> Void) {
-        (remote == nil ? store.workers : store.readers).enqueue(task)
+    public func runOnReaderThread(for tenant: Tenant, _ task: @escaping @Sendable () -> Void) {
+        (remote == nil ? store.workers : store.readers).enqueue(for: tenant, task)
     }
 
     /// Fills `buffer`.

@@ -1,5 +1,5 @@
 import Machine
-import Pools
+public import Pools
 import Safety
 
 /// Who uploads to which path. A broken-off upload is found by this.
@@ -90,6 +90,8 @@ public final class UploadFile: @unchecked Sendable {
     private let store: FileStore
     private var partial: VersionIndex.Partial
     private let quota: UploadQuota
+    /// The uploader, in whose turns the workers serve it.
+    private let tenant: Tenant
     /// The target's count of stored uploads when this one began.
     private let storedBefore: Int
     private var checksum = Checksum()
@@ -100,10 +102,11 @@ public final class UploadFile: @unchecked Sendable {
 
     fileprivate init(
         _ partial: VersionIndex.Partial, _ quota: UploadQuota, storedBefore: Int,
-        in store: FileStore
+        for tenant: Tenant, in store: FileStore
     ) {
         self.partial = partial
         self.quota = quota
+        self.tenant = tenant
         self.store = store
         self.storedBefore = storedBefore
     }
@@ -144,7 +147,7 @@ public final class UploadFile: @unchecked Sendable {
 
     /// Makes the version. The caller writes its record, and then calls `end`.
     public func commitVersion(then reply: @escaping FileStore.Reply<(FileEntry, HeldVersion)>) {
-        store.workers.enqueue { [self] in
+        store.workers.enqueue(for: tenant) { [self] in
             do throws(FileFailure) {
                 try store.directory.commitFile(name, as: partial.id)
             } catch {
@@ -199,7 +202,7 @@ public final class UploadFile: @unchecked Sendable {
         from source: HeldVersion?, range: Range<Int>,
         then reply: @escaping FileStore.Reply<UploadFile>
     ) {
-        store.workers.enqueue { [self] in
+        store.workers.enqueue(for: tenant) { [self] in
             let count = min(range.count, FileStore.pieceBytes)
             let buffer = UnsafeMutableRawBufferPointer.allocate(byteCount: count, alignment: 8)
             defer { unsafe buffer.deallocate() }
@@ -226,14 +229,15 @@ extension FileStore {
     /// `present` is the file that the upload will replace.
     public func beginUpload(
         to target: UploadTarget, options: UploadOptions, present: FileEntry?, hasQuota: Bool,
-        then reply: @escaping Reply<UploadFile>
+        for tenant: Tenant, then reply: @escaping Reply<UploadFile>
     ) {
         let quota = UploadQuota(target: target, quotaBytes: hasQuota ? quotaBytes : nil)
         runAfterSweep(quota, orAtMs: Clock.monotonicMs() + UploadQuota.waitMsMax) { [self] in
             let admitted = withState { state in
                 Result { () throws(FileFailure) in
                     try admitUpload(
-                        to: target, options: options, replacing: present, quota: quota, in: &state)
+                        to: target, options: options, replacing: present, quota: quota,
+                        for: tenant, in: &state)
                 }
             }
             guard case .success(let (file, kept)) = admitted else {
@@ -242,7 +246,7 @@ extension FileStore {
             guard file.extendsFile, let present else {
                 return file.loadExistingBytes(from: nil, range: 0..<kept, then: reply)
             }
-            holdVersion(of: present) { result in
+            holdVersion(of: present, for: tenant) { result in
                 if case .success(let held) = result {
                     return file.loadExistingBytes(from: held, range: 0..<kept, then: reply)
                 }
@@ -289,8 +293,7 @@ extension FileStore {
     /// Returns the upload, and how many bytes it begins with.
     private func admitUpload(
         to target: UploadTarget, options: UploadOptions, replacing present: FileEntry?,
-        quota: UploadQuota,
-        in state: inout State
+        quota: UploadQuota, for tenant: Tenant, in state: inout State
     ) throws(FileFailure) -> (UploadFile, Int) {
         if quota.needsSweep(state.index) { throw quota.refuseUntilSweep(log: directory.log) }
         let broken = state.index.partials[target.tag]
@@ -332,7 +335,7 @@ extension FileStore {
         state.index.chargeQuotaAndDisk(partial.size, to: target.folder)
         let (running, stored) = state.uploading[target.tag] ?? (0, 0)
         state.uploading[target.tag] = (running + 1, stored)
-        let file = UploadFile(partial, quota, storedBefore: stored, in: self)
+        let file = UploadFile(partial, quota, storedBefore: stored, for: tenant, in: self)
         file.extendsFile = resumed == nil && kept > 0
         return (file, kept)
     }

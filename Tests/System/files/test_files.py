@@ -20,6 +20,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 import pytest
 
 from harness import MEASURING, SEED, http2, until
+from harness.faults import SLOW, Faults
 from harness.http1 import Connection, Link, encode_request
 from harness.machine import engine
 from harness.members import ADMIN, Member, eventually
@@ -647,6 +648,23 @@ def test_one_users_stalled_transfers_leave_memory_for_the_others_and_give_it_bac
                 bob.put(201, "film", BYTES[:MIB])
                 assert [bob.get("film") == BYTES[:MIB], bob.names("")] == [True, ["film"]]
             until(lambda: client_bytes(node) == idle, "ended transfers hold memory")
+
+
+@pytest.mark.needs("cc")
+def test_my_download_does_not_wait_for_all_the_uploads_of_another_user(home):
+    faults, count = Faults(home), 400
+    with Node(binary(), f"{home}/data", env=faults.environment, shards=1).wait_ready() as node, ExitStack() as stack:
+        alice, bob = User(node, "alice"), User(node, "bob")
+        bob.put(201, "photo", BYTES[:100_000])
+        links = [stack.enter_context(closing(alice.begin(str(n), 1, "Expect: 100-continue"))) for n in range(count)]
+        assert {http.read().status for http in links} == {100}
+        faults.arm("upload_sync", SLOW)
+        for http in links:
+            http.send(b"x")
+        until(lambda: faults.hits("upload_sync") >= 8, "the uploads are not synced")
+        assert bob.get("photo") == BYTES[:100_000]
+        assert faults.hits("upload_sync") < count
+        node.kill()
 
 
 def test_slow_downloads_of_replaced_files_do_not_fill_the_disk_or_stop_my_uploads(home):

@@ -5,6 +5,7 @@
  * errno. With every call on a file of a journal a countdown above 0 goes down, and at 1 the calls
  * fail, and go on failing until the word is set to 0. An errno of 0 means: do only a part.
  * An errno of HANG makes a sync wait instead. CLUSTER_SYNC is the sync of the cluster file.
+ * UPLOAD_SYNC is that of an uploaded file. An errno of SLOW makes a sync take 0.1 s longer.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -18,8 +19,8 @@
 #include <sys/types.h>
 #include <unistd.h>
 
-enum call { PWRITE, SYNC, ALLOCATE, CLUSTER_SYNC, CALLS };
-enum { HANG = -2 };
+enum call { PWRITE, SYNC, ALLOCATE, CLUSTER_SYNC, UPLOAD_SYNC, CALLS };
+enum { HANG = -2, SLOW = -3 };
 
 struct fault {
     _Atomic int countdown;
@@ -46,6 +47,7 @@ static int is_target(enum call call, int fd) {
     ssize_t count = readlink(link, path, sizeof path - 1);
     if (count <= 0) return 0;
     path[count] = 0;
+    if (call == UPLOAD_SYNC) return strstr(path, "/uploads/") != NULL;
     return strstr(path, call == CLUSTER_SYNC ? "/cluster.new" : "/journal/") != NULL;
 }
 
@@ -85,6 +87,7 @@ ssize_t pwrite64(int fd, const void *bytes, size_t count, off_t offset) {
 static int sync_with(int (*real)(int), enum call call, int fd) {
     int error;
     while ((error = fails(call, fd)) == HANG) usleep(100000);
+    if (error == SLOW) usleep(100000);
     if (error > 0) {
         errno = error;
         return -1;
@@ -101,7 +104,7 @@ int fdatasync(int fd) {
 int fsync(int fd) {
     static __typeof__(fsync) *real;
     if (!real) real = REAL(fsync);
-    return sync_with(real, CLUSTER_SYNC, fd);
+    return sync_with(real, is_target(UPLOAD_SYNC, fd) ? UPLOAD_SYNC : CLUSTER_SYNC, fd);
 }
 
 static int allocate(int fd, off_t from, off_t count) {

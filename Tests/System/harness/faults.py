@@ -1,4 +1,4 @@
-"""Makes calls on a node's journal or cluster file fail or hang, through `disk_faults.c`."""
+"""Makes calls on a node's journal, cluster file or uploads fail or hang, through `disk_faults.c`."""
 
 import mmap
 import os
@@ -9,12 +9,14 @@ from .small_disk import shell
 
 #: In place of an errno: a sync waits until it is disarmed.
 HANG = -2
+#: In place of an errno: a sync takes 0.1 s longer.
+SLOW = -3
 
 
 class Faults:
     """The words that the preloaded library reads."""
 
-    CALLS = {"pwrite": 0, "sync": 1, "allocate": 2, "cluster_sync": 3}
+    CALLS = {"pwrite": 0, "sync": 1, "allocate": 2, "cluster_sync": 3, "upload_sync": 4}
 
     def __init__(self, work):
         library = os.path.join(work, "disk_faults.so")

@@ -88,7 +88,7 @@ final class Download {
             }
             then(&shard, download.mapError { $0 == .changed ? replaced : $0 })
         }
-        shard.fileStore.holdVersion(of: entry, then: held)
+        shard.fileStore.holdVersion(of: entry, for: client.tenant, then: held)
     }
 
     /// A login may end, or a rule change, during a download. A public file needs no login.
@@ -121,7 +121,7 @@ final class Download {
             self.ready = LongPart(piece, 0..<count)
             self.onReady?(&shard)
         }
-        version.runOnReaderThread { [version = version] in
+        version.runOnReaderThread(for: client.tenant) { [version = version] in
             let buffer = unsafe UnsafeMutableRawBufferPointer(
                 mutating: UnsafeRawBufferPointer(rebasing: piece.bytes[..<count]))
             done(unsafe (try? version.read(at: offset, into: buffer)) != nil)

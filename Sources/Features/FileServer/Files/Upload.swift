@@ -88,11 +88,11 @@ final class Upload {
             if tasks == 1 { spare = piece }
             workerTaskDidFinish(failure: failure, on: &shard)
         }
-        files.runOnWorker {
+        files.runOnWorker(for: client.tenant) {
             file.addToChecksum(piece.span.extracting(0..<count))
             done(nil)
         }
-        files.runOnWorker {
+        files.runOnWorker(for: client.tenant) {
             do throws(FileFailure) {
                 try file.write(piece.span.extracting(0..<count))
                 done(nil)
@@ -157,7 +157,8 @@ final class Upload {
             currentTag = info.file?.tag
             shard.fileStore.beginUpload(
                 to: call.uploadTarget(at: path), options: options,
-                present: info.file?.entry, hasQuota: !call.caller.isPrivileged, then: call.reply)
+                present: info.file?.entry, hasQuota: !call.caller.isPrivileged,
+                for: client.tenant, then: call.reply)
         }
     }
 

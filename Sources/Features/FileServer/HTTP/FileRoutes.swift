@@ -90,7 +90,7 @@ enum FileRoutes {
             }
         }
         let reply = shard.inbox.makeCallback(send)
-        files.runOnWorker {
+        files.runOnWorker(for: nil) {
             let piece = files.readPieceForPeer(of: id, at: offset)
             reply(piece.map { .success(port.encryptReply($0, to: query)) } ?? .failure(.notFound))
             memory.release(FileStore.pieceBytes, from: .backend)
