@@ -299,6 +299,22 @@ def test_an_old_login_is_refused_during_loading_and_after_the_password_has_retur
     assert node.wait_ready().request("GET", "/admin/users", None, stolen).status == 401
 
 
+def test_a_login_of_the_admin_that_has_ended_learns_nothing_about_clients_during_loading(scene):
+    environment = {"ADMIN_PASSWORD": ADMIN, **scene.faults.environment}
+    node = scene.enter_context(Node(binary(), scene.work + "/node", env=environment, port=free_port()))
+    stolen = admin_token(node.wait_ready())
+    assert node.request("POST", "/logout", {"all": True}, stolen).status == 200
+    node.drain()
+    scene.faults.arm("sync", HANG)
+    node.start()
+    until(lambda: scene.faults.hits("sync"), "the node does not load", node)
+    requests = [("GET", "/admin/connections"), ("GET", "/admin/activity"), ("DELETE", "/admin/connections/[::1]:1")]
+    assert [node.request(method, path, None, stolen).status for method, path in requests] == [503] * 3
+    scene.faults.disarm("sync")
+    node.wait_ready()
+    assert [node.request(method, path, None, stolen).status for method, path in requests] == [401] * 3
+
+
 def test_a_flood_of_connections_drops_no_waiting_client(scene):
     node = scene.service("--max-connections", "100").wait_started()
     with scene.loading(node):

@@ -41,16 +41,18 @@ enum OperatorRoutes {
         server.route(
             .get, "/admin/problems", summary: "List the problems", access: .admin, traits: traits,
             handler: listProblems)
+        // These wait for the end of loading, because the node can't tell before whether the admin's
+        // token was revoked.
         server.route(
             .get, "/admin/connections", summary: "List the connections",
-            query: ["topic", "all", "user"], access: .admin, traits: traits
+            query: ["topic", "all", "user"], access: .admin, traits: .forOperators
         ) { call, _, shard in try ClientList.connections(for: call).gather(for: call, on: &shard) }
         server.route(
             .delete, "/admin/connections/{address...}", summary: "Close a connection",
-            query: ["node"], access: .admin, traits: traits, handler: closeConnection)
+            query: ["node"], access: .admin, traits: .forOperators, handler: closeConnection)
         server.route(
             .get, "/admin/activity", summary: "List recent refusals and ended streams",
-            query: ["limit", "topic", "user"], access: .admin, traits: traits
+            query: ["limit", "topic", "user"], access: .admin, traits: .forOperators
         ) { call, _, shard in try ClientList.activity(for: call).gather(for: call, on: &shard) }
     }
 
@@ -84,10 +86,12 @@ enum OperatorRoutes {
     private static func listProblems(
         _ call: Call, request _: borrowing Request, on shard: inout Shard
     ) {
-        let others = shard.clusterNodes.filter { !$0.isMe }
+        // A node that loads may accept a revoked token, so it shows only what `/metrics` shows.
+        let isAdmin = !shard.isLoading
+        let others = isAdmin ? shard.clusterNodes.filter { !$0.isMe } : []
         let finish = { (shard: inout Shard, replies: [Origin: ConnectionRows]) in
             let node = shard.ownAddress
-            let own = Problems.jsonRows(shard.currentProblems, node: node, forAdmin: true)
+            let own = Problems.jsonRows(shard.currentProblems, node: node, forAdmin: isAdmin)
             var rows = Array(own.utf8)
             for other in others { rows += replies[other.origin]?.text ?? [] }
             let body = JSONText(["problems": jsonArray(of: rows.dropLast())]).bytes
