@@ -281,6 +281,8 @@ def test_a_wiped_node_serves_only_its_operator(scene):
         wiped.expect(503, "GET", path, None, ADMIN)
     wiped.expect(503, "GET", "/chat/key/early")
     wiped.expect(503, "POST", "/chat/append/log", {"value": 1}, ADMIN)
+    # The cluster may have this user, and a deletion that gets 404 counts as complete.
+    wiped.expect(503, "DELETE", "/admin/users/alice", None, ADMIN)
     assert [is_down(wiped, "GET", "key"), is_down(wiped, "SET", "key", 1)] == [True, True]
     for path in "/health", "/metrics", "/admin/problems":
         wiped.expect(200, "GET", path, None, ADMIN)

@@ -1,4 +1,5 @@
 public import Accounts
+import Cluster
 import Glibc
 public import HTTPAPI
 public import Identity
@@ -177,6 +178,9 @@ extension Shard {
         // The accounts in memory may lack the user, and the admin would take 404 for a deletion.
         if case .change = order, accounts.database?.isUnavailable == true {
             return completeLogin(with: .busy, for: caller)
+        }
+        if case .change = order, let reason = notReadyReason, reason == .wrongData {
+            return sendLoginReply(LoginReply(unavailable: reason.message), to: caller)
         }
         guard case .change = order, store.isInCluster, accounts.database == nil else {
             return executeAccountOperation(order, by: author, for: caller)
