@@ -142,6 +142,8 @@ public enum LoginRoute: UInt8 {
     private var routes: [UInt64: LoginRoute] = [:]
     /// The author of each pending login that has one.
     private var authors: [UInt64: Caller] = [:]
+    /// The users whose logins `DatabaseThread.load` has ended only in memory.
+    private var unstoredBans: Set<Identifier> = []
     @usableFromInline var failures = FailedLogins()
     private var pool: WorkerPool?
     /// The hash that the worker is making.
@@ -273,10 +275,22 @@ public enum LoginRoute: UInt8 {
         return account
     }
 
-    /// Adds an account that is in the store already: at start, or after a change elsewhere.
+    /// Adds the accounts that the node has read at its start.
+    public mutating func addLoadedAccounts(_ accounts: [Account], areFromDatabase: Bool) {
+        for account in accounts {
+            addStoredAccount(account)
+            if areFromDatabase, account.state != .active { unstoredBans.insert(account.id) }
+        }
+    }
+
+    /// Adds an account that is in the store already. `nextRecordToStore` may have a record afterwards.
     public mutating func addStoredAccount(_ account: Account) {
         logins.addStoredAccount(account)
         settings.shared.apply(account)
+        // Until now, each start would have ended these logins again.
+        if account.state == .active, unstoredBans.remove(account.id) != nil {
+            storeLastEndOfLogins(of: account.id)
+        }
     }
 
     /// The clients who wait for a password hash, and whose token has been revoked meanwhile.

@@ -151,6 +151,14 @@ extension AccountService {
         storeRevocation(end, nowS: nowS, isBan: isBan, then: reply, caller: caller)
     }
 
+    /// Stores the last end of all logins of a user. Later logins go on, and nobody waits for it.
+    mutating func storeLastEndOfLogins(of user: Identifier) {
+        let lastS = settings.shared.revocations.loggedOutS(of: user)
+        storeRevocation(
+            .all(user: user, issuedUpToS: lastS), nowS: lastS, isBan: true, then: .loggedOut,
+            caller: LoginResult.nobody)
+    }
+
     /// Applies `end` at once, and stores it.
     private mutating func storeRevocation(
         _ end: EndedLogins.End, nowS: UInt64, isBan: Bool = false, then reply: LoginResult,

@@ -95,3 +95,26 @@ def test_a_node_without_its_database_does_not_say_that_a_user_is_gone(node, data
         sql(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{database.name}'")
     until(lambda: "database unreachable" in node.log(), "the node does not notice the outage", node)
     assert node.request("DELETE", "/admin/users/alice", None, admin).status == 503
+
+
+@pytest.mark.parametrize("enabled_by", ["SQL", "the admin"])
+def test_logins_that_were_banned_while_the_node_was_down_have_ended_for_good(node, database, enabled_by):
+    stolen = log_in(node)
+    node.drain()
+    database.sql("UPDATE needletail.accounts SET state = 'inactive'")
+    node.start()
+    admin = log_in(node.wait_ready(), "admin", ADMIN)
+    if enabled_by == "SQL":
+        database.sql("UPDATE needletail.accounts SET state = 'active'")
+    else:
+        assert node.request("PATCH", "/admin/users/alice", {"is_active": True}, admin).status == 200
+
+    def can_write():
+        token = node.request("POST", "/auth/alice", {"secret": SECRET}).json.get("token")
+        return token and write(node, token) == 201
+
+    until(can_write, "the user stays disabled", node, pause=0.05)
+    fresh = log_in(node)
+    node.drain()
+    node.start()
+    assert [write(node.wait_ready(), stolen), write(node, fresh)] == [401, 201]

@@ -19,7 +19,9 @@ extension Shard {
         guard !store.hasJournal, store.durability.isLoaded else { return }
         let loaded = nodeState.loaded.withLock { $0[shardIndex] }.take()
         if let service = accounts.service {
-            for account in loaded.accounts { unsafe service.unsafeValue.addStoredAccount(account) }
+            let hasDatabase = accounts.database != nil
+            unsafe service.unsafeValue.addLoadedAccounts(
+                loaded.accounts, areFromDatabase: hasDatabase)
         }
         store.takeOverLoadedData(
             loaded.keyspace, loaded.writer, waker: nodeState.wakers[shardIndex],
