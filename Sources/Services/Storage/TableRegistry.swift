@@ -35,6 +35,21 @@ public final class TableRegistry: @unchecked Sendable {
         var spreadExceptions: Set<[UInt8]> = []
         /// Ordered tables whose stored settings don't say so yet.
         var unstoredMarks: Set<TableNumber> = []
+        private var hasReportedFewNumbers = false
+
+        init(tables: consuming Tables) { self.tables = tables }
+
+        /// The problem lasts until the node stops, because no number is ever freed.
+        mutating func reportIfFewNumbersAreLeft() {
+            guard !hasReportedFewNumbers, tables.count > Tables.tablesMax / 10 * 9 else { return }
+            hasReportedFewNumbers = true
+            problems.raise(
+                .poolFull,
+                "The node has used over 90 % of its 1,048,576 tables, and refuses new ones after "
+                    + "the last. Each private space takes one. A restart frees the empty ones.",
+                advice: "Restart the node. If the problem stays, too many tables have records."
+            )
+        }
 
         mutating func recordChange(of number: TableNumber) -> Int {
             if changes.count >= TableRegistry.changesMax {
@@ -132,6 +147,7 @@ public final class TableRegistry: @unchecked Sendable {
             if let found = number, state.tables[found].isAwaited {
                 if adding { Self.makePermanent(found, in: &state) } else { number = nil }
             }
+            if adding { state.reportIfFewNumbersAreLeft() }
             Self.copyChanges(state, to: &copy)
             return number
         }

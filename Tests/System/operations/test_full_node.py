@@ -216,3 +216,21 @@ def test_eviction_takes_values_but_no_inbox_and_then_the_node_says_that_it_refus
         redis("AUTH", ADMIN)
         redis("SELECT", "inbox")
         assert dict(zip(counts, redis.pipeline(*[("XLEN", key) for key in counts]), strict=True)) == counts
+
+
+@pytest.mark.all
+def test_the_status_warns_before_the_node_runs_out_of_tables(home):
+    """Each user of /v1 takes a table, and SELECT is only the quickest way to make so many."""
+    with Node(binary(), home + "/data", env={"ADMIN_PASSWORD": ADMIN}, shards=1).wait_ready() as node:
+        redis = Redis(node)
+        redis("AUTH", ADMIN)
+
+        def make_tables(numbers):
+            for first in numbers[::10_000]:
+                redis.pipeline(*[("SELECT", f"t{number}") for number in range(first, first + 10_000)])
+
+        make_tables(range(900_000))
+        assert "pool_full" not in local_status(node)[1]
+        make_tables(range(900_000, 950_000))
+        code, text = local_status(node)
+        assert (code, "pool_full" in text, "1,048,576 tables" in text) == (1, True, True)
