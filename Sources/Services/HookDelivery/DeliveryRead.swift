@@ -1,3 +1,4 @@
+import Buffers
 public import Hooks
 import Identity
 public import Keyspace
@@ -11,8 +12,10 @@ import Wire
 public struct DeliveryRead: Sendable {
     public enum Result: Sendable {
         /// `followsGap`: retention has dropped entries that were pending. Without `hasValue`, the
-        /// value was too long for a push.
-        case message(Delivery, DeliveryQueue.Part, followsGap: Bool = false, hasValue: Bool = true)
+        /// value was too long for a push. A webhook's long body has a `room`.
+        case message(
+            Delivery, DeliveryQueue.Part, followsGap: Bool = false, hasValue: Bool = true,
+            room: LongBodies.Room? = nil)
         /// Nothing is sent now.
         case outcome(DeliveryQueue.Outcome)
     }
@@ -35,6 +38,7 @@ public struct DeliveryRead: Sendable {
     /// The entries up to here were pushed already. A scan after a burst or a restart finds them again.
     let pushedUpTo: LogOffset
     let wasTooLong: Bool
+    let longBodies: LongBodies
     /// A client is present at the key of `unless`, so what is due is dropped.
     public var isUnwanted = false
 
@@ -88,8 +92,13 @@ public struct DeliveryRead: Sendable {
             .updated, table: store.tableName(record.table), record: record,
             owner: store.owners.name(of: record.owner.rawValue).unsafeBuffer,
             version: record.version)
+        let valueBytes = unsafe record.valueCount
         var body: [UInt8]?
+        var room: LongBodies.Room?
         if !hook.isPush {
+            guard reserve(&room, forValueOf: valueBytes) else {
+                return retryLater(nowMs: store.wallMs)
+            }
             switch unsafe store.renderEvent(
                 text, for: record, of: record.table, as: .exactLength, mayWait: true)
             {
@@ -98,7 +107,7 @@ public struct DeliveryRead: Sendable {
             case .length, .later, .text: return retryLater(nowMs: store.wallMs)
             }
             body = unsafe [UInt8](capacity: text.byteCount, writing: text.write)
-        } else if unsafe record.valueCount <= Self.pushedBytesMax {
+        } else if valueBytes <= Self.pushedBytesMax {
             let event = unsafe [UInt8](capacity: text.byteCount, writing: text.write)
             if hook.body == .event {
                 body = event
@@ -112,7 +121,15 @@ public struct DeliveryRead: Sendable {
         let delivery = unsafe Delivery(
             hook, whole ?? eventWithoutValue("Updated"), about: subject,
             change: "\(record.revision)", expiresAtMs: record.expiresAt)
-        return .message(delivery, part, hasValue: whole != nil)
+        room = room?.replacement(ofBytes: delivery.message.count)
+        return .message(delivery, part, hasValue: whole != nil, room: room)
+    }
+
+    /// False: the value is long, and must wait for room. A short one needs none.
+    private func reserve(_ room: inout LongBodies.Room?, forValueOf bytes: Int) -> Bool {
+        guard bytes > ReplyMemory.inlineBytesMax else { return true }
+        room = longBodies.reserve(bytes: bytes, forURL: hook.url)
+        return room != nil
     }
 
     private func readLogEntry(of record: Record, entries: HookEvent.Entries, in store: inout Store)
@@ -160,12 +177,18 @@ public struct DeliveryRead: Sendable {
         let isRead = hook.isOnlyForUnread && entry.state != .unread && isInbox
         if isUnwanted || isRead { return .outcome(.dropped(part)) }
         if hook.isPush { return unsafe pushMessage(of: entry, in: record, isInbox: isInbox, part) }
-        guard unsafe store.hasMemory(forText: entry.bytes.count, of: .backend) else {
-            return retryLater(nowMs: store.wallMs)
+        let (bytes, isConverted) = unsafe (entry.bytes.count, !log.holdsJSON)
+        var room: LongBodies.Room?
+        guard reserve(&room, forValueOf: bytes), store.hasMemory(forText: bytes, of: .backend)
+        else { return retryLater(nowMs: store.wallMs) }
+        if room != nil, isConverted {
+            if store.replyMemory.isRenderBudgetSpent() { return retryLater(nowMs: store.wallMs) }
+            store.replyMemory.chargeRenderBudget(bytes)
         }
         let body = unsafe logEventJSON(.appended, entry: entry, in: log, hasTime: isInbox)
         let delivery = Delivery(hook, body, about: subject, change: entry.offset.text)
-        return .message(delivery, part, followsGap: unsafe after < log.start)
+        room = room?.replacement(ofBytes: body.count)
+        return .message(delivery, part, followsGap: unsafe after < log.start, room: room)
     }
 
     private func pushMessage(

@@ -65,6 +65,7 @@ public final class HookExchange: @unchecked Sendable {
     let posts = Guarded<[Post]>([])
     let results = Guarded<[PostResult]>([])
     let requestMemory: Guarded<RequestMemory>
+    let longBodies: LongBodies
     let metrics = Guarded(HookMetrics())
     /// When the thread calls shard 0 next, by the monotonic clock. So the shards' loop needs no
     /// timer for hooks.
@@ -87,6 +88,7 @@ public final class HookExchange: @unchecked Sendable {
     ) throws(LoadFailure) {
         givenPushKey = try Self.readPushSettings(configuration, log: log)
         requestMemory = Guarded(RequestMemory(countedIn: clientMemory))
+        longBodies = LongBodies(clientBytesMax: clientMemory.bytesMax)
         pushContact = configuration.pushContact
         rules = AddressRules(allowed: configuration.pushNetworks)
         self.credentials = credentials

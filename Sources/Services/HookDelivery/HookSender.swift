@@ -111,7 +111,7 @@ import Synchronization
                 Hook(pusherURL: url), message, about: Subject([]), change: "")
             let post = HookExchange.Post(number: number, delivery: delivery, pushKey: [])
             let isAdmitted = exchange.requestMemory.withLock {
-                $0.tryBeginRequest(number, for: .backend, isPush: false)
+                $0.tryBeginRequest(number, bodyBytes: message.count, for: .backend, isPush: false)
             }
             if isAdmitted, startPost(post) == nil { continue }
             exchange.requestMemory.withLock { $0.endRequest(number) }

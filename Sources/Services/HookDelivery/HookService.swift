@@ -39,7 +39,7 @@ public final class HookService {
         /// Who pays for the request's memory.
         var tenant = Tenant.backend
         var part = DeliveryQueue.Part.all
-        var bytes = 0
+        var room: LongBodies.Room?
         var url: [UInt8] = []
         var isPush = false
         var followsGap = false
@@ -95,9 +95,7 @@ public final class HookService {
     private var endedVersions: [[UInt8]: Stamp] = [:]
     /// Those whose deletion shard 0 has yet to propose.
     private var endedHooks: [EndedHook] = []
-    /// The bodies in flight.
-    var inFlightBytes = 0
-    /// What is counted in client memory: the index, the backlogs, the deliveries and those bodies.
+    /// What is counted in client memory: the index, the backlogs and the deliveries.
     private(set) var heldBytes = 0
     var metrics = HookMetrics()
     var pushReports = PushReports()
@@ -150,7 +148,6 @@ public final class HookService {
         unsaved = []
         sinceMs = .max
         revocationsSeen = -1
-        inFlightBytes = 0
         handover = nil
         isScanningForPushes = false
         browsers = HookIndex()
@@ -567,7 +564,8 @@ public final class HookService {
                 number: lastAttemptNumber, hook: stored.hook, caller: caller,
                 subject: attempt.pending.subject,
                 event: attempt.event, isRestored: attempt.pending.isRestored, floor: floor,
-                pushedUpTo: pushedUpTo, wasTooLong: attempt.pending.wasTooLong)
+                pushedUpTo: pushedUpTo, wasTooLong: attempt.pending.wasTooLong,
+                longBodies: exchange.longBodies)
         }
         return nil
     }
@@ -576,7 +574,7 @@ public final class HookService {
     public func sendAttempt(_ number: UInt64, result: DeliveryRead.Result, in store: inout Store) {
         switch result {
         case .outcome(let outcome): finishAttempt(number, outcome: outcome, in: &store)
-        case .message(let delivery, let part, let followsGap, let hasValue):
+        case .message(let delivery, let part, let followsGap, let hasValue, let room):
             guard var flight = inFlight[number] else { return }
             // The message may have entries that came after a change of the hook, or a revocation.
             let present = hookUnlessRevoked(store.hook(number: flight.attempt.hook), in: &store)
@@ -590,7 +588,9 @@ public final class HookService {
                 return failPush(number, of: flight, to: present, lacking: setting, in: &store)
             }
             let isAdmitted = exchange.requestMemory.withLock {
-                $0.tryBeginRequest(number, for: flight.tenant, isPush: delivery.hook.isPush)
+                $0.tryBeginRequest(
+                    number, bodyBytes: delivery.message.count, for: flight.tenant,
+                    isPush: delivery.hook.isPush)
             }
             guard isAdmitted else {
                 let untilMs = store.wallMs + Self.memoryRetryMs
@@ -598,14 +598,12 @@ public final class HookService {
                 return exchange.wakeService()
             }
             flight.part = part
-            flight.bytes = delivery.message.count
+            flight.room = room
             flight.url = delivery.hook.url
             flight.isPush = delivery.hook.isPush
             flight.followsGap = followsGap
             flight.hasValue = hasValue
             inFlight[number] = flight
-            inFlightBytes += flight.bytes
-            updateMemoryUsage(in: &store)
             exchange.posts.withLock {
                 $0.append(HookExchange.Post(number: number, delivery: delivery, pushKey: key))
             }
@@ -645,7 +643,6 @@ public final class HookService {
         _ number: UInt64, outcome: DeliveryQueue.Outcome, in store: inout Store
     ) {
         guard let flight = inFlight.removeValue(forKey: number) else { return }
-        inFlightBytes -= flight.bytes
         var random: UInt64 = 0
         if case .failed = outcome { random = Randomness.uint64() }
         queue.finishAttempt(flight.attempt, outcome: outcome, atMs: store.wallMs, random: random)
@@ -797,7 +794,7 @@ public final class HookService {
 
     private func updateMemoryUsage(in store: inout Store) {
         let backlogBytes = exchange.backlogs.withLock { $0.webhooks.bytes + $0.pushes.bytes }
-        let bytes = indexBytes + backlogBytes + queue.pushBytes + queue.webhookBytes + inFlightBytes
+        let bytes = indexBytes + backlogBytes + queue.pushBytes + queue.webhookBytes
         // The queues have pools of their own, and nobody is disconnected for them.
         store.replyMemory.client.forceAcquire(bytes - heldBytes, for: .backend)
         heldBytes = bytes

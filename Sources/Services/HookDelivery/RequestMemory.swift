@@ -5,8 +5,8 @@ import Pools
 /// Counts what libcurl holds as client memory. A hook's creator pays for its requests in flight,
 /// and the node for idle connections.
 ///
-/// Users choose the receivers of pushes, so pushes wait when memory is short. Webhooks never do.
-/// Both wait for descriptors, so that clients and the journal keep most of those.
+/// Users choose the receivers of pushes, so pushes wait when memory is short. Webhooks wait only
+/// for `LongBodies`. Both wait for descriptors, so that clients and the journal keep most of those.
 struct RequestMemory {
     private struct Charge {
         let tenant: Tenant
@@ -35,12 +35,14 @@ struct RequestMemory {
 
     var idleBytesMax: Int { clientMemory.backlogBytesMax / 2 }
 
-    /// False: the request must wait.
-    mutating func tryBeginRequest(_ number: UInt64, for tenant: Tenant, isPush: Bool) -> Bool {
+    /// False: the request must wait. It is charged its body until libcurl has copied that.
+    mutating func tryBeginRequest(
+        _ number: UInt64, bodyBytes: Int, for tenant: Tenant, isPush: Bool
+    ) -> Bool {
         guard charges.count < countMax, !isPush || pushCount < countMax / 2 else { return false }
         charges[number] = Charge(tenant: tenant, isPush: isPush)
         if isPush { pushCount += 1 }
-        if tryResizeRequest(number, to: 0) { return true }
+        if tryResizeRequest(number, to: bodyBytes) { return true }
         endRequest(number)
         return false
     }

@@ -186,6 +186,28 @@ def test_a_webhook_is_charged_what_its_receiver_makes_libcurl_keep(scene):
     scene.node.drain()
 
 
+@pytest.mark.parametrize("kind", ["key", "append"])
+def test_a_long_value_for_many_slow_webhooks_leaves_memory_for_other_users(scene, kind):
+    scene.start(*PUSH, "--client-memory", "16MiB", "--max-value", "1MiB")
+    gate = threading.Event()
+    scene.callback(gate.set)
+    scene.receiver.replies["/slow"] = lambda _: (gate.wait(), (204, {}))[1]
+    for number in range(24):
+        scene.webhook(f"slow{number}", "t/*", url=scene.receiver.url + "/slow")
+    scene.webhook("quick", "u/*")
+    mallory, alice = scene.signed("mallory"), scene.signed("alice")
+    scene.push("alice", "u/*", token=alice)
+    scene.request(201, "PUT" if kind == "key" else "POST", f"/t/{kind}/k", {"value": "x" * 1_000_000}, mallory)
+    scene.receiver.wait("/slow", 1)
+    assert scene.metric("client_memory_used_bytes") < 8 << 20
+    scene.put("/u/key/k", "x" * 500_000, token=alice)
+    scene.receiver.wait("/alice", 1)
+    scene.receiver.wait("/quick", 1)
+    gate.set()
+    scene.receiver.wait("/slow", 24, accepted=True)
+    until(lambda: scene.metric("client_memory_used_bytes") < 4 << 20, "the memory is not returned", scene.node)
+
+
 def test_a_key_set_with_a_huge_head_is_refused(home, tls):
     with RawReceiver(*tls) as provider:
         command = [binary(), "127.0.0.1:0", "--dir", home + "/data", "--token-audience", "app"]
