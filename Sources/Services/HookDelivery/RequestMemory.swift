@@ -20,8 +20,9 @@ struct RequestMemory {
 
     private let clientMemory: ClientMemory
     /// A connection takes three descriptors. Requests get a quarter of all, and pushes half of that.
-    private let countMax = max(2, sysconf(Int32(_SC_OPEN_MAX)) / 12)
-    private var pushCount = 0
+    private let countMax: Int
+    /// A user whose receivers never answer must leave some of these to the others.
+    private var pushSlots: Pool
     /// Its refusals count as those of the hooks' queue, where a refused push goes on waiting.
     private var pushes: Pool
     private var charges: [UInt64: Charge] = [:]
@@ -30,6 +31,8 @@ struct RequestMemory {
 
     init(countedIn clientMemory: ClientMemory) {
         self.clientMemory = clientMemory
+        countMax = max(2, sysconf(Int32(_SC_OPEN_MAX)) / 12)
+        pushSlots = Pool(.hookQueue, capacity: countMax / 2)
         pushes = Pool(.hookQueue, capacity: clientMemory.bytesMax / 2)
     }
 
@@ -39,9 +42,11 @@ struct RequestMemory {
     mutating func tryBeginRequest(
         _ number: UInt64, bodyBytes: Int, for tenant: Tenant, isPush: Bool
     ) -> Bool {
-        guard charges.count < countMax, !isPush || pushCount < countMax / 2 else { return false }
+        guard charges.count < countMax, !isPush || pushSlots.hasCapacity(1, for: tenant) else {
+            return false
+        }
         charges[number] = Charge(tenant: tenant, isPush: isPush)
-        if isPush { pushCount += 1 }
+        if isPush { pushSlots.forceAcquire(1, for: tenant) }
         if tryResizeRequest(number, to: bodyBytes) { return true }
         endRequest(number)
         return false
@@ -60,7 +65,9 @@ struct RequestMemory {
 
     mutating func endRequest(_ number: UInt64) {
         setCharge(of: number, to: 0)
-        if charges.removeValue(forKey: number)?.isPush == true { pushCount -= 1 }
+        if let charge = charges.removeValue(forKey: number), charge.isPush {
+            pushSlots.release(1, from: charge.tenant)
+        }
     }
 
     mutating func setIdleBytes(_ bytes: Int) {

@@ -237,3 +237,21 @@ def test_silent_receivers_leave_most_descriptors_to_the_clients(home):
         assert "accept paused" not in node.log()
         for link in requests + links:
             link.close()
+
+
+def test_one_users_silent_receiver_leaves_descriptors_for_the_pushes_of_others(scene):
+    launcher = ["sh", "-c", 'ulimit -n 1024 && exec "$@"', "sh"]
+    node = Node(binary(), scene.home + "/data", *PUSH, shards=1, launcher=launcher)
+    scene.node = scene.enter_context(node).wait_ready()
+    mallory, alice = scene.signed("mallory"), scene.signed("alice")
+    scene.receiver.replies["/silent"] = scene.receiver.never
+    for number in range(16):
+        scene.push(f"silent{number}", "t/*", token=mallory, endpoint=scene.receiver.url + "/silent")
+    scene.push("alice", "u/*", token=alice)
+    for number in range(16):
+        scene.put(f"/t/key/{number}", 1, token=mallory)
+    scene.receiver.wait("/silent", 1024 // 64)
+    scene.put("/u/key/k", 1, token=alice)
+    arrived = scene.receiver.wait("/alice", 1)[0].at
+    # Pushes may have a 24th as many connections as there are descriptors. Silent ones end after 15 s.
+    assert sum(arrived - 10 < post.at < arrived for post in scene.receiver.at("/silent")) < 1024 // 24 - 10
