@@ -93,4 +93,20 @@ import Testing
         let revisions = (0..<3).map { _ in backlog.takeNext()?.event.revision }
         #expect(revisions == [3, 2, nil])
     }
+
+    @Test func `a change takes a turn of its owner for each of its hooks`() {
+        var backlog = Backlog()
+        for number in 0..<12 {
+            var change = makeNote("k\(number)", HookEvent(.updated, revision: 1, version: 1))
+            change.owner = number < 3 ? 1 : 2
+            change.tenant = .user(change.owner)
+            backlog.add(change)
+        }
+        var owners: [UInt32] = []
+        while let change = backlog.takeNext() {
+            owners.append(change.owner)
+            backlog.didDispatch(change, toHooks: change.owner == 1 ? 3 : 1)
+        }
+        #expect(owners == [1, 2, 2, 2, 1, 2, 2, 2, 1, 2, 2, 2])
+    }
 }

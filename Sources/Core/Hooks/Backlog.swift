@@ -11,11 +11,17 @@ public struct Backlog: Sendable {
 
     /// The memory of a trigger, besides the bytes of its key.
     private static let triggerBytes = 320
+    /// An announcement to all devices must not cost its owner more turns than this.
+    private static let turnsOwedMax = 256
+    /// Keeps `takeNext` short when very many owners owe turns.
+    private static let skipsMax = 1024
 
     /// The topics of the hooks that this backlog serves.
     public var topics: Set<UInt64> = []
     private var queue = FairQueue<Subject>(.hookQueue, capacity: 0)
     private var triggers = SubjectMap<Entry>()
+    /// How many turns each owner must let pass, because its last change had many hooks.
+    private var turnsOwed: [Tenant: Int] = [:]
     public var missed = MissedChanges()
     /// What the present scan looks for; nil: all changes.
     public var sought: MissedChanges?
@@ -67,8 +73,26 @@ public struct Backlog: Sendable {
         return missed
     }
 
+    /// Each hook of a change costs its owner a turn. Otherwise a user could put many hooks on her
+    /// own keys, and get that many times the time of any other owner.
+    public mutating func didDispatch(_ trigger: HookTrigger, toHooks count: Int) {
+        guard count > 1, !queue.isEmpty else { return }
+        turnsOwed[trigger.tenant] = min(count - 1, Self.turnsOwedMax)
+    }
+
+    private mutating func skipOwedTurns() {
+        for _ in 0..<Self.skipsMax {
+            guard queue.tenants.count > 1, let tenant = queue.tenants.first,
+                let owed = turnsOwed[tenant]
+            else { return }
+            turnsOwed[tenant] = owed > 1 ? owed - 1 : nil
+            queue.yieldTurn()
+        }
+    }
+
     public mutating func takeNext() -> HookTrigger? {
         isTakenEarlier = false
+        skipOwedTurns()
         guard let subject = queue.popNext(), let entry = triggers.removeValue(forKey: subject)
         else {
             return nil
@@ -76,7 +100,10 @@ public struct Backlog: Sendable {
         queue.pool.release(Self.triggerBytes + subject.text.count, from: entry.tenant)
         isTakenEarlier = entry.period != period
         if isTakenEarlier { earlierCount -= 1 }
-        if queue.isEmpty { triggers = SubjectMap() }
+        if queue.isEmpty {
+            triggers = SubjectMap()
+            turnsOwed = [:]
+        }
         return entry.trigger
     }
 }

@@ -47,10 +47,14 @@ public final class HookService {
         var hasValue = false
     }
 
-    /// A change that is being dispatched, and the hooks that have not got it yet.
-    typealias Dispatch = (
-        trigger: HookTrigger, hooks: [(topic: UInt64, rest: Set<UInt64>.Iterator)]
-    )
+    /// A change that is being dispatched.
+    struct Dispatch {
+        let trigger: HookTrigger
+        /// For each topic that may name the key, the hooks that are left.
+        var hooks: [Set<UInt64>.Iterator]
+        /// A hook may have 64 topics that name the key, and reading it takes long.
+        var visited: Set<UInt64> = []
+    }
 
     /// How long a request waits when there is no memory or descriptor for it.
     private static let memoryRetryMs: Int64 = 1000
@@ -452,7 +456,7 @@ public final class HookService {
             }
             if !missed.isEmpty { recordMissedForAllWebhooks(missed, in: &store) }
             guard let trigger else { return false }
-            var hooks: [(topic: UInt64, rest: Set<UInt64>.Iterator)] = []
+            var hooks: [Set<UInt64>.Iterator] = []
             // A start takes out again what had expired before it.
             if trigger.expiry == nil
                 || !firstCheckpoints[trigger.subject.group].covers(
@@ -460,31 +464,30 @@ public final class HookService {
             {
                 _ = trigger.subject.withParts { table, key in
                     filter?.hasTopic(table: table, key: key) {
-                        hooks.append(($0, indexes[kind].hooks(withTopic: $0).makeIterator()))
+                        hooks.append(indexes[kind].hooks(withTopic: $0).makeIterator())
                         return false
                     }
                 }
             }
-            dispatches[kind] = (trigger, hooks)
+            dispatches[kind] = Dispatch(trigger: trigger, hooks: hooks)
         }
         guard let (trigger, last) = dispatches[kind].map({ ($0.trigger, $0.hooks.count - 1) }),
             last >= 0
         else {
-            if let trigger = dispatches[kind].take()?.trigger {
-                seen.extend(toCover: trigger.stamp, expiry: trigger.expiry)
+            if let done = dispatches[kind].take() {
+                seen.extend(toCover: done.trigger.stamp, expiry: done.trigger.expiry)
+                exchange.backlogs.withLock {
+                    $0[isPush: isPush].didDispatch(done.trigger, toHooks: done.visited.count)
+                }
             }
             return true
         }
-        guard let topic = dispatches[kind]?.hooks[last].topic,
-            let number = dispatches[kind]?.hooks[last].rest.next()
-        else {
+        guard let number = dispatches[kind]?.hooks[last].next() else {
             dispatches[kind]?.hooks.removeLast()
             return true
         }
-        // Of a hook's topics that name the key, only the first counts.
-        if let stored = store.hook(number: number),
-            stored.hook.topics.first(where: { $0.covers(trigger.subject) }).map(self.topicNumber)
-                == topic,
+        guard dispatches[kind]?.visited.insert(number).inserted == true else { return true }
+        if let stored = store.hook(number: number), stored.hook.covers(trigger.subject),
             shouldDeliver(trigger, to: stored.hook, in: &store)
         {
             let bytesMax = pendingBytesMax(isPush: isPush, in: &store)

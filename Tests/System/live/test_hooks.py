@@ -701,6 +701,21 @@ def test_a_burst_of_keys_that_the_receiver_rejects_holds_up_no_other_owners_burs
     check_all_arrives(scene, "w", dict.fromkeys(keys, 1), ["order"])
 
 
+def test_a_user_with_many_hooks_on_her_own_keys_does_not_hold_up_an_announcement(scene):
+    scene.start(*PUSH, shards=1)
+    mallory, alice = scene.signed("mallory"), scene.signed("alice")
+    for number in range(32):
+        scene.push(f"m{number}", *[f"m/{'k' * (200 - cut)}*" for cut in range(64)], token=mallory, wait="1h")
+    scene.push("all", "inbox/*", token=alice, wait="1h")
+    scene.push("last", "inbox/last", token=alice)
+    for turn in range(6):
+        keys = [f"{'k' * 200}{turn}-{number}" for number in range(500)]
+        assert scene.node.request("POST", "/m/store", dict.fromkeys(keys, 1), mallory).status // 100 == 2
+    scene.put_many("inbox", [str(number) for number in range(3000)])
+    scene.put("/inbox/key/last", 1)
+    scene.receiver.wait("/last", 1)
+
+
 def test_deletions_that_had_no_space_outlast_many_later_ones(scene):
     keys = delete_in_a_burst(scene, "256MiB")
     check_all_arrives(scene, "w", dict.fromkeys(keys), [])
