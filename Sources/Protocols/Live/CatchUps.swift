@@ -166,7 +166,6 @@ extension EventPage {
                 shard.recordForcedClose(of: connection, because: "\(reason)")
                 return handler.endStream(because: reason, mayRetry: false, on: &shard)
             }
-            Streams.sendHeadIfAuthorized(to: stream, on: &shard)
             send(to: stream, isSingleReplay: isSingleReplay, on: &shard)
         }
     }

@@ -56,9 +56,7 @@ enum SlowSubscribers {
         // The present state does not replace the messages among the skipped events.
         if subscriber.skipped > 0 { reportLag(to: stream, on: &shard) }
         // Logs that are named by key go on from their offsets.
-        guard subscriber.logs?.positions.count != Int(subscriber.subscriptionCount),
-            !subscriber.headWaits
-        else { return }
+        guard subscriber.logs?.positions.count != Int(subscriber.subscriptionCount) else { return }
         shard.metrics.counters.streamsReset &+= 1
         Streams.sendControlEvent(to: stream, named: "reset", on: &shard)
     }

@@ -244,7 +244,7 @@ struct StreamTable: ~Copyable {
         let serial = requestSerial >= 0xFF_FFFF ? 1 : requestSerial + 1
         var missing = state.missing
         var step = CatchUp.Step.key
-        if let catchUp = catchUps[subscription] {
+        if let catchUp = runningCatchUp(of: subscription) {
             guard let next = catchUp.nextStep(serial: serial) else { return nil }
             (missing, step) = (catchUp.missing, next)
         } else {
@@ -256,6 +256,12 @@ struct StreamTable: ~Copyable {
         requestSerial = serial
         self[stream].beginRequest()
         return CatchUps.Request(serial: serial, missing: missing, step: step)
+    }
+
+    /// A replay begins only after the reply's head. Before it nothing is sent, so a long replay
+    /// would fill the stream's buffer and never end.
+    private func runningCatchUp(of subscription: SubscriptionID) -> CatchUp? {
+        self[topics[subscription].stream].headWaits ? nil : catchUps[subscription]
     }
 
     /// Records a subscription's progress with a page.
@@ -273,7 +279,9 @@ struct StreamTable: ~Copyable {
             if head.isUnavailable { return .endUnavailable }
             return head.isRefused ? .endDenied : .ignore
         }
-        if let catchUp = catchUps[subscription] { return accept(page, for: stream, in: catchUp) }
+        if let catchUp = runningCatchUp(of: subscription) {
+            return accept(page, for: stream, in: catchUp)
+        }
         let state = topics[subscription].state
         guard state.isRequested, state.serial == head.serial else { return .ignore }
         self[stream].endRequests(1)
@@ -316,8 +324,7 @@ struct StreamTable: ~Copyable {
         let all = subscriptions(of: stream)
         for subscription in all {
             guard topics.isSingleKey(subscription) else { break }
-            let state = topics[subscription].state
-            guard state.isChecked || state.isLive else { return false }
+            guard topics[subscription].state.isChecked else { return false }
         }
         for subscription in all where topics[subscription].state.isChecked {
             topics[subscription].state = topics[subscription].state.waiting
