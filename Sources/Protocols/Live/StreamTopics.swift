@@ -1,4 +1,4 @@
-import Keyspace
+public import Keyspace
 import Pools
 public import Safety
 public import ShardRuntime
@@ -36,14 +36,21 @@ public enum StreamTopics {
     public static func removeTopic(
         _ topic: Streams.RequestedTopic, from stream: SubscriberID, on shard: inout Shard
     ) -> Bool {
-        let named = Topic(
-            topic.table, isKey: topic.isKey, topic.key, hasher: shard.store.keyspace.hasher)
-        guard let subscription = shard[.subscribers].subscription(of: stream, to: named) else {
+        guard let subscription = subscription(of: stream, to: topic, on: &shard) else {
             return false
         }
         let change = shard[.subscribers].unsubscribe(subscription)
         change.send(on: &shard)
         return true
+    }
+
+    /// nil: the stream has not subscribed to exactly this topic.
+    public static func subscription(
+        of stream: SubscriberID, to topic: Streams.RequestedTopic, on shard: inout Shard
+    ) -> SubscriptionID? {
+        let named = Topic(
+            topic.table, isKey: topic.isKey, topic.key, hasher: shard.store.keyspace.hasher)
+        return shard[.subscribers].subscription(of: stream, to: named)
     }
 
     static func removeAll(from stream: SubscriberID, on shard: inout Shard) {

@@ -41,3 +41,28 @@ def test_a_pong_that_arrives_in_two_pieces_does_not_end_the_socket(scene):
     assert node.request("GET", "/ready").status == 200
     socket_.send_only("ping")
     assert socket_.receive() == {"id": 1, "status": 200}
+
+
+def test_a_subscribe_with_too_many_topics_leaves_the_earlier_subscriptions(scene):
+    socket = Socket(scene.start())
+    keys = [f"k{number}" for number in range(257)]
+    assert socket("subscribe", table="t", keys=keys[:256]) == 200
+    assert socket("subscribe", table="t", keys=keys) == 413
+    assert socket("unsubscribe", table="t", key="k1") == 200
+    scene.put("/t/key/k0", 1)
+    assert socket.event()["key"] == "k0"
+    assert socket("subscribe", table="t", keys=keys[:256]) == 200
+
+
+def test_a_subscribe_that_finds_no_memory_ends_no_subscription_in_silence(scene):
+    node = scene.start("--client-memory", "8MiB", "--max-value", "256KiB", shards=1)
+    socket = Socket(node)
+    assert socket("subscribe", table="t", key="k") == 200
+    keys = [f"{number:01000}" for number in range(255)]
+    others = [Socket(node) for _ in range(8)]
+    assert 503 in [other("subscribe", table="t", keys=keys) for other in others]
+    assert socket("subscribe", table="t", keys=keys) == 503
+    scene.put("/t/key/k", 1)
+    assert socket.event()["key"] == "k"
+    assert socket("subscribe", table="t", keys=["k", *keys]) == 503
+    assert socket.receive() == 1013

@@ -33,14 +33,17 @@ extension WebSocketSession {
             subscriber.hasInvalidID = subscriber.lastID == nil
         }
         let stream = connection.subscriber
-        if let stream {
-            for topic in wanted { _ = StreamTopics.removeTopic(topic, from: stream, on: &shard) }
+        let repeated = wanted.filter { topic in
+            stream.flatMap { StreamTopics.subscription(of: $0, to: topic, on: &shard) } != nil
         }
         let before = stream.map { Int(shard[.subscribers][$0].subscriptionCount) } ?? 0
-        guard before + wanted.count <= SubscribeQuery.topicsMax else {
+        guard before + wanted.count - repeated.count <= SubscribeQuery.topicsMax else {
             return sendError(
                 id: request.id, .contentTooLarge, "A connection may have at most 256 topics",
                 on: &shard)
+        }
+        if let stream {
+            for topic in repeated { _ = StreamTopics.removeTopic(topic, from: stream, on: &shard) }
         }
         let isOpen =
             stream.map { StreamTopics.addTopics(wanted, to: $0, options: subscriber, on: &shard) }
@@ -48,8 +51,11 @@ extension WebSocketSession {
                 connection, format: .webSocket, topics: wanted, options: subscriber, mayGrow: true,
                 on: &shard)
         guard isOpen else {
-            return sendError(
-                id: request.id, .serviceUnavailable, "There are too many subscriptions", on: &shard)
+            let reason: StaticString = "There are too many subscriptions"
+            sendError(id: request.id, .serviceUnavailable, ErrorText(reason), on: &shard)
+            // The client would not learn from the error that its earlier subscriptions have ended.
+            if !repeated.isEmpty { endStream(because: reason, mayRetry: true, on: &shard) }
+            return
         }
         sendOK(id: request.id, on: &shard)
         Streams.startStream(connection, options: subscriber, on: &shard)
