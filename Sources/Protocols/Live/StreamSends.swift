@@ -98,6 +98,10 @@ enum StreamSends {
             // A long poll is over now.
             guard case .events(stream) = connection.stream else { return }
         }
+        // A reply may confirm a write of this turn, so it must wait for the commit point.
+        if connection.firstBlock != ConnectionSlot.noBlock {
+            return shard.scheduleFlush(connection)
+        }
         flush(connection, stream: stream, on: &shard)
     }
 

@@ -67,7 +67,9 @@ static int fails(enum call call, int fd) {
 static ssize_t write_some(int fd, const void *bytes, size_t count, off_t offset) {
     static __typeof__(pwrite) *real;
     if (!real) real = REAL(pwrite);
-    int error = fails(PWRITE, fd);
+    /* A write can hang as a sync can. */
+    int error;
+    while ((error = fails(PWRITE, fd)) == HANG) usleep(100000);
     if (error > 0) {
         errno = error;
         return -1;

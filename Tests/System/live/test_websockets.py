@@ -1,8 +1,16 @@
-"""A WebSocket whose client is slow, or whose frames come in pieces."""
+"""A WebSocket whose client is slow, whose frames come in pieces, or whose operations fail."""
 
+import errno
 import select
+from contextlib import suppress
 
-from harness import TIMEOUT_S
+import pytest
+
+from harness import TIMEOUT_S, until
+from harness.faults import HANG, Faults
+from harness.http1 import Connection
+from harness.machine import need
+from harness.node import Node, binary, has_uring
 from harness.subscribers import Socket, Stream, make_token
 from harness.websocket import frame
 
@@ -66,3 +74,30 @@ def test_a_subscribe_that_finds_no_memory_ends_no_subscription_in_silence(scene)
     assert socket.event()["key"] == "k"
     assert socket("subscribe", table="t", keys=["k", *keys]) == 503
     assert socket.receive() == 1013
+
+
+@pytest.mark.parametrize("subscribes", [False, True])
+def test_a_write_that_arrives_during_a_slow_one_is_not_acknowledged_if_it_finds_no_space(home, subscribes):
+    """Without defer-taskrun, as before Linux 6.15, the second write is reported before the first reply's send."""
+    need(has_uring(binary(), home + "/probe"), "io_uring")
+    faults = Faults(home)
+    options = ["--io", "uring", "--io-mask", "defer-taskrun"]
+    with Node(binary(), home + "/data", *options, env=faults.environment, shards=1) as node:
+        socket = Socket(node, Connection(node.wait_ready()).token("alice", "the secret of alice"))
+        assert socket("put", table="notes", key="a", value=1) == 201
+        if subscribes:
+            assert socket("subscribe", table="notes", key="news") == 200
+        faults.arm("pwrite", HANG)
+        socket.send_only("put", table="notes", key="b", value=1)
+        until(lambda: faults.hits("pwrite") > 0, "the node does not write its journal")
+        socket.send_only("put", table="notes", key="c", value=1)
+        faults.arm("pwrite", errno.ENOSPC, nth=2)
+        acknowledged = []
+        with suppress(ConnectionError):
+            for key in "bc":
+                if socket.receive()["status"] == 201:
+                    acknowledged.append(key)
+        node.kill()
+    with Node(binary(), home + "/data", shards=1) as node:
+        for key in acknowledged:
+            assert (key, node.wait_ready().request("GET", f"/notes/key/{key}").status) == (key, 200)
