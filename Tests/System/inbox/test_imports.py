@@ -1,8 +1,18 @@
 """An append with `time` and `state` brings an old notification along."""
 
+import errno
+from contextlib import closing, suppress
+
 import pytest
 
-from .sites import DAY_S, KEEP, ROOT, days_ago, time_of
+from harness import until
+from harness.faults import Faults
+from harness.http1 import Connection
+from harness.members import LONG_TIMEOUT_S
+from harness.node import Node, binary
+from harness.ports import free_port
+
+from .sites import BACKEND, DAY_S, KEEP, OPTIONS, ROOT, SECRETS, Site, days_ago, time_of
 from .test_batches import statuses
 from .test_entries import padded
 
@@ -108,3 +118,30 @@ def test_keep_for_counts_from_an_entrys_time_also_after_a_kill(site, limit_of):
     site.node.advance_clock(2 * DAY_S)
     site.await_count(key, 1)
     assert site.values(key) == [1]
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+def test_an_entry_that_the_disk_has_refused_is_not_already_there_for_a_repeat(home, shards):
+    """`needletail import` takes 409 for the sign that its first attempt has stored the entry."""
+    faults = Faults(home)
+    environment = {**SECRETS, **faults.environment}
+    with (
+        Node(binary(), home + "/data", *OPTIONS, env=environment, shards=shards, port=free_port()) as node,
+        Site(node.wait_ready(), keep=KEEP) as site,
+    ):
+        query = f"?time={days_ago(1)}"
+
+        def send(key):
+            """None if the node closes the connection."""
+            with closing(Connection(node, LONG_TIMEOUT_S)) as http, suppress(ConnectionError):
+                return http.request("POST", site.path("append", key) + query, {"value": 1}, BACKEND).status
+
+        # Otherwise the first log stores this rule, and that write would meet the full disk first.
+        site.set_rules(consistency="ordered")
+        faults.arm("pwrite", errno.ENOSPC)
+        site.callback(faults.disarm, "pwrite")
+        assert {send(key) for key in site.keys() for _ in range(2)} <= {None, 503}
+        faults.disarm("pwrite")
+        until(lambda: all(send(key) == 409 for key in site.keys()), "the entries are not stored", node, LONG_TIMEOUT_S)
+        site.restart()
+        assert {site.count(key) for key in site.keys()} == {1}

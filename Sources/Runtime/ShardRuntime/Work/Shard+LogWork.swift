@@ -57,11 +57,7 @@ extension Shard {
         case .closed: .error(.conflict, "The log is closed: it takes no more entries")
         case .idTooSmall, .idsExhausted:
             .error(.conflict, "The log has used the last possible Redis stream ID")
-        case .timeTooEarly:
-            .error(
-                .conflict,
-                "time must be later than that of every entry that the log has had: import the oldest entries first, and before any new one"
-            )
+        case .timeTooEarly: refusalOfEarlyTime()
         case .timeInFuture:
             .error(.conflict, "time lies in the future: give Unix milliseconds, or leave it out")
         case .notOwnRetention: Self.notOwnRetention
@@ -72,6 +68,18 @@ extension Shard {
         case .rewritePostponed: Self.rewritePostponed
         case .refused(let status): refusalOutcome(for: status)
         }
+    }
+
+    /// An import that repeats an entry takes this for the sign that the entry is stored. So it waits for
+    /// the journal as the first reply did, and is withheld if the disk has refused that write.
+    @inline(never)
+    private mutating func refusalOfEarlyTime() -> Outcome {
+        var outcome = Outcome.error(
+            .conflict,
+            "time must be later than that of every entry that the log has had: import the oldest entries first, and before any new one"
+        )
+        outcome.position = store.keyspace.position
+        return outcome
     }
 
     /// The reply to an append whose `Idempotency-Key` the log knows; nil for any other.
