@@ -84,6 +84,21 @@ def test_pipelined_publishes_reach_all_subscribers_in_order(crowds):
     check_publish(crowds, [b"%d," % number * (1000 if number % 10 == 5 else 1) for number in range(100)])
 
 
+def test_a_long_message_reaches_the_subscribers_of_many_patterns(home):
+    """A copy for each pattern would not fit client memory."""
+    channel, message = "c" * 200, "0123456789" * 100_000
+    patterns = ["?" * count + "*" for count in range(len(channel))]
+    with Node(binary(), home + "/data", "--client-memory", "64MiB", shards=1) as node, ExitStack() as stack:
+        node.wait_ready()
+        publisher, *subscribers = (stack.enter_context(closing(Redis(node))) for _ in range(1 + len(patterns)))
+        for redis, pattern in zip(subscribers, patterns):
+            redis("PSUBSCRIBE", pattern)
+        assert publisher.pipeline(("PUBLISH", channel, message), ("PUBLISH", channel, "end")) == [len(patterns)] * 2
+        for redis, pattern in zip(subscribers, patterns):
+            assert redis.reply() == ["pmessage", pattern, channel, message]
+            assert redis.reply() == ["pmessage", pattern, channel, "end"]
+
+
 def test_blocked_subscribers_get_all_messages_after_their_reply(crowds):
     """A copy for each would not fit client memory, and a part for each message not the long parts."""
     subscribers = [crowds.redis("reader", "blocked", [("HELLO", 3)]) for _ in range(16)]

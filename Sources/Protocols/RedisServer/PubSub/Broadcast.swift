@@ -19,6 +19,8 @@ struct Broadcast {
     private(set) var hasLaggingPattern = false
     /// Each tenant's subscribers that read, but that the node or its link has not kept up with.
     private var lagging: [Tenant: Int] = [:]
+    /// The end of the text that the subscribers of all patterns share.
+    private var sharedTail = Push()
 
     var laggingCount: Int { lagging.values.reduce(0, +) }
 
@@ -31,9 +33,11 @@ struct Broadcast {
         }
     }
 
-    /// Sends the same text to the subscribers of one channel or pattern.
+    /// Sends the same text to the subscribers of one channel or pattern. `tail` is its last string,
+    /// if `write` leaves that out. It must be the same in all calls.
     mutating func deliver(
-        from first: Channels.SubscriptionID, isPattern: Bool = false, on shard: inout Shard,
+        from first: Channels.SubscriptionID, isPattern: Bool = false, tail: RawSpan? = nil,
+        on shard: inout Shard,
         where mayRead: (inout Store, Caller) -> Bool, write: (inout RESPWriter) -> Void
     ) {
         var push = Push()
@@ -48,6 +52,7 @@ struct Broadcast {
             guard mayRead(&shard.store, reader) else { continue }
             count(connection, hasPattern: isPattern, on: &shard)
             push.send(to: connection, on: &shard, write)
+            if let tail { sharedTail.send(to: connection, on: &shard) { $0.writeBulk(tail) } }
             shard.turn.isClockDue = true
         }
     }

@@ -12,6 +12,10 @@ import Wire
 /// SUBSCRIBE, PUBLISH and similar commands. A shard knows the channels of its own connections. A
 /// published message goes to every shard, and each delivers it to its own subscribers.
 enum PubSub {
+    /// Each pattern's text has its own copy of a message up to this size. Thousands of patterns may
+    /// match one channel, so they share a longer message.
+    private static var copiedPerPatternBytesMax: Int { 4096 }
+
     // MARK: Subscribing
 
     static func handleSubscriptionCommand(
@@ -160,16 +164,20 @@ enum PubSub {
         shard.turn.isClockDue = true
         var patterns: [Channels.NameID] = []
         shard[.redis].channels.findCandidatePatterns(for: channel, into: &patterns)
+        let isShared = message.count > copiedPerPatternBytesMax
         for patternID in patterns {
             let pattern = shard[.redis].channels.patternText(of: patternID)
             guard Glob.matches(pattern.bytes, channel) else { continue }
             let first = shard[.redis].channels.firstSubscription(ofPattern: patternID)
-            broadcast.deliver(from: first, isPattern: true, on: &shard, where: mayRead) { out in
+            broadcast.deliver(
+                from: first, isPattern: true, tail: isShared ? message : nil, on: &shard,
+                where: mayRead
+            ) { out in
                 out.beginPush(4)
                 out.writeBulk("pmessage")
                 out.writeBulk(pattern)
                 out.writeBulk(channel)
-                out.writeBulk(message)
+                if !isShared { out.writeBulk(message) }
             }
         }
         return broadcast
