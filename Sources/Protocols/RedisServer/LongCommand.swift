@@ -282,8 +282,9 @@ final class LongCommand {
         return (isDone, isCounted: false)
     }
 
-    /// Whether a key of the command has changed since its last step: it has expired or was evicted.
-    /// Then the command starts again with the current data.
+    /// Whether a key of the command has changed since its last step: it has expired or was evicted,
+    /// or its table has a new read rule. Then the command starts again with the current data, so
+    /// that a refusal never follows half of a reply.
     private func detectKeyChanges(in store: inout Store, at wallMs: Int64) -> Bool {
         if keysFingerprint == fingerprintOfKeys(in: &store, at: wallMs) { return false }
         let arguments = self.arguments
@@ -301,7 +302,8 @@ final class LongCommand {
 
     private func fingerprintOfKeys(in store: inout Store, at wallMs: Int64) -> UInt64 {
         let arguments = self.arguments
-        var changes: UInt64 = 1
+        store.ensureTableIsKnown(head.context.table)
+        var changes = UInt64(store.tables[head.context.table].readRuleGeneration) + 1
         for index in presentKeys {
             let key = unsafe Key(
                 head.context.table, arguments[index].unsafeBuffer, hasher: store.keyspace.hasher)

@@ -208,6 +208,23 @@ def test_a_client_that_waits_for_a_slow_exec_is_not_taken_for_a_slow_reader(home
             assert replies - {"OK"} == {value, "OOM"}
 
 
+def test_a_new_read_rule_does_not_cut_the_reply_of_a_long_read(home):
+    with start(home) as node:
+        alice, bob, http = log_in(node, "alice"), log_in(node, "bob"), Connection(node)
+        token = http.token("admin", SECRET)
+        for first in range(0, 100_000, 10_000):
+            alice("SADD", "set", *range(first, first + 10_000))
+        bob.send_only(*[["SMEMBERS", "set"]] * 20)
+        assert bob.line() == b"*100000"
+        http.expect(200, "PUT", "/default", {"read": "owner"}, token)
+        bob.send_only(["ECHO", "end"])
+        text = bytearray(b"*100000\r\n" + bob.unread)
+        while not text.endswith(b"end\r\n"):
+            text += bob.socket.recv(1 << 20) or pytest.fail("the node has closed the connection")
+        assert text.count(b"$") - 1 == 100_000 * text.count(b"*")
+        assert text.count(b"*") + text.count(b"-NOPERM") == 20
+
+
 def test_the_stacks_of_running_scripts_count_as_client_memory(home):
     # Each call of gsub keeps a buffer of 8 KiB on the stack.
     script = """
