@@ -119,6 +119,9 @@ enum RESPConversation: CommandServer {
 
     static func didCommit(on shard: inout Shard) {
         shard[.redis].trackers.takeChangedKeys()?.broadcast(on: &shard)
+        if let batches = shard[.redis].trackers.takeReceivedKeys() {
+            InvalidatedKeys.notifyTrackers(of: batches, on: &shard)
+        }
     }
 
     static func endTurn(on shard: inout Shard) {
@@ -227,7 +230,7 @@ enum RESPConversation: CommandServer {
             // Any user can make a table ordered, which must not empty the caches of all clients.
             let tables = 0..<TableNumber(shard.store.tables.count)
             if tables.contains(where: { shard.store.tables[$0].readRuleGeneration > generation }) {
-                InvalidatedKeys.everything.notifyTrackers(on: &shard)
+                InvalidatedKeys.notifyTrackersOfAllKeys(on: &shard)
             }
             Blocking.endWaitsThatNeedMajority(on: &shard)
         case .writersUnblocked: Coordinator.resumeWritersAfterSnapshot(on: &shard)

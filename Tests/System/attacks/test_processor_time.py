@@ -727,6 +727,30 @@ def test_one_write_wakes_many_blocked_clients(arena):
 
 
 @also_measured
+def test_writes_on_one_shard_beside_tracking_clients_on_the_other(arena):
+    """The writes come faster than these clients can be notified of them."""
+    key = key_on(0, "tracked")
+
+    def play():
+        links = [[] for _ in SHARDS]
+        for link in arena.redis_links(400):
+            links[(link("CLIENT", "ID") - 1) % len(SHARDS)].append(link)
+        (writer, *others), trackers = links
+        for link in others:
+            link.close()
+        with Flood() as flood:
+            for link in trackers:
+                link.pipeline(*(["CLIENT", "TRACKING", "ON", "BCAST", *["PREFIX", letter] * 500] for letter in "wxyz"))
+                flood.add(link, b"")
+            # Each write takes a turn of its own.
+            flood.add(writer, b"", (encoded("SET", key, 1) + encoded("PING") * 63) * 1000)
+            return Watch(arena.shards, flood, arena.bystander.reads()).run(0.01)
+
+    arena.judge("SETs", play)
+    arena.redis("UNLINK", key)
+
+
+@also_measured
 def test_the_dear_commands_of_a_backend_delay_no_user(arena):
     def local_links(count):
         """A Redis client of this machine that does not log in is a backend."""

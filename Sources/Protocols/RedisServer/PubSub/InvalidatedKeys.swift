@@ -1,5 +1,6 @@
 import Buffers
 import Keyspace
+import Machine
 import RedisCommands
 import Safety
 import ShardRuntime
@@ -24,6 +25,9 @@ struct InvalidatedKeys {
 
     /// Above this many keys, clients get one invalidation for all keys.
     private static let keysMax = 256
+    /// The processor time for one turn's notifications. It grows with the clients, their prefixes
+    /// and the keys, and a user chooses all three.
+    private static let notifyingNsMax: UInt64 = 10_000_000
     static var everything: Self { Self(isAll: true) }
 
     private(set) var entries: [Entry] = []
@@ -63,29 +67,49 @@ struct InvalidatedKeys {
         if !isAll { entries.append(entry) }
     }
 
-    /// Notifies the clients of all shards.
+    /// Hands the keys to all shards, which notify their clients at the end of their turns.
     @inline(never)
     func broadcast(on shard: inout Shard) {
         let box = InvalidatedBox(self)
         for other in 0..<shard.shardCount where other != shard.shardIndex {
             shard.postMessage(Message.Invalidated(box), to: other)
         }
-        notifyTrackers(on: &shard)
+        shard[.redis].trackers.receive(self)
     }
 
-    /// Notifies the clients of this shard.
-    func notifyTrackers(on shard: inout Shard) {
-        for number in shard[.redis].trackers.connections {
-            let connection = shard.transport.connection(number)
-            guard let session = connection.resp else { continue }
-            let context = shard[.redis].sessions[session].context
-            let isReading =
-                connection.input.count > 0
-                || !connection.flags.isDisjoint(with: [.defersReplies, .awaitsReply])
-            let keys = shard[.redis].sessions[session].tracking?.takeNotification(
-                of: self, for: context, isReading: isReading, in: &shard.store)
-            keys?.send(to: connection, session, on: &shard)
+    /// Notifies the clients of this shard of all that has changed on any shard since the last turn.
+    /// If that takes too long, they drop their whole caches instead, so no work is left over.
+    @inline(never)
+    static func notifyTrackers(of batches: [Self], on shard: inout Shard) {
+        let endNs = Clock.monotonicNs() + notifyingNsMax
+        // This clock is slower to read, but a descheduled thread must not empty the caches.
+        let processorEndNs = Clock.threadCPUTimeNs() + notifyingNsMax
+        for keys in batches {
+            for number in shard[.redis].trackers.connections {
+                if Clock.monotonicNs() > endNs, Clock.threadCPUTimeNs() > processorEndNs {
+                    return notifyTrackersOfAllKeys(on: &shard)
+                }
+                keys.notifyTracker(shard.transport.connection(number), on: &shard)
+            }
         }
+    }
+
+    /// Makes the clients of this shard drop their whole caches.
+    static func notifyTrackersOfAllKeys(on shard: inout Shard) {
+        for number in shard[.redis].trackers.connections {
+            everything.notifyTracker(shard.transport.connection(number), on: &shard)
+        }
+    }
+
+    private func notifyTracker(_ connection: Connection, on shard: inout Shard) {
+        guard let session = connection.resp else { return }
+        let context = shard[.redis].sessions[session].context
+        let isReading =
+            connection.input.count > 0
+            || !connection.flags.isDisjoint(with: [.defersReplies, .awaitsReply])
+        let keys = shard[.redis].sessions[session].tracking?.takeNotification(
+            of: self, for: context, isReading: isReading, in: &shard.store)
+        keys?.send(to: connection, session, on: &shard)
     }
 
     /// Notifies one client, or the connection that it redirects to.
@@ -171,7 +195,7 @@ extension Message {
         func receive(on shard: inout Shard) {
             let box = unsafe box.takeRetainedValue()
             guard let (id, location, _) = box.receiver else {
-                return box.keys.notifyTrackers(on: &shard)
+                return shard[.redis].trackers.receive(box.keys)
             }
             box.keys.deliver(toClient: id, at: location, on: &shard)
         }

@@ -163,6 +163,9 @@ struct Trackers {
     private(set) var connections: Set<UInt32> = []
     /// Collected only while some client of the node uses tracking.
     private var changed = InvalidatedKeys()
+    /// The changes of all shards that this turn has yet to report. Reading the mail only
+    /// collects them, because otherwise requests would wait behind them in a mailbox.
+    private var received: [InvalidatedKeys] = []
 
     mutating func add(_ connection: UInt32) { connections.insert(connection) }
 
@@ -175,5 +178,14 @@ struct Trackers {
     @inline(__always)
     mutating func takeChangedKeys() -> InvalidatedKeys? {
         changed.isEmpty ? nil : exchange(&changed, with: InvalidatedKeys())
+    }
+
+    mutating func receive(_ keys: InvalidatedKeys) {
+        if !connections.isEmpty { received.append(keys) }
+    }
+
+    @inline(__always)
+    mutating func takeReceivedKeys() -> [InvalidatedKeys]? {
+        received.isEmpty ? nil : exchange(&received, with: [])
     }
 }

@@ -163,7 +163,7 @@ enum ProxiedSessions {
         if !(old?.served ?? .all).isSubset(of: mapView.served)
             || old?.map.exceptions != mapView.map.exceptions
         {
-            InvalidatedKeys.everything.notifyTrackers(on: &shard)
+            InvalidatedKeys.notifyTrackersOfAllKeys(on: &shard)
             for client in shard[.redis].waiting.all {
                 client.unblockIfKeyMoved(on: &shard)
             }
