@@ -128,7 +128,7 @@ public final class ClusterExchange: @unchecked Sendable {
         case walked(number: UInt64, [Entry], isEnd: Bool)
         /// A slice of a sweep is done. `isClean`: it has left no record of the swept groups.
         case swept(number: UInt64, isClean: Bool, isEnd: Bool)
-        /// The shard is at its memory limit while the node gains groups.
+        /// The shard is at its limit of memory or of tables, so the node must gain no groups.
         case outOfMemory
         /// `CLUSTER RESHARD`, with the members' new weights.
         case reshard([Origin: Int])

@@ -76,6 +76,9 @@ public final class TableRegistry: @unchecked Sendable {
     /// The rules of tables that have none of their own.
     public var inherited: TableRules { state.withLock { $0.tables.inherited } }
 
+    /// No further table can be added before the next start.
+    public var isFull: Bool { state.withLock { $0.tables.count >= Tables.tablesMax } }
+
     /// The shared tables whose rule `spread` is not the default.
     public var spreadExceptions: Set<[UInt8]> { state.withLock { $0.spreadExceptions } }
 

@@ -707,3 +707,31 @@ def test_a_node_without_space_refuses_groups_and_they_stay_where_they_are(home):
             "the move does not end",
         )
         scene.check()
+
+
+@pytest.mark.soak
+def test_a_node_with_too_many_tables_takes_no_groups_and_says_that_it_lacks_records(home):
+    with Spread(binary(), home, 3, "--ttl", "10s", replicas=2, shards=1) as cluster:
+        full, leaving, other = cluster.nodes
+        # Users' private spaces take the same numbers, even if they are empty.
+        with closing(full.connect()) as redis:
+            for start in range(0, 1 << 20, 4096):
+                redis.send_only(*[("SELECT", f"t{number}") for number in range(start, start + 4096)], ("ECHO", "end"))
+                while redis.line() != b"end":
+                    pass
+        keys = [f"k{number}" for number in range(100)]
+        logs = [f"/inbox/log/{key}" for key in keys if full not in cluster.holders(key, "inbox")]
+        for path in logs:
+            leaving.expect(201, "PUT", path, ["an entry"], cluster.token)
+        # This node makes the table, and then sends the record to the one that can't.
+        key = next(key for key in keys if cluster.holders(key, "shop") == [other, full])
+        other.expect(201, "PUT", f"/shop/key/{key}", {"value": 1}, cluster.token)
+        eventually(lambda: "too many tables" in full.status(), "it says that all is well", full)
+
+        assert leaving.redis("CLUSTER", "RESHARD", "node2", 0) == "OK"
+        eventually(
+            lambda: "no room for more groups" in full.log() or held(leaving.map(), leaving) == 0, "nothing moves", full
+        )
+        other.kill()
+        wait_dead(cluster)
+        assert {leaving.request("GET", path, None, cluster.token).status for path in logs} == {200}

@@ -319,7 +319,7 @@ extension Shard {
         _ record: borrowing JournalRecord, replacing replaced: Stamp? = nil
     ) {
         guard let table = unsafe store.findOrAddTable(in: record.space, named: record.table.bytes)
-        else { return }
+        else { return reportRecordWithoutTable() }
         let absence = peers.merging.absence(of: record.stamp.origin)
         guard
             let merged = unsafe store.merge(
@@ -340,6 +340,18 @@ extension Shard {
             applyInternalRecord(name, value: isUpdate ? value : nil, at: record.stamp)
         }
         if table == ReservedTable.logins, isUpdate { joinRevocation(value, into: name) }
+    }
+
+    /// The node has too many tables to store a record of another node. Waiting would not help, because
+    /// only a start frees their numbers. So the problem lasts until then.
+    @inline(never)
+    private mutating func reportRecordWithoutTable() {
+        // The cluster thread raises and clears the same problem as source 0.
+        problems.raise(
+            .copiesMissing, "The node has too many tables, so it lacks the records of new ones.",
+            source: 1,
+            advice: "Replace this node with an empty one. In a spread cluster, add nodes first.")
+        if store.mapView != nil { peers.exchange.sendToThread(.outOfMemory) }
     }
 
     /// Puts a record of an internal table into effect. `value` is nil if it was deleted.

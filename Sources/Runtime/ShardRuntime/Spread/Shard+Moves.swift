@@ -18,6 +18,8 @@ extension Shard {
             peers.merging.pauseForJournalSpace(atMs: turn.nowMs)
             return false
         }
+        // A gain begins with a sweep. Its copy could end before the shard has met an unknown table.
+        if store.registry.isFull { peers.exchange.sendToThread(.outOfMemory) }
         var walk = peers.walks.position(of: request.number)
         let endNs = Clock.monotonicNs() + Peers.sliceNsMax
         var isClean = true
