@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import threading
 import time
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -17,7 +17,7 @@ from harness import SEED, until
 from harness.http1 import Connection, encode_request
 from harness.node import Node, binary
 from harness.receiver import Receiver
-from harness.resp import Refusal
+from harness.resp import Refusal, hold_key
 from harness.small_disk import Mount
 from harness.spread import LONG_TIMEOUT_S, Spread, group_of
 
@@ -735,3 +735,29 @@ def test_a_node_with_too_many_tables_takes_no_groups_and_says_that_it_lacks_reco
         other.kill()
         wait_dead(cluster)
         assert {leaving.request("GET", path, None, cluster.token).status for path in logs} == {200}
+
+
+@pytest.mark.all
+def test_a_deleted_key_stays_deleted_if_a_script_locks_it_while_its_group_leaves_and_returns(home):
+    with Spread(binary(), home, 3, "--ttl", "10s", replicas=2, shards=1) as cluster:
+        node, other, _ = cluster.nodes
+        keys = [key for key in (f"k{number}" for number in range(40)) if cluster.holders(key, "shop")[0] is node]
+        scene = Scene(cluster)
+        scene.write("shop", dict.fromkeys(keys, 1))
+        with ExitStack() as stack:
+            scripts = [stack.enter_context(closing(node.connect())) for _ in keys]
+            for redis, key in zip(scripts, keys, strict=True):
+                redis("SELECT", "shop")
+                hold_key(redis, key, 20, reads=True)
+            assert other.redis("CLUSTER", "RESHARD", "node1", 0) == "OK"
+            scene.wait_map(lambda map: held(map, node) == 0 and not map["moving"], "the node is not emptied")
+            for key in keys:
+                other.expect(200, "DELETE", f"/shop/key/{key}", None, cluster.token)
+            # A copy would bring the tombstones. Their count can lag by a second.
+            time.sleep(1.5)
+            eventually(lambda: not any(one.metric("tombstones") for one in cluster.nodes), "tombstones stay", other)
+            assert other.redis("CLUSTER", "RESHARD", "node1", 1) == "OK"
+            cluster.await_stable()
+            for redis in scripts:
+                redis.line()
+        assert {node.request("GET", f"/shop/key/{key}", None, cluster.token).status for key in keys} == {404}

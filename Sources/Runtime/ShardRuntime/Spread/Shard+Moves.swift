@@ -9,6 +9,9 @@ import Storage
 /// A shard's part in moving groups: it sweeps what has moved away, and takes the admin's commands.
 extension Shard {
     /// Takes the next slice of a sweep. False: it has to be tried again.
+    ///
+    /// A locked record is left to the next sweep, unless its group returns. Then there is no next one,
+    /// and the record may have been deleted on the other nodes. So that sweep waits for the lock.
     mutating func continueMovedGroupCleanup(
         _ request: ClusterWalk, of groups: GroupSet, upTo stamp: Stamp
     )
@@ -23,10 +26,16 @@ extension Shard {
         var walk = peers.walks.position(of: request.number)
         let endNs = Clock.monotonicNs() + Peers.sliceNsMax
         var isClean = true
+        var awaitedKey: UInt64?
         repeat {
             if let name = walk.leftOver.popLast() {
                 guard store.isSpread(name), !store.isTooLongToReplicate(name) else { continue }
                 let isLocked = hasLocks && mustWaitForLock(store.hash(of: name))
+                if isLocked, isSweepOfGain(request) {
+                    walk.leftOver.append(name)
+                    awaitedKey = store.hash(of: name)
+                    break
+                }
                 if isLocked || !store.removeLocalCopy(of: name, upTo: stamp) { isClean = false }
             } else if walk.isAtEnd {
                 break
@@ -37,8 +46,24 @@ extension Shard {
             }
         } while Clock.monotonicNs() < endNs && store.hasJournalCapacity(changes: 1)
         let isEnd = peers.walks.didFinishSlice(of: request.number, at: walk)
-        peers.exchange.sendToThread(.swept(number: request.number, isClean: isClean, isEnd: isEnd))
+        // The cluster thread answers this with the request for the next slice.
+        let report = ClusterExchange.ForThread.swept(
+            number: request.number, isClean: isClean, isEnd: isEnd)
+        if let awaitedKey {
+            whenUnlocked(KeyLocks.LockSet(keys: [awaitedKey])) {
+                $0.peers.exchange.sendToThread(report)
+            }
+        } else {
+            peers.exchange.sendToThread(report)
+        }
         return true
+    }
+
+    private func isSweepOfGain(_ request: ClusterWalk) -> Bool {
+        guard case .sweep(let groups, _) = request.scope, let kept = store.mapView?.kept else {
+            return false
+        }
+        return !groups.intersection(kept).isEmpty
     }
 
     /// The memory limit refuses no merge, so a copy of new groups has to be stopped.
