@@ -38,12 +38,14 @@ import Testing
         node.chain.append(Array(repeating: record(bytes: 1 << 20), count: 65))
         node.syncs.enforceUnstoredLimit()
         node.syncs.beginIfDue()
-        #expect(node.shardMessages().isEmpty && !node.syncs.acceptsChanges)
+        node.syncs.append(newChanges: [record(bytes: 100)])
+        #expect(node.shardMessages().isEmpty)
         #expect(node.local.replica?.unstored.count == 65)
         node.exchange.fileWriter.waitUntilIdle()
         #expect(node.syncs.handleFinishedSaves() == .began)
+        node.syncs.append(newChanges: [record(bytes: 100)])
         #expect(node.local.replica?.unstored.count == 0 && node.local.file.epoch == 2)
-        #expect(node.syncs.hasUnchainedWrites && !node.syncs.acceptsChanges)
+        #expect(node.syncs.hasUnchainedWrites)
     }
 }
 
