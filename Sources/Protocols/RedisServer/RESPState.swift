@@ -30,6 +30,7 @@ import Wire
     var commandRate = CommandRate()
     var roster: ClientRoster
     var channels: Channels
+    var patternMatching = PatternMatching()
     /// A buffer to write a subscriber's message in.
     var pushBuffer = RESPWriter(capacity: 1024)
     var saves = SaveWaiters()

@@ -177,7 +177,8 @@ public struct Channels: ~Copyable {
         return true
     }
 
-    private static func matchCostUnits(patternBytes: Int) -> Int { 1 + patternBytes / 128 }
+    /// The work of comparing one pattern with a channel.
+    public static func matchCostUnits(patternBytes: Int) -> Int { 1 + patternBytes / 128 }
 
     /// Adds a subscription, which must not exist yet.
     public mutating func subscribe(_ subscriber: SubscriberID, to bytes: RawSpan, kind: Kind) {

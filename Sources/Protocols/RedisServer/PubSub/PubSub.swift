@@ -125,7 +125,8 @@ enum PubSub {
         if !isSharded, TopicChannels.isTopicChannel(channel) {
             return TopicChannels.publishToTopic(arguments, context, into: &out, on: &shard)
         }
-        let broadcast = deliver(message, to: channel, isSharded: isSharded, on: &shard)
+        let broadcast = deliver(
+            message, to: channel, isSharded: isSharded, isQueued: false, on: &shard)
         // In Redis, PUBLISH never waits. Here it does only before memory would run out.
         let lagging = broadcast.laggingSubscriberCount(forPublisher: Tenant(context.caller))
         if lagging > 0, !shard.clientMemory.hasCapacityForBacklogs {
@@ -143,10 +144,11 @@ enum PubSub {
     }
 
     /// Delivers a message to this shard's subscribers. Patterns never match a sharded channel.
+    /// `isQueued` is false if a publisher waits for this. See `PatternMatching`.
     @discardableResult
     static func deliver(
-        _ message: RawSpan, to channel: RawSpan, isSharded: Bool = false, on shard: inout Shard,
-        where mayRead: (inout Store, Caller) -> Bool = { _, _ in true }
+        _ message: RawSpan, to channel: RawSpan, isSharded: Bool = false, isQueued: Bool = true,
+        on shard: inout Shard, where mayRead: (inout Store, Caller) -> Bool = { _, _ in true }
     ) -> Broadcast {
         var broadcast = Broadcast()
         guard !shard[.redis].channels.isEmpty else { return broadcast }
@@ -162,12 +164,10 @@ enum PubSub {
         }
         guard !isSharded, shard[.redis].channels.patternCount > 0 else { return broadcast }
         shard.turn.isClockDue = true
-        var patterns: [Channels.NameID] = []
-        shard[.redis].channels.findCandidatePatterns(for: channel, into: &patterns)
+        let patterns = PatternMatching.patterns(matching: channel, isQueued: isQueued, on: &shard)
         let isShared = message.count > copiedPerPatternBytesMax
         for patternID in patterns {
             let pattern = shard[.redis].channels.patternText(of: patternID)
-            guard Glob.matches(pattern.bytes, channel) else { continue }
             let first = shard[.redis].channels.firstSubscription(ofPattern: patternID)
             broadcast.deliver(
                 from: first, isPattern: true, tail: isShared ? message : nil, on: &shard,

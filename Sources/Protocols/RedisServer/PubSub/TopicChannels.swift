@@ -91,7 +91,8 @@ enum TopicChannels {
         guard let table else { return out.writeError(RedisError.noPermission) }
         unsafe path.key.withUnsafeBytes { key in
             var count = 0
-            PubSub.deliver(arguments[2], to: arguments[1], on: &shard) { store, reader in
+            PubSub.deliver(arguments[2], to: arguments[1], isQueued: false, on: &shard) {
+                store, reader in
                 if unsafe store.readAccess(to: table, for: reader).permits(
                     key.bytes, ownedBy: caller.author)
                 {
