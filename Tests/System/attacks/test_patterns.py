@@ -5,7 +5,7 @@ from contextlib import closing, suppress
 import pytest
 
 from harness import until
-from harness.http1 import Connection
+from harness.http1 import Connection, encode_request
 from harness.node import Node, binary
 from harness.resp import Redis
 
@@ -39,15 +39,15 @@ def test_the_user_whose_patterns_take_too_long_is_disconnected_and_no_other(home
         alice = [subscribe(node, "alice", ["*[/:]news"]) for _ in range(2)]
         writer, token = Redis(node), http.token("mallory", SECRET)
 
-        def send(key):
+        def send(key, count=1):
             if message == "topic":
-                http.expect(202, "POST", f"/default/publish/{key}", {"value": 1}, token)
+                http.send(encode_request("POST", f"/default/publish/{key}", {"value": 1}, token) * count)
+                assert {http.read().status for _ in range(count)} == {202}
             else:
-                writer("SET", key, 1)
+                writer.pipeline(*[("SET", key, 1)] * count)
 
         def has_lost_all():
-            for _ in range(20):
-                send(LONG_KEY)
+            send(LONG_KEY, 50)
             return all(map(is_closed, mallory))
 
         until(has_lost_all, "the slow patterns stay")

@@ -39,10 +39,11 @@ struct PatternMatching {
             }
         }
         guard !ofUsers.isEmpty else { return found }
-        let startNs = Clock.threadCPUTimeNs()
+        let (beganNs, processorNs) = (Clock.monotonicNs(), Clock.threadCPUTimeNs())
         for id in ofUsers where matches(id, channel, on: &shard) { found.append(id) }
-        let spentNs = Clock.threadCPUTimeNs() - startNs
-        if !shard[.redis].patternMatching.tryCharge(spentNs, atNs: Clock.monotonicNs()) {
+        let spentNs = Clock.threadCPUTimeNs() - processorNs
+        if !shard[.redis].patternMatching.tryCharge(spentNs, during: beganNs...Clock.monotonicNs())
+        {
             disconnectLargestHolder(of: ofUsers, on: &shard)
         }
         return found
@@ -50,11 +51,14 @@ struct PatternMatching {
 
     /// False: the patterns have taken too long. Half of the debt stays, so that a user gains little
     /// by subscribing again.
-    private mutating func tryCharge(_ spentNs: UInt64, atNs nowNs: UInt64) -> Bool {
+    ///
+    /// Only the pauses between messages pay off the debt. Otherwise a shard that gets a quarter of a
+    /// processor, on a busy machine or under a quota, could spend all of it here.
+    private mutating func tryCharge(_ spentNs: UInt64, during timeNs: ClosedRange<UInt64>) -> Bool {
         guard spentNs > Self.freeNs else { return true }
-        debtNs -= min(debtNs, (nowNs &- chargedAtNs) / 4)
+        debtNs -= min(debtNs, (timeNs.lowerBound &- chargedAtNs) / 3)
         debtNs += spentNs - Self.freeNs
-        chargedAtNs = nowNs
+        chargedAtNs = timeNs.upperBound
         guard debtNs > Self.debtNsMax else { return true }
         debtNs = Self.debtNsMax / 2
         return false
