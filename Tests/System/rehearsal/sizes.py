@@ -48,7 +48,7 @@ SIZES = {
     "large": Size(300_000, 5_000, 1, "6GiB", 300, 12_500_000, "1Gbit"),
     "three": Size(100_000, 3_000, 3, "2400MiB", 300, 12_500_000, "1Gbit", rush_rate=1_000),
 }
-# Python needs minutes to connect 5,000 browsers three times beside the other tests.
+# Python needs minutes to connect 5,000 browsers three times.
 SHORT = replace(
     SMALL,
     browsers=1_000,

@@ -156,9 +156,9 @@ def missed_bars(rehearsal):
     return missed
 
 
-# Beside the other tests of the gate, it gets only a fraction of a processor.
-@pytest.mark.timeout(2700)
-@pytest.mark.early
+# Its traffic has a fixed rate. Beside other tests, that would leave no processor time for the chores.
+@pytest.mark.alone
+@pytest.mark.timeout(1800)
 def test_a_full_node_in_1_gb_does_its_chores_beside_traffic(home, pytestconfig):
     with Rehearsal(home, SHORT) as rehearsal:
         rehearse(rehearsal.open(), pytestconfig.getoption("--chores"))

@@ -47,9 +47,6 @@ def in_own_process(make, cpus=None, priority="low"):
             os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
         elif MEASURING and priority == "low":
             os.nice(10)
-        elif not MEASURING:
-            # The traffic does not slow down for other tests. With an even share, it would never catch up.
-            os.nice(-5)
         return make()
 
     Process.register("part", prepare)
