@@ -363,6 +363,20 @@ private struct Host {
         #expect(host.stored.isEmpty)
     }
 
+    @Test func `an entry that is found while a later one is being sent is not lost`() throws {
+        var host = Host()
+        host.append(3)
+        let later = try host.one()
+        host.append(2, isRecovered: true)
+        host.finish(later, .delivered(.entries(upTo: offset(3))))
+        for entry in 2...3 {
+            let attempt = try host.one()
+            #expect(attempt.event.entries?.after == offset(entry - 1))
+            host.finish(attempt, .delivered(.entries(upTo: offset(entry))))
+        }
+        #expect(host.due().isEmpty)
+    }
+
     @Test func `a delivery that succeeds at once is never stored`() throws {
         var host = Host()
         host.change("k")

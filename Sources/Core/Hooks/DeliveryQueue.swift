@@ -51,6 +51,13 @@ public struct DeliveryQueue {
         case entries(upTo: LogOffset, skipped: SkippedEntries = SkippedEntries())
         /// A run of muted entries, which the delivery has never counted.
         case mutedEntries(upTo: LogOffset, skipped: SkippedEntries)
+
+        fileprivate var lastEntry: LogOffset? {
+            switch self {
+            case .entries(let offset, _), .mutedEntries(let offset, _): offset
+            case .all, .value: nil
+            }
+        }
     }
 
     public enum Outcome: Equatable, Sendable {
@@ -245,7 +252,12 @@ public struct DeliveryQueue {
                 return removeDelivery(pending, from: state)
             }
             editEvent(of: pending, in: state) { $0.merge(event) }
-            if pending.isSending { pending.changedMs = pending.changedMs ?? nowMs }
+            if pending.isSending {
+                pending.changedMs = pending.changedMs ?? nowMs
+                if let after = event.entries?.after {
+                    pending.addedAfter = min(after, pending.addedAfter ?? after)
+                }
+            }
         } else if !isNothing {
             let changedMs = isRecovered ? min(trigger.sinceMs, nowMs) : nowMs
             let pending = PendingDelivery(trigger.subject, event, dueMs: changedMs + hook.waitMs)
@@ -441,6 +453,7 @@ public struct DeliveryQueue {
         }
         pending.isSending = false
         pending.changedMs = nil
+        pending.addedAfter = nil
         if dueMs == nil { removeDelivery(pending, from: state) }
         if !pending.isFinished { state.waiting.set(pending, dueMs: dueMs) }
         reschedule(state, atMs: nowMs)
@@ -457,6 +470,9 @@ public struct DeliveryQueue {
         state.failing.remove(pending.number)
         if pending.isFinished { return nil }
         if pending.event.entries != nil, let sent = attempt.event.entries {
+            // A scan or another node has brought earlier entries while this one was sent. A delivery
+            // is one range, so it must begin with those, and repeat this one.
+            if let after = pending.addedAfter, after < part.lastEntry ?? sent.end { return nowMs }
             if case .entries(let offset, let skipped) = part {
                 editEvent(of: pending, in: state) { $0.entries?.skipped = skipped }
                 state.resetAge(of: pending, dueSinceMs: offset.stamp.milliseconds + state.waitMs)

@@ -31,6 +31,8 @@ public final class PendingDelivery: Scheduled {
     var isSending = false
     /// When the key changed again, while a request was in flight.
     var changedMs: Int64?
+    /// The entries that were added meanwhile follow this offset.
+    var addedAfter: LogOffset?
     var isFinished = false
     var isStored = false
     var isUnsaved = false

@@ -24,6 +24,12 @@ struct HookBacklogs {
     }
 
     var hasMissed: Bool { !webhooks.missed.isEmpty || !pushes.missed.isEmpty }
+    var hasDispatchedEarlier: Bool { webhooks.hasDispatchedEarlier && pushes.hasDispatchedEarlier }
+
+    mutating func beginPeriod() {
+        webhooks.beginPeriod()
+        pushes.beginPeriod()
+    }
 }
 
 /// What the shards, the `HookService` on shard 0 and the sender thread share.

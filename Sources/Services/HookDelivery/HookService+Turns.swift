@@ -118,8 +118,17 @@ extension HookService {
 
     public func endScan(_ scan: HookScan) {
         guard exchange.backlogs.withLock({ $0.scan }) == scan.number else { return }
-        phase = .sending
+        if scan.isWhole {
+            exchange.backlogs.withLock { $0.beginPeriod() }
+            phase = .dispatchingFinds
+        }
         isScanningForPushes = false
+        exchange.wakeService()
+    }
+
+    public func beginSendingIfFindsAreDispatched() {
+        guard exchange.backlogs.withLock({ $0.hasDispatchedEarlier }) else { return }
+        phase = .sending
         exchange.wakeService()
     }
 
@@ -139,10 +148,7 @@ extension HookService {
         guard term == period.term else { return }
         var next = checkpoint
         next.advance(to: period.seen, upTo: floor)
-        exchange.backlogs.withLock {
-            $0.webhooks.beginPeriod()
-            $0.pushes.beginPeriod()
-        }
+        exchange.backlogs.withLock { $0.beginPeriod() }
         saving = .dispatching(isScanningForPushes ? checkpoint : next)
         exchange.wakeService()
     }

@@ -20,6 +20,9 @@ public final class HookService {
         case indexing([UInt8]), restoring([UInt8])
         /// The shards look for changes beyond the checkpoint.
         case scanning
+        /// What they have found is being dispatched. It must reach a log's delivery before any newer
+        /// entry is sent.
+        case dispatchingFinds
         case sending
     }
 
@@ -204,7 +207,7 @@ public final class HookService {
             }
             phase = .restoring(after)
             for key in keys { applyRecordChange(key: key, in: &store) }
-        case .off, .scanning, .sending: return true
+        case .off, .scanning, .dispatchingFinds, .sending: return true
         }
         return false
     }
@@ -658,7 +661,7 @@ public final class HookService {
     public func saveNextRecord(in store: inout Store) -> Bool {
         if case .dispatching(let next) = saving {
             let (isDispatched, needsScan) = exchange.backlogs.withLock {
-                ($0.webhooks.hasDispatchedEarlier && $0.pushes.hasDispatchedEarlier, $0.hasMissed)
+                ($0.hasDispatchedEarlier, $0.hasMissed)
             }
             // The checkpoint must not pass a change that only a scan can find.
             let keepsCheckpoint = needsScan || isScanningForPushes

@@ -929,3 +929,34 @@ def test_another_node_takes_over_and_every_last_state_and_entry_arrives(scene, f
     del scene.receiver.replies["/w"]
     check_all_arrives(scene, "w", states, entries, arrival_s)
     assert scene.events("w").count(("Updated", "old")) == 1
+
+
+@pytest.mark.all
+def test_a_node_that_takes_over_sends_the_entries_of_the_gap_before_newer_ones(scene):
+    scene.start_three()
+    logs, keys = [f"log{number}" for number in range(10)], [f"k{number}" for number in range(200)]
+    scene.webhook("w", "t/*")
+    # The new sender needs a while to scan these records, to restore what these hooks owe, and to give them a change.
+    scene.put_many("other", [f"k{number}" for number in range(50_000)])
+    for number in range(90):
+        scene.webhook(f"idle{number}", "busy/*", wait="1h")
+    scene.put_many("busy", keys)
+    first = sender(scene, scene.nodes)
+    scene.node = next(node for node in scene.nodes if node is not first)
+    scene.wait_hook("idle89", lambda hook: hook["owed"] == len(keys))
+    first.kill()
+    scene.put_many("busy", keys, value=2)
+
+    def append_until_sent():
+        scene.node.request("POST", "/t/append", {"keys": logs, "value": 1}, scene.admin)
+        return scene.receiver.posts
+
+    def arrived(log):
+        return list(dict.fromkeys(post.json["offset"] for post in scene.receiver.at("/w") if post.json["key"] == log))
+
+    until(append_until_sent, "no node takes over", seconds=ARRIVAL_S, pause=0.02)
+    for log in logs:
+        entries = scene.request(200, "GET", f"/t/entries/{log}?limit=1000").json["entries"]
+        offsets = sorted(entry["offset"] for entry in entries)
+        until(lambda: offsets[-1] in arrived(log), "the last entry does not arrive", seconds=LONG_ARRIVAL_S, pause=0.2)
+        assert arrived(log) == offsets

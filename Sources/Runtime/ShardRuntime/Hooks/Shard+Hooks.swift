@@ -152,6 +152,9 @@ extension Shard {
         switch service.phase {
         case .off, .indexing, .restoring: break
         case .scanning: isBusy = distributeChangesToHooks()
+        case .dispatchingFinds:
+            isBusy = distributeChangesToHooks()
+            service.beginSendingIfFindsAreDispatched()
         case .sending:
             runHookScan(service.beginScanForMissedPushes())
             recoverMissedHookChanges()
