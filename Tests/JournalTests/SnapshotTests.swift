@@ -32,6 +32,19 @@ import Testing
         for path in try manifest.obsoleteFiles(on: scribe.disk) { try scribe.disk.remove(path) }
     }
 
+    @Test func `is readable if the largest value shares its block with others`() {
+        let epoch = Epoch(node: NodeID(high: 1, low: 2), number: 1, salt: 3, shards: 1)
+        let header = SnapshotHeader(epoch: epoch, number: 1, starts: [0])
+        let rawBytes = SnapshotRows.bytesTarget + (1 << 20) + Keyspace.valueBytesMax
+        let block = SnapshotFooter.Block(
+            offset: UInt64(header.bytes.count), bytes: 100, rawBytes: UInt32(rawBytes), records: 3,
+            shard: 0)
+        let footer = SnapshotFooter(blocks: [block], ends: [0], records: 3)
+        let offset = header.bytes.count + 100
+        let bytes = footer.encode(at: offset, key: header.key)
+        #expect(SnapshotFooter.decode(bytes, at: offset, blocks: 1, header: header) == footer)
+    }
+
     @Test(arguments: [1, 3, 1000], [1, 2, 5]) func `gives back every part of every record`(
         _ rowsMax: Int, _ shards: Int
     ) throws {

@@ -28,8 +28,9 @@ enum SnapshotBlock {
     static let magic: UInt32 = 0x6B6C_626E
     static let headBytes = 24
     static let recordsMax = 65_535
-    /// The largest value plus the maximum overhead.
-    static let rawBytesMax = Keyspace.valueBytesMax + (1 << 20)
+    /// The largest value, and what may share its block: nearly full rows, and one step of the scan,
+    /// which has up to 1 MiB of other values and 768 keys.
+    static let rawBytesMax = Keyspace.valueBytesMax + (8 << 20)
 
     /// How the values are encoded in a block.
     enum Coding {
