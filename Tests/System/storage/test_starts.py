@@ -1,10 +1,13 @@
 """A node starts again with the memory that it ran with, and with all its records."""
 
+from pathlib import Path
+
 import pytest
 
 from harness import until
 from harness.node import Node, binary
 from harness.resp import Redis
+from harness.threads import stopped_thread
 
 VALUE = "x" * 15_000
 TTL_S = 600
@@ -69,3 +72,50 @@ def test_a_key_outlasts_a_start_after_the_expiry_that_it_once_had(home, has_snap
         redis = restart(node, "--shards", "2")
         assert [redis("TYPE", key) != "none" for _, key in keys] == [key in kept for _, key in keys]
         assert [len(redis("DUMP", key)) for key in kept] == [len(dump) for dump in dumps]
+
+
+def peak_mib(node):
+    return int(Path(f"/proc/{node.process.pid}/status").read_text().split("VmHWM:")[1].split()[0]) >> 10
+
+
+@pytest.mark.all
+def test_a_cache_whose_keys_were_replaced_during_a_snapshot_starts_with_the_memory_that_it_had(home):
+    options = "--eviction", "lru", "--max-memory", "64MiB", "--test-limit", "snapshot-after=1GiB"
+    with Node(binary(), home + "/data", *options, shards=1).wait_ready() as node:
+        redis = Redis(node)
+        with stopped_thread(node, "snapshot 0"):
+            redis("BGREWRITEAOF")
+            for batch in range(100):
+                redis.pipeline(*[("SET", f"{batch}:{number}", VALUE) for number in range(100)])
+        until(lambda: " snapshot records=" in node.log(), "no snapshot ends")
+        before_mib = peak_mib(node)
+        assert restart(node)("GET", "99:99") == VALUE
+        assert peak_mib(node) < before_mib + 24
+
+
+def test_values_that_were_made_or_changed_during_a_snapshot_outlast_a_kill(home):
+    def change(key):
+        redis.pipeline(
+            ("APPEND", f"{key}:short", "a"),
+            ("APPEND", f"{key}:long", VALUE),
+            ("RPUSH", f"{key}:list", "a"),
+            ("HINCRBY", f"{key}:hash", "a", 1),
+            ("ZINCRBY", f"{key}:scores", 1, "a"),
+            *[("XADD", f"{key}:stream", "*", "a", VALUE[:1500])] * 10,
+        )
+
+    def dump_all():
+        return {key: redis("DUMP", key) for key in redis("KEYS", "*")}
+
+    with start(home) as node:
+        redis = Redis(node)
+        change("old")
+        with stopped_thread(node, "snapshot 0"):
+            redis("BGREWRITEAOF")
+            for key in "old", "new", "new":
+                change(key)
+        until(lambda: " snapshot records=" in node.log(), "no snapshot ends")
+        change("new")
+        dumps = dump_all()
+        redis = restart(node)
+        assert dump_all() == dumps

@@ -38,6 +38,8 @@ import Synchronization
     var isAtEnd = false
     /// A single node's snapshot leaves out the tombstones up to this time.
     var tombstoneCutoffMs = Int64.min
+    /// The shard's latest stamp when its journal began the new segment.
+    var startStamp = Stamp(rawValue: .max)
     var end: CommitPosition = 0
     /// The first segment of the journal that the snapshot does not replace.
     var segment: UInt32 = 0
@@ -93,6 +95,7 @@ extension Store {
             unsafe journal.unsafeValue.journalFailure != nil || journal.unsafeValue.rotate()
         {
             snapshot.segment = unsafe journal.unsafeValue.openSequence
+            snapshot.startStamp = keyspace.clock.last
             snapshotter.shardDidBegin(
                 shard, start: journal.value.writer.appended, segment: snapshot.segment)
             snapshot.stage = .waiting
@@ -226,9 +229,13 @@ extension Store {
         // After a restart, other nodes must learn which keys an unfinished clearing has deleted.
         let withCleared = isInCluster
         let cutoffMs = isInCluster ? nil : snapshot.tombstoneCutoffMs
+        let startStamp = snapshot.startStamp
         let isMore = unsafe ownKeyspace.scanRecords(
             &cursor, withCleared: withCleared, bytesMax: SnapshotWalk.stepBytesMax
         ) { record in
+            // The journal has all changes of such a record. A start would hold this copy beside the
+            // records that were evicted or deleted to make room for it, which can double its memory.
+            if unsafe record.wasCreated(after: startStamp) { return }
             let (table, deletion) =
                 unsafe (record.table, record.isTombstone ? record.expiry ?? record.stamp : nil)
             // A tombstone may name an erased user, and each start would begin its life again. Those
@@ -305,6 +312,14 @@ extension Store {
             hasSnapshotWork
         else { return }
         requestSnapshot()
+    }
+}
+
+extension Record {
+    /// False if `created` can't tell. A tombstone keeps its expiry there, a log's page renews it with
+    /// each change, and a log may have brought it from an import.
+    @unsafe fileprivate func wasCreated(after stamp: Stamp) -> Bool {
+        unsafe created > stamp && !isTombstone && kind != .log && table != ReservedTable.logs
     }
 }
 
