@@ -72,7 +72,11 @@ public import Keyspace
             unsafe incoming.convertToTombstone()
         }
         guard record.kind == .spliced, unsafe !incoming.isTombstone else {
-            return unsafe keyspace.apply(incoming, at: now, isJournaled: false)
+            let applied = unsafe keyspace.apply(incoming, at: now, isJournaled: false)
+            if applied == .applied {
+                unsafe dropExpiredFields(of: record, key: key, at: now, in: &keyspace)
+            }
+            return applied
         }
         let splice = record.splice
         var applied = unsafe keyspace.apply(incoming, splicing: splice, on: record.base, at: now)
@@ -86,6 +90,9 @@ public import Keyspace
             return unsafe keyspace.apply(incoming, at: now, isJournaled: false)
         }
         if applied == .baseMismatch, record.isOvertaken || keyspace.evicts { return .stale }
+        if applied == .applied {
+            unsafe dropExpiredFields(of: record, key: key, at: now, in: &keyspace)
+        }
         return applied
     }
 
@@ -97,8 +104,25 @@ public import Keyspace
     private func mayDropExpired(_ record: borrowing JournalRecord) -> Bool {
         if record.isShortString { return true }
         guard record.isExpired(at: lastChangeMs) else { return false }
-        let stamp = record.stamp
-        return !spliceBases.contains { $0.containsWhenSorted(stamp) }
+        return !isSpliceBase(record.stamp)
+    }
+
+    /// No journal records the expiry of a field either, so a hash would get back all fields that it
+    /// has had since the snapshot. An edit that extends a field's expiry repeats its value.
+    @inline(always)
+    private func dropExpiredFields(
+        of record: borrowing JournalRecord, key: Key, at now: Int64, in keyspace: inout Keyspace
+    ) {
+        guard record.valueKind == .hash, keyspace.hasExpiringFields, lastChangeMs > 0 else {
+            return
+        }
+        unsafe keyspace.dropLoadedFields(
+            of: key, expiredAt: min(lastChangeMs, now, keyspace.agreedTimeMs),
+            keepsHash: isSpliceBase(record.stamp), at: now)
+    }
+
+    private func isSpliceBase(_ stamp: Stamp) -> Bool {
+        spliceBases.contains { $0.containsWhenSorted(stamp) }
     }
 
     private static func makeIncoming(

@@ -119,3 +119,39 @@ def test_values_that_were_made_or_changed_during_a_snapshot_outlast_a_kill(home)
         dumps = dump_all()
         redis = restart(node)
         assert dump_all() == dumps
+
+
+@pytest.mark.parametrize("hash_count", [1, 2000])
+def test_a_start_needs_no_memory_for_the_fields_that_had_expired(home, hash_count):
+    with start(home) as node:
+        redis = Redis(node)
+        redis("HSET", "0", "kept", 1)
+        for generation in range(8):
+            for field in range(200 * generation, 200 * generation + 200):
+                key = field % hash_count
+                redis.pipeline(("HSET", key, field, VALUE), ("HEXPIRE", key, 60, "FIELDS", 1, field))
+            # After an hour, a snapshot would replace the journal.
+            node.advance_clock(61)
+            until(lambda: redis("DBSIZE") == redis("HLEN", "0") == 1, "the fields do not expire")
+        redis("HSET", "0", "last", 2)
+        redis = restart(node)
+        assert "the data takes more than --max-memory" not in node.log()
+        until(lambda: redis("DBSIZE") == 1 and redis("HLEN", "0") == 2, "expired fields stay")
+
+
+@pytest.mark.parametrize("field_count", [2, 300])
+def test_a_hash_that_once_had_only_expiring_fields_outlasts_a_start(home, field_count):
+    with start(home) as node:
+        redis = Redis(node)
+        fields = range(field_count)
+        for key in "written", "extended", "expired":
+            redis("HSET", key, "deleted", 1, *[text for field in fields for text in (field, 1)])
+            redis("HEXPIRE", key, TTL_S, "FIELDS", field_count, *fields)
+            redis("HDEL", key, "deleted")
+        redis("HSET", "written", "-", "new")
+        redis("HPERSIST", "extended", "FIELDS", 1, 0)
+        let_keys_expire(node, redis, left=2)
+        redis("SET", "later", 1)
+        redis = restart(node)
+        until(lambda: redis("DBSIZE") == 3, "the expired hash stays")
+        assert [redis("HVALS", key) for key in ("written", "extended")] == [["new"], ["1"]]

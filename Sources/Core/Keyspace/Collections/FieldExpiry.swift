@@ -62,6 +62,43 @@ extension Keyspace {
         return true
     }
 
+    /// Removes the fields of a loaded hash that had expired at `timeMs`. With `keepsHash` one field
+    /// stays, so that a later edit finds the hash.
+    public mutating func dropLoadedFields(
+        of key: Key, expiredAt timeMs: Int64, keepsHash: Bool, at now: Int64
+    ) {
+        while let record = unsafe recordOrTombstone(for: key), unsafe record.hasExpiringFields {
+            let fields = unsafe Members(record.value)
+            let countMax = min(MemberBuffer.flatCountMax, fields.count - (keepsHash ? 1 : 0))
+            var names: [[UInt8]] = []
+            unsafe fields.forEachExpired(at: timeMs) {
+                if names.count < countMax { names.append(Array($0.name)) }
+                return names.count < countMax
+            }
+            guard !names.isEmpty else { return }
+            let bytes = names.reduce(0) { $0 + MemberEdits.bytesMax(name: $1.count) }
+            var buffer = [UInt8](repeating: 0, count: bytes)
+            let isDone = unsafe buffer.withUnsafeMutableBytes { buffer in
+                var removals = unsafe MemberEdits(in: buffer)
+                for name in names { removals.remove(name.bytes) }
+                return unsafe expireFields(of: key, removals: removals, at: now)
+            }
+            guard isDone else { return }
+        }
+    }
+
+    /// Replaces a hash with one whose only field has expired. That stands for the fields that
+    /// `dropLoadedFields` has removed sooner than the earlier run did.
+    mutating func storeExpiredHash(_ head: Record.Head, key: Key, over ref: Ref) -> EditResult {
+        var buffer = [UInt8](repeating: 0, count: MemberEdits.bytesMax(name: 1, value: 1))
+        return unsafe buffer.withUnsafeMutableBytes { buffer in
+            let text: [UInt8] = [UInt8(ascii: "-")]
+            var edits = unsafe MemberEdits(in: buffer)
+            edits.put(text.bytes, value: text.bytes, expiresAtMs: 1)
+            return unsafe writeEdits(edits.bytes.bytes, head: head, key: key, over: ref, live: nil)
+        }
+    }
+
     /// Called after every write of a hash.
     @unsafe @inline(never)
     mutating func scheduleEarliestField(of ref: Ref, keyHash: UInt64) {

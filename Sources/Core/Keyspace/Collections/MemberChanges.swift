@@ -77,6 +77,11 @@ extension Keyspace {
         var head = unsafe live.head
         head.stamp = unsafe incoming.stamp
         head.version = unsafe min(incoming.version, Record.versionMax)
+        // `dropLoadedFields` may have removed and counted fields that this edit still found.
+        let isLoadedHash = isLoading && head.kind == .hash
+        if isLoadedHash {
+            head.version = unsafe min(max(head.version, live.version + 1), Record.versionMax)
+        }
         guard edits.count > 0 else {
             // The change affects only the expiry, which is already updated.
             unsafe live.update(stamp: head.stamp, version: head.version, recency: recency)
@@ -84,9 +89,13 @@ extension Keyspace {
                 .updated, live, version: head.version, stamp: head.stamp, journaled: isJournaled)
             return .applied
         }
-        let result = unsafe writeEdits(edits, head: head, key: incoming.key, over: ref, live: live)
+        var result = unsafe writeEdits(edits, head: head, key: incoming.key, over: ref, live: live)
         guard result.ref != 0, result.edited == edits.count else { return .outOfMemory }
-        guard !result.isEmpty else { return .baseMismatch }
+        if result.isEmpty {
+            guard isLoadedHash else { return .baseMismatch }
+            result = unsafe storeExpiredHash(head, key: incoming.key, over: result.ref)
+            guard result.ref != 0 else { return .outOfMemory }
+        }
         if head.kind == .hash {
             unsafe scheduleEarliestField(of: result.ref, keyHash: incoming.key.hash)
         }
