@@ -202,7 +202,7 @@ public final class UploadFile: @unchecked Sendable {
         from source: HeldVersion?, range: Range<Int>,
         then reply: @escaping FileStore.Reply<UploadFile>
     ) {
-        store.workers.enqueue(for: tenant) { [self] in
+        let step: TaskQueue.Task = { [self] in
             let count = min(range.count, FileStore.pieceBytes)
             let buffer = UnsafeMutableRawBufferPointer.allocate(byteCount: count, alignment: 8)
             defer { unsafe buffer.deallocate() }
@@ -222,6 +222,9 @@ public final class UploadFile: @unchecked Sendable {
             if count == range.count { return reply(.success(self)) }
             loadExistingBytes(from: source, range: range.dropFirst(count), then: reply)
         }
+        // A worker must never wait for another node, whose workers may be waiting for this one's.
+        guard let source else { return store.workers.enqueue(for: tenant, step) }
+        source.runOnReaderThread(for: tenant, step)
     }
 }
 

@@ -9,11 +9,12 @@ import shutil
 import subprocess
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
 
-from harness import SEED, until
+from harness import SEED, ftp, until
 from harness.http1 import Connection, encode_request
 from harness.node import Node, binary
 from harness.receiver import Receiver
@@ -428,6 +429,34 @@ def test_a_value_that_is_too_long_for_a_cluster_stays_on_its_node_when_its_group
         eventually(lambda: first.metric("keys") <= 1, "the node keeps the records of other nodes", first)
         set_weight(100, 128)
         assert [ask("GET", "short"), ask("HLEN", "long")] == ["1", 4]
+
+
+@pytest.mark.all
+def test_appends_to_files_on_each_others_node_do_not_stop_the_transfers_of_both(home):
+    def append(session):
+        ftp.store(*session, b"more", "APPE")
+
+    with Spread(binary(), home, 3, "--ttl", "10s", *ftp.OPTIONS, replicas=2, shards=1) as cluster, ExitStack() as stack:
+        one, two, _ = cluster.nodes
+        scene, sessions = Scene(cluster), []
+        for node, holder in (one, two), (two, one):
+            known = set(scene.files)
+            scene.upload(36, 2_200_000, holder)
+            eventually(lambda: scene.copies_on(cluster.nodes) >= 2, "the files do not arrive")
+            for path in scene.files.keys() - known:
+                if not scene.copies_on([node], [path]):
+                    client = stack.enter_context(closing(ftp.connect(node, "admin", cluster.token)))
+                    sessions.append((client, path.removeprefix("/file")))
+        with ThreadPoolExecutor(len(sessions)) as pool:
+            appends, longest = [pool.submit(append, session) for session in sessions], 0
+            while not all(job.done() for job in appends):
+                started = time.monotonic()
+                scene.upload(1, 10)
+                longest = max(longest, time.monotonic() - started)
+        # A node waits 5 s for a piece.
+        assert [longest < 4, {job.result() for job in appends}] == [True, {None}], longest
+        for client, path in sessions:
+            assert ftp.fetch(client, path) == scene.files["/file" + path] + b"more"
 
 
 def test_a_file_does_not_count_as_lost_while_its_only_holder_is_busy(home):
