@@ -190,6 +190,9 @@ public struct HTTP2Limits: Sendable {
     /// HPACK remembers no fields, as far as the client supports that. Its tables take about 4 KB of
     /// a browser's connection.
     public var avoidsFieldTables = false
+    /// The peer is a trusted proxy. One of its clients must not use up a limit of the whole
+    /// connection, because all the others would lose with it.
+    public var isSharedByClients = false
 
     public init() {}
 }

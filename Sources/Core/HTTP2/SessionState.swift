@@ -231,6 +231,8 @@ import Safety
     /// Counts a frame that costs work but carries nothing: a ping, settings, a reset, empty data or
     /// a malformed request.
     mutating func countOverheadFrame() {
+        // A proxy sends a reset for each client that leaves early.
+        if limits.isSharedByClients { return }
         overheadFramesLeft -= 1
         if overheadFramesLeft < 0 { abuse = .overheadFrames }
     }

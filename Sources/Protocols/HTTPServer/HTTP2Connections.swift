@@ -11,9 +11,10 @@ extension HTTPConversation {
     static var http2: any ConnectionServer.Type { HTTP2Conversation.self }
 
     static func beginHTTP2(for connection: Connection, on shard: inout Shard) {
-        // A proxy's connection carries many clients, so it loses last.
-        if shard.isFromTrustedProxy(connection) { shard.setTenant(.backend, of: connection) }
         var limits = shard.settings.http2
+        limits.isSharedByClients = shard.isFromTrustedProxy(connection)
+        // A proxy's connection carries many clients, so it loses last.
+        if limits.isSharedByClients { shard.setTenant(.backend, of: connection) }
         limits.heartbeat = EventStream.heartbeat
         // Browsers come over TLS, each on a socket of its own. A proxy's many requests repay the tables.
         limits.avoidsFieldTables = shard.transport.isSecure(connection)

@@ -180,6 +180,15 @@ def test_a_stranger_who_does_not_read_cannot_end_a_proxy_with_one_slow_client(ho
             link.close()
 
 
+def test_a_stranger_who_cancels_many_requests_cannot_end_the_streams_of_a_proxys_other_clients(home):
+    with start(home, "--trusted-proxy", "127.0.0.1") as node:
+        proxy = Streams(node, 1, window=0)
+        for id in range(3, 5000, 2):
+            proxy.send(head(id, b"GET", b"/health") + frame(RST_STREAM, 0, id, struct.pack(">I", 8)))
+        proxy.send(frame(WINDOW_UPDATE, 0, 1, struct.pack(">I", 1 << 20)))
+        proxy.read_until(lambda body: b"retry:" in body)
+
+
 def kernel_row(node, link):
     """The columns of /proc/net/tcp for the node's end of a connection; None once the kernel has forgotten it."""
     ends = [f"0100007F:{port:04X}" for port in (node.port, link.socket.getsockname()[1])]
