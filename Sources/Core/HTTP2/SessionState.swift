@@ -47,6 +47,9 @@ import Safety
     /// The flow-control windows for one stream and for the whole connection.
     static let streamWindowBytes = 256 * 1024
     static let windowBytes = 1 << 20
+    /// The window of a proxy's connection. nghttp2 renews a window when half of it is read, so
+    /// this is over twice what all streams can leave unread.
+    private static let sharedWindowBytes = 1 << 30
 
     /// The table that compresses replies' fields. It holds those of a usual reply; a larger one
     /// fills with old dates.
@@ -132,8 +135,9 @@ import Safety
         ]
         unsafe nghttp2_submit_settings(
             session, UInt8(NGHTTP2_FLAG_NONE.rawValue), settings, settings.count)
+        let windowBytes = limits.isSharedByClients ? Self.sharedWindowBytes : Self.windowBytes
         unsafe nghttp2_session_set_local_window_size(
-            session, UInt8(NGHTTP2_FLAG_NONE.rawValue), 0, Int32(Self.windowBytes))
+            session, UInt8(NGHTTP2_FLAG_NONE.rawValue), 0, Int32(windowBytes))
     }
 
     deinit {

@@ -155,6 +155,10 @@ public enum Admission {
                 toHead: isHead, raw: raw, on: &shard)
             return true
         }
+        // The body arrives meanwhile, and a proxy's HTTP/2 stream has counted as a backend so far.
+        if shard.isFromTrustedProxy(connection) {
+            resolveTenant(of: request, for: connection, on: &shard)
+        }
         let resume = suspendRequest(connection, isHead: isHead, on: &shard)
         let proceed = { (shard: inout Shard) in
             guard needsTable else { return resume(&shard, nil) }

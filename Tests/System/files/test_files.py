@@ -808,6 +808,37 @@ def members(home, *arguments):
             node.kill()
 
 
+@pytest.mark.all
+def test_my_upload_does_not_wait_for_those_of_another_user_on_a_proxys_connection(home):
+    def upload(stream, user, count):
+        fields = [(b"authorization", b"Bearer " + user.token.encode())]
+        proxy.send(http2.head(stream, b"PUT", user.target(str(stream)).encode(), fields, http2.END_HEADERS))
+        proxy.send(http2.frame(http2.DATA, 0, stream, BYTES[:10_000]) * count)
+        proxy.send(http2.frame(http2.DATA, http2.END_STREAM, stream))
+
+    def read_frame():
+        start = proxy.read_exactly(9)
+        return start[3], int.from_bytes(start[5:], "big"), proxy.read_exactly(int.from_bytes(start[:3], "big"))
+
+    options = "--trusted-proxy", "127.0.0.1", "--file-quota", "64KiB"
+    with members(home, *options) as (nodes, alice), closing(Link(nodes[0])) as proxy:
+        bob = User(nodes[0], "bob")
+        # Her next uploads wait until the replaced files have left the disk.
+        for _ in range(4):
+            alice.put(201, "film", BYTES[:60_000])
+        proxy.send(http2.preface())
+        while read_frame()[0] != http2.WINDOW_UPDATE:
+            pass
+        proxy.send(http2.frame(http2.SETTINGS, http2.ACK, 0))
+        # The node ends the connection if its window has no room for all of this.
+        for stream in range(1, 17, 2):
+            upload(stream, alice, 25)
+        upload(17, bob, 1)
+        while read_frame()[:2] != (http2.DATA, 17):
+            pass
+        assert bob.get("17") == BYTES[:10_000]
+
+
 def wait_for_bytes(node, count):
     eventually(
         lambda: (files := metrics(node)["files"])["stored_bytes"] >= count and files["missing"] == 0,

@@ -4,6 +4,7 @@ import struct
 
 DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)
 END_STREAM, END_HEADERS = 1, 4
+ACK = 1
 INITIAL_WINDOW_SIZE = 4
 FRAME_BYTES_MAX = 16384
 # What a client may send before the node has given it more.
