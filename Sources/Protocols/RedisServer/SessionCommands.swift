@@ -108,10 +108,11 @@ enum SessionCommands {
     ) {
         if shard.isLoading { return shard[.redis].out.writeError(CommandChecks.loadingError) }
         let authentication = shard.authenticate(token: apiKey)
-        guard case .user(let principal) = authentication,
-            let table = shard.privateTable(of: principal.user)
-        else {
+        guard case .user(let principal) = authentication else {
             return shard[.redis].out.writeError(wrongPassword)
+        }
+        guard let table = shard.privateTable(of: principal.user) else {
+            return shard[.redis].out.writeError("ERR the node has reached its limit of tables")
         }
         if let newOwner = shard.accounts.authenticator.takeNewOwner() {
             shard.storeOwnerName(id: newOwner.id, name: newOwner.name)

@@ -181,7 +181,7 @@ extension Store {
     {
         if let known = table(name, adding: false) { return known }
         guard writes, mayWrite(inMissingTable: name, as: caller),
-            registry.allowance.acquire(for: caller)
+            caller.isAdmin || !registry.isFull, registry.allowance.acquire(for: caller)
         else { return nil }
         return table(name, adding: true)
     }

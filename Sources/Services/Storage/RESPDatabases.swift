@@ -36,7 +36,7 @@ extension Store {
         let name = Tables.databaseName(database)
         let space = beside.map { self.space(of: $0) } ?? .shared
         return name.withBytes {
-            space == .shared ? table($0, adding: true) : findOrAddTable(in: space, named: $0)
+            space == .shared ? table($0, adding: true) : findOrAddPrivateTable(in: space, named: $0)
         }
     }
 }

@@ -75,6 +75,13 @@ extension Store {
         catalog.number(of: name, in: space, adding: true)
     }
 
+    /// A table of a client's private space. nil: it is missing, and the node has too many.
+    public mutating func findOrAddPrivateTable(in space: Space, named name: RawSpan) -> TableNumber?
+    {
+        if let known = catalog.number(of: name, in: space, adding: false) { return known }
+        return registry.isFull ? nil : findOrAddTable(in: space, named: name)
+    }
+
     @inlinable @inline(__always)
     public mutating func tableName(_ table: TableNumber) -> UnsafeRawBufferPointer {
         unsafe tables.name(of: table) ?? UnsafeRawBufferPointer(start: nil, count: 0)

@@ -45,8 +45,8 @@ public final class TableRegistry: @unchecked Sendable {
             hasReportedFewNumbers = true
             problems.raise(
                 .poolFull,
-                "The node has used over 90 % of its 1,048,576 tables, and refuses new ones after "
-                    + "the last. Each private space takes one. A restart frees the empty ones.",
+                "The node has used over 90 % of its 1,048,576 tables, and gives users none after "
+                    + "983,040. Each private space takes one. A restart frees the empty ones.",
                 advice: "Restart the node. If the problem stays, too many tables have records."
             )
         }
@@ -65,6 +65,9 @@ public final class TableRegistry: @unchecked Sendable {
     fileprivate static let changesMax = 4096
     /// The most awaited tables. Each takes a few hundred bytes.
     static let awaitedMax = 16_384
+    /// The last numbers are kept for the admin, and for the records of other nodes, which can't be
+    /// refused. So the tables that all nodes make at the same moment still fit on each.
+    private static let clientTablesMax = Tables.tablesMax / 16 * 15
 
     /// Limits the tables that users add to the shared space.
     @usableFromInline let allowance: Allowance
@@ -76,8 +79,8 @@ public final class TableRegistry: @unchecked Sendable {
     /// The rules of tables that have none of their own.
     public var inherited: TableRules { state.withLock { $0.tables.inherited } }
 
-    /// No further table can be added before the next start.
-    public var isFull: Bool { state.withLock { $0.tables.count >= Tables.tablesMax } }
+    /// Until the next start, only the admin and other nodes may add tables.
+    public var isFull: Bool { state.withLock { $0.tables.count >= Self.clientTablesMax } }
 
     /// The shared tables whose rule `spread` is not the default.
     public var spreadExceptions: Set<[UInt8]> { state.withLock { $0.spreadExceptions } }

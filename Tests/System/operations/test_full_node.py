@@ -10,7 +10,7 @@ from harness import until
 from harness.http1 import Connection
 from harness.node import Node, binary
 from harness.resp import Redis, Refusal
-from harness.subscribers import Socket
+from harness.subscribers import SIGNING_KEY, Socket, make_token
 
 ADMIN = "hunter2-hunter2"
 FULL = "The server is full: try again later"
@@ -219,9 +219,10 @@ def test_eviction_takes_values_but_no_inbox_and_then_the_node_says_that_it_refus
 
 
 @pytest.mark.all
-def test_the_status_warns_before_the_node_runs_out_of_tables(home):
+def test_the_status_warns_before_the_node_runs_out_of_tables_and_the_last_ones_are_the_admins(home):
     """Each user of /v1 takes a table, and SELECT is only the quickest way to make so many."""
-    with Node(binary(), home + "/data", env={"ADMIN_PASSWORD": ADMIN}, shards=1).wait_ready() as node:
+    environment = {"ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY}
+    with Node(binary(), home + "/data", env=environment, shards=1).wait_ready() as node:
         redis = Redis(node)
         redis("AUTH", ADMIN)
 
@@ -234,3 +235,11 @@ def test_the_status_warns_before_the_node_runs_out_of_tables(home):
         make_tables(range(900_000, 950_000))
         code, text = local_status(node)
         assert (code, "pool_full" in text, "1,048,576 tables" in text) == (1, True, True)
+
+        ada, bob = make_token("ada"), make_token("bob")
+        assert node.request("PUT", "/v1/kv/k", "v", ada).status == 200
+        make_tables(range(950_000, 990_000))
+        assert node.request("PUT", "/v1/kv/k", "v", bob).status == 507
+        assert node.request("PUT", "/new/key/k", {"value": 1}, bob).status == 507
+        assert node.request("PUT", "/v1/kv/other", "v", ada).status == 200
+        assert redis("SELECT", "new") == "OK"

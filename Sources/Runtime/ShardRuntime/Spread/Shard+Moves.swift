@@ -66,11 +66,11 @@ extension Shard {
         return !groups.intersection(kept).isEmpty
     }
 
-    /// The memory limit refuses no merge, so a copy of new groups has to be stopped.
+    /// The limits of memory and of tables refuse no merge, so a copy of new groups has to be stopped.
     mutating func checkMemoryForIncomingGroups() {
-        guard let mapView = store.mapView, mapView.kept != mapView.served, !store.limits.evicts,
-            store.keyspace.freeBytes == 0
-        else { return }
+        guard let mapView = store.mapView, mapView.kept != mapView.served else { return }
+        let lacksMemory = !store.limits.evicts && store.keyspace.freeBytes == 0
+        guard lacksMemory || store.registry.isFull else { return }
         peers.exchange.sendToThread(.outOfMemory)
     }
 

@@ -22,7 +22,7 @@ extension Shard {
     package mutating func privateTable(of user: Identifier) -> TableNumber? {
         let space = Self.privateSpace(of: user)
         let name = TableName.defaultName.bytes
-        return store.findOrAddTable(in: space, named: name)
+        return store.findOrAddPrivateTable(in: space, named: name)
     }
 
     /// Converts the outcome for a record to the reply format of `/v1/kv`.
