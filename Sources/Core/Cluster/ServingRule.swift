@@ -8,6 +8,7 @@ public enum NotReadyReason: UInt8, Sendable {
     /// The node runs alone, at an address where a cluster expects one of its members. It also
     /// refuses reads and writes.
     case wrongData
+    case tooManyTables
 
     public var message: StaticString {
         switch self {
@@ -15,6 +16,7 @@ public enum NotReadyReason: UInt8, Sendable {
         case .diskStalled: "A sync of the node's disk has waited for over 5 s"
         case .brokenLink: "The node's link to another node is broken"
         case .wrongData: "The node runs alone, but a cluster lists its address: see its output"
+        case .tooManyTables: "The node has too many tables to follow its cluster: restart it"
         }
     }
 }
@@ -34,6 +36,7 @@ public struct ServingRule: Sendable {
         public var memberCount: Int
         public var acceptsMinorityWrites = false
         public var isDiskStalled = false
+        public var hasTooManyTables = false
         /// A cluster expects a member at this node's address, but this node has other data.
         public var hasWrongData = false
         /// Messages of the strong log arrive, which shows that this node reaches the leader of
@@ -117,6 +120,7 @@ public struct ServingRule: Sendable {
     private func notReadyReason(under conditions: Conditions, at now: Int64) -> NotReadyReason? {
         if conditions.hasWrongData { return .wrongData }
         if conditions.isDiskStalled { return .diskStalled }
+        if conditions.hasTooManyTables { return .tooManyTables }
         if let minoritySinceMs, now - minoritySinceMs >= Self.cutOffMs,
             !conditions.acceptsMinorityWrites
         {

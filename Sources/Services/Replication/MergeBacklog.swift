@@ -15,6 +15,8 @@ public struct MergeBacklog: ~Copyable {
     /// The memory of the records that are applied, as shard 0 estimates it from its own. A copy of
     /// the node would have to merge as much.
     public let appliedBytes = Atomic(0)
+    /// A shard has no table number for a record of another node. This lasts until the next start.
+    public let hasTooManyTables = Atomic(false)
     /// Since when locks have held up each shard, by the monotonic clock, or 0.
     private let lockStallsSinceMs: ImmortalArray<Atomic<UInt64>>
     private let shardCount: Int

@@ -6,7 +6,7 @@ Each test has new nodes. Those with the marker `soak` watch for a while, or need
 import itertools
 import signal
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -366,3 +366,27 @@ def test_joins_and_clean_restarts_alarm_no_subscriber(scene):
         Subscribers(new).check_served_by(new)
         subscribers.check_served()
     assert [node.name for node in [*nodes, new] if "published messages missed" in node.log()] == []
+
+
+@pytest.mark.all
+def test_a_node_with_too_many_tables_is_not_ready_and_its_restart_loses_no_entry(scene):
+    full, other, _ = nodes = scene.start()
+    # Users' private spaces take the same numbers, even if they are empty.
+    with closing(full.connect()) as redis:
+        for start in range(0, 1 << 20, 4096):
+            redis.send_only(*[("SELECT", f"t{number}") for number in range(start, start + 4096)], ("ECHO", "end"))
+            while redis.line() != b"end":
+                pass
+    other.expect(201, "POST", "/inbox/append/ada", {"value": "first"}, ADMIN)
+    eventually(lambda: "too many tables" in why_not_ready(full), "it stays ready")
+    with closing(other.connect()) as redis:
+        redis("SELECT", "shop")
+        redis("SET", "key", "value")
+        assert redis("WAIT", 2, 500) < 2
+    other.expect(201, "POST", "/inbox/append/ada", {"value": "second"}, ADMIN)
+
+    full.drain()
+    full.start(other).wait_ready()
+    await_all(nodes)
+    full.expect(201, "POST", "/inbox/append/ada", {"value": "third"}, ADMIN)
+    assert full.expect(200, "GET", "/inbox/log/ada", None, ADMIN).json == ["first", "second", "third"]

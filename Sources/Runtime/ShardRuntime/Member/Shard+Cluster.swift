@@ -277,8 +277,9 @@ extension Shard {
             }
             if hasLocks, let name = store.recordName(of: entry), let key = blockingKey(of: name) {
                 park(.record(entry), behind: key)
-            } else {
-                mergeRemoteEntry(entry)
+            } else if !mergeRemoteEntry(entry) {
+                pauseForTableNumber()
+                return false
             }
             bytes += value.count
             let count = peers.merging.didTakeRecord()
@@ -291,23 +292,29 @@ extension Shard {
         return true
     }
 
-    mutating func mergeRemoteEntry(_ entry: Entry) {
+    /// False: the node has no number for the record's table. An entry that has a `RecordName` has one.
+    @discardableResult
+    mutating func mergeRemoteEntry(_ entry: Entry) -> Bool {
         invariant(!store.isDrafting, "the change of another node is merged into a draft")
-        unsafe entry.value.withUnsafeBytes { bytes in
+        return unsafe entry.value.withUnsafeBytes { bytes in
             // Skip an unknown record. A member with a newer release may send one.
-            guard let record = unsafe JournalRecord(encoded: bytes) else { return }
-            unsafe mergeRemoteRecord(record, of: entry)
+            guard let record = unsafe JournalRecord(encoded: bytes) else { return true }
+            guard
+                let table = unsafe store.findOrAddTable(in: record.space, named: record.table.bytes)
+            else { return false }
+            unsafe mergeRemoteRecord(record, of: entry, into: table)
+            return true
         }
     }
 
     @unsafe private mutating func mergeRemoteRecord(
-        _ record: borrowing JournalRecord, of entry: Entry
+        _ record: borrowing JournalRecord, of entry: Entry, into table: TableNumber
     ) {
         if entry.isTombstone, unsafe holdsUntilBackupEnds(record) {
             return peers.backupEnd.hold(entry)
         }
         let position = store.keyspace.position
-        unsafe mergeRemoteRecord(record)
+        unsafe mergeRemoteRecord(record, into: table)
         let isIgnoredSplice = entry.isSplice && store.keyspace.position == position
         if isIgnoredSplice || !peers.missingHeads.isEmpty {
             unsafe updateMissingLogHeads(after: record, entry: entry)
@@ -316,10 +323,8 @@ extension Shard {
 
     /// Merges a change made on another node. See `Store.merge` for `replaced`.
     @unsafe mutating func mergeRemoteRecord(
-        _ record: borrowing JournalRecord, replacing replaced: Stamp? = nil
+        _ record: borrowing JournalRecord, into table: TableNumber, replacing replaced: Stamp? = nil
     ) {
-        guard let table = unsafe store.findOrAddTable(in: record.space, named: record.table.bytes)
-        else { return reportRecordWithoutTable() }
         let absence = peers.merging.absence(of: record.stamp.origin)
         guard
             let merged = unsafe store.merge(
@@ -342,15 +347,20 @@ extension Shard {
         if table == ReservedTable.logins, isUpdate { joinRevocation(value, into: name) }
     }
 
-    /// The node has too many tables to store a record of another node. Waiting would not help, because
-    /// only a start frees their numbers. So the problem lasts until then.
+    /// The node has too many tables to store a record of another node. If it skipped the record, its
+    /// own next write of that key would replace it everywhere. So the merge waits, as on a full disk,
+    /// for the next start, which frees the numbers of empty tables.
     @inline(never)
-    private mutating func reportRecordWithoutTable() {
+    private mutating func pauseForTableNumber() {
+        peers.merging.pauseForJournalSpace(atMs: turn.nowMs)
+        guard !peers.exchange.backlog.hasTooManyTables.exchange(true, ordering: .relaxed) else {
+            return
+        }
         // The cluster thread raises and clears the same problem as source 0.
         problems.raise(
             .copiesMissing, "The node has too many tables, so it lacks the records of new ones.",
             source: 1,
-            advice: "Replace this node with an empty one. In a spread cluster, add nodes first.")
+            advice: "Restart the node. If that does not help in a spread cluster, add nodes.")
         if store.mapView != nil { peers.exchange.sendToThread(.outOfMemory) }
     }
 

@@ -45,7 +45,7 @@ extension Shard {
         unsafe entry.value.withUnsafeBytes { bytes in
             guard let record = unsafe JournalRecord(encoded: bytes) else { return }
             let outranks = seen >= record.stamp || seen.replaces(record.stamp)
-            unsafe mergeRemoteRecord(record, replacing: outranks ? seen : nil)
+            unsafe mergeRemoteRecord(record, into: name.table, replacing: outranks ? seen : nil)
         }
     }
 

@@ -2,6 +2,7 @@ import Monitoring
 import Replication
 import Storage
 import Keyspace
+import Synchronization
 
 /// Passes the committed changes in the store's outbox to the cluster thread.
 extension Shard {
@@ -18,7 +19,10 @@ extension Shard {
         queueCommittedChanges()
         if !peers.transfers.isEmpty { continueRecordTransfers() }
         reportCompletedSyncs()
-        let isDiskFull = metrics.counters.diskTrouble != 0
+        // Either stops the merge, so the other nodes must not wait for this one.
+        let isDiskFull =
+            metrics.counters.diskTrouble != 0
+            || peers.exchange.backlog.hasTooManyTables.load(ordering: .relaxed)
         if peers.transfers.didCheckDisk(isFull: isDiskFull) {
             peers.exchange.sendToThread(.disk(shard: shardIndex, isFull: isDiskFull))
         }

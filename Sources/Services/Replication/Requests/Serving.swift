@@ -44,6 +44,7 @@ final class Serving: ClusterPart {
         var conditions = ServingRule.Conditions(reachable: reachable, memberCount: others.count + 1)
         conditions.acceptsMinorityWrites = roster.acceptsMinorityWrites
         conditions.isDiskStalled = health.isDiskStalled
+        conditions.hasTooManyTables = exchange.backlog.hasTooManyTables.load(ordering: .relaxed)
         conditions.hasWrongData = nowMs < expectedUntilMs
         conditions.receivesLog = nowMs - strong.lastMessageMs < Self.logSilenceMsMax
         let reason = rule.updateReadiness(conditions, at: nowMs)
