@@ -79,6 +79,7 @@ public struct DeliveryQueue {
 
         public var id: [UInt8] { state.id }
         public var subject: Subject? { pending?.subject }
+        public var isOfPushHook: Bool { state.isPush }
         /// The user whose quota pays for the record; nil: it is the node's own.
         public var tenant: Identifier? { state.isPush && pending != nil ? state.creator : nil }
     }
@@ -538,9 +539,14 @@ public struct DeliveryQueue {
         return true
     }
 
-    /// The record can't be stored. Its delivery is still sent, unless the node stops first.
+    /// A record of a push hook can't be stored. A delivery is still sent, unless the node stops
+    /// first. A status is tried again when it next changes.
     public mutating func skipSaving(_ record: Unsaved, because reason: String, atMs nowMs: Int64) {
-        record.pending?.isUnsaved = false
+        guard let pending = record.pending else {
+            record.state.isUnsaved = false
+            return
+        }
+        pending.isUnsaved = false
         recordError(
             "A pending change would not survive a restart, because \(reason)", in: record.state,
             atMs: nowMs

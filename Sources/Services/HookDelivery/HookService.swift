@@ -675,15 +675,15 @@ public final class HookService {
             let owner = record.tenant.flatMap { self.recordOwner(for: $0, in: &store) } ?? .system
             var status = Reply.Status.missing
             let isSaved = queue.save(record) {
-                // Users cause deliveries, also those of webhooks.
+                // Users cause the records of push hooks, and the deliveries of webhooks.
                 status = store.writeInternalRecord(
                     HookRecord.pending(id: record.id, digest: digest).recordName, $0, of: owner,
-                    sparesReserve: record.subject != nil)
+                    sparesReserve: record.isOfPushHook || record.subject != nil)
                 return status.isStored
             }
             if !isSaved {
                 // A user who is over a limit must not keep the deliveries of others from the disk.
-                guard record.tenant != nil, status != .unwritable else { return false }
+                guard record.isOfPushHook, status != .unwritable else { return false }
                 let limit = status == .overQuota ? "your quota" : "the server's memory"
                 queue.skipSaving(record, because: "\(limit) is used up", atMs: store.wallMs)
             }

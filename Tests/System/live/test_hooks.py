@@ -764,6 +764,22 @@ def test_a_user_cannot_fill_a_shard_with_the_pending_changes_of_a_webhook(scene)
         scene.put(f"/notes/key/{number}", "x" * 1000, token=alice)
 
 
+def fill_memory(scene):
+    for count in 100, 1:
+        for turn in range(1000):
+            batch = dict.fromkeys(long_keys(f"{count}-{turn}", count), 1)
+            if scene.node.request("POST", "/other/store", batch, scene.admin).status == 507:
+                break
+
+
+def check_admin_has_room(scene):
+    for _ in range(3):
+        scene.wait_checkpoint()
+    for number in range(40):
+        scene.request(200, "PUT", f"/table{number}", {"read": "admin"})
+    scene.request(200, "POST", "/token/revoke", {"sub": "mallory"})
+
+
 def test_the_pending_changes_of_a_webhook_leave_the_admins_reserve_on_a_full_node(scene):
     scene.start("--max-memory", "16MiB", "--max-value", "1MiB", shards=1)
     keys = long_keys("order", 1000)
@@ -771,17 +787,24 @@ def test_the_pending_changes_of_a_webhook_leave_the_admins_reserve_on_a_full_nod
     for value in 1, 2:
         scene.put_many("t", keys, value)
     scene.webhook("w", "t/*", wait="1h")
-    for count in 100, 1:
-        for turn in range(1000):
-            batch = dict.fromkeys(long_keys(f"{count}-{turn}", count), 1)
-            if scene.node.request("POST", "/other/store", batch, scene.admin).status == 507:
-                break
+    fill_memory(scene)
     scene.put_many("t", keys, 3)
-    for _ in range(3):
-        scene.wait_checkpoint()
-    for number in range(40):
-        scene.request(200, "PUT", f"/table{number}", {"read": "admin"})
-    scene.request(200, "POST", "/token/revoke", {"sub": "mallory"})
+    check_admin_has_room(scene)
+
+
+@pytest.mark.all
+def test_an_announcement_to_many_devices_leaves_the_admins_reserve_on_a_full_node(scene):
+    scene.start(*PUSH, "--max-memory", "12MiB", "--max-value", "1MiB", shards=1)
+    for value in 1, 2:
+        scene.put_many("t", ["news"], value)
+    hook = {"topics": ["t/news"], "wait": "1h", "push": {"endpoint": scene.receiver.url + "/all", "keys": PUSH_KEYS}}
+    with closing(Connection(scene.node)) as http:
+        for number in range(3000):
+            http.expect(201, "PUT", f"/hooks/device{number}", hook, scene.admin)
+    fill_memory(scene)
+    scene.put_many("t", ["news"], 3)
+    until(lambda: scene.metric("hooks_pending") == 3000, "not every device has a pending push", scene.node)
+    check_admin_has_room(scene)
 
 
 def test_what_a_full_webhook_has_missed_arrives_after_a_kill(scene):
