@@ -12,46 +12,21 @@ import Safety
 @safe final class TaskQueue: @unchecked Sendable {
     typealias Task = @Sendable () -> Void
 
-    /// A `FairQueue` would keep a task for a while after its turn, and with it the versions that it
-    /// holds.
-    private struct Waiting {
-        /// New tasks are added to `back`; `front` is reversed.
-        private struct Line {
-            var front: [Callback<Task>] = []
-            var back: [Callback<Task>] = []
+    /// A `FairQueue` keeps an element for a while after its turn. So the task is taken out of this,
+    /// or the versions that it holds would stay.
+    private final class Entry {
+        var task: Callback<Task>?
 
-            var isEmpty: Bool { front.isEmpty && back.isEmpty }
-
-            mutating func popFirst() -> Callback<Task>? {
-                if front.isEmpty { (front, back) = (back.reversed(), []) }
-                return front.popLast()
-            }
-        }
-
-        private var urgent: [Callback<Task>] = []
-        private var lines: [Tenant?: Line] = [:]
-        /// The keys of `lines`. The first is served next.
-        private var turns: ArraySlice<Tenant?> = []
-
-        mutating func add(_ task: Callback<Task>, for tenant: Tenant?, isUrgent: Bool) {
-            if isUrgent { return urgent.append(task) }
-            if lines[tenant] == nil { turns.append(tenant) }
-            lines[tenant, default: Line()].back.append(task)
-        }
-
-        mutating func takeNext() -> Callback<Task>? {
-            if let task = urgent.popLast() { return task }
-            guard let tenant = turns.popFirst(), var line = lines.removeValue(forKey: tenant) else {
-                return nil
-            }
-            let task = line.popFirst()
-            if !line.isEmpty {
-                lines[tenant] = line
-                turns.append(tenant)
-            }
-            return task
-        }
+        init(_ task: Callback<Task>) { self.task = task }
     }
+
+    private struct Waiting {
+        var urgent: [Callback<Task>] = []
+        var others = FairQueue<Entry>(.files, capacity: 0)
+    }
+
+    /// No user has this number.
+    private static let nodeTenant = Tenant.user(.max)
 
     private let tasks = Guarded(Waiting())
     private let count = UnsafeMutablePointer<sem_t>.allocate(capacity: 1)
@@ -70,9 +45,14 @@ import Safety
     /// A task without a tenant is the node's own. An urgent task runs before all others.
     func enqueue(for tenant: Tenant? = nil, isUrgent: Bool = false, _ task: @escaping Task) {
         let task = Callback(task)
-        tasks.withLock { $0.add(task, for: tenant, isUrgent: isUrgent) }
+        tasks.withLock {
+            if isUrgent { return $0.urgent.append(task) }
+            $0.others.enqueue(alreadyCounted: Entry(task), for: tenant ?? Self.nodeTenant)
+        }
         unsafe sem_post(count)
     }
 
-    private func takeNext() -> Callback<Task>? { tasks.withLock { $0.takeNext() } }
+    private func takeNext() -> Callback<Task>? {
+        tasks.withLock { $0.urgent.popLast() ?? $0.others.popNext()?.task.take() }
+    }
 }
