@@ -202,6 +202,26 @@ private struct Host {
         #expect(host.queue.missedSinceMs == nil)
     }
 
+    @Test func `a delivery without room counts as missed until all that waited is stored`() throws {
+        var host = Host()
+        host.change("k", 1, .deleted)
+        let taken = host.queue.takeUnsaved()
+        let first = host.queue.reportLackOfRoom(for: taken[0], atMs: 7)
+        let second = host.queue.reportLackOfRoom(for: taken[0], atMs: 8)
+        #expect(second == nil)
+        var status: HookStatus?
+        _ = host.queue.save(try #require(first)) { value in
+            status = value.flatMap { HookStatus(encoded: $0, of: makeHook()) }
+            return true
+        }
+        #expect(status?.missedSinceMs == 7)
+        #expect(host.queue.recoveryDueMs == nil)
+        host.save()
+        #expect(host.queue.missedSinceMs == 7)
+        host.save()
+        #expect(host.queue.missedSinceMs == nil)
+    }
+
     @Test func `a webhook is late 30 s after a change was due, and says so until it is sent`()
         throws
     {

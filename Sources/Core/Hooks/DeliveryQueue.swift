@@ -505,11 +505,12 @@ public struct DeliveryQueue {
         // The host has stored all that it took before, and so what finished scans had found by then.
         for state in webhooks.values where !state.status.missed.isEmpty {
             let missed = state.recoveries.reduce(into: MissedChanges()) { $0.add($1.missed) }
-            if !state.hasUnsavedFinds, missed != state.status.missed {
+            if !state.hasUnsavedFinds, !state.hasLackedRoom, missed != state.status.missed {
                 state.status.missed = missed
                 markUnsaved(state)
             }
             state.hasUnsavedFinds = false
+            state.hasLackedRoom = false
         }
         defer { unsaved = [] }
         return unsaved
@@ -537,6 +538,19 @@ public struct DeliveryQueue {
             state.isUnsaved = false
         }
         return true
+    }
+
+    /// A webhook's delivery must wait for room, and the checkpoint with it. The next sender would
+    /// find a deletion only by its tombstone, which the nodes keep only for missed changes.
+    /// Returns the status that says so, for the host to store at once; nil: it has it already.
+    public mutating func reportLackOfRoom(for record: Unsaved, atMs nowMs: Int64) -> Unsaved? {
+        let state = record.state
+        guard let pending = record.pending, !pending.isFinished, !state.hasLackedRoom else {
+            return nil
+        }
+        state.hasLackedRoom = true
+        state.status.missed.add(MissedChanges(of: pending.tenant, sinceMs: nowMs))
+        return Unsaved(state: state, pending: nil)
     }
 
     /// A record of a push hook can't be stored. A delivery is still sent, unless the node stops

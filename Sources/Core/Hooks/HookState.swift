@@ -39,6 +39,9 @@ final class HookState: Scheduled {
     var recoveredCounts: [Tenant?: Int] = [:]
     /// A scan has finished. The status must ask for it until what it has found is stored.
     var hasUnsavedFinds = false
+    /// One of the deliveries that the host has taken last found no room. Later ones pile up behind
+    /// it, so the status must ask for a scan until those are stored too.
+    var hasLackedRoom = false
     var sendingCount = 0
     /// When a push hook has its whole burst again.
     var burstRefilledMs: Int64 = 0

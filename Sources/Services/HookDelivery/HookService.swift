@@ -682,8 +682,14 @@ public final class HookService {
                 return status.isStored
             }
             if !isSaved {
+                guard status != .unwritable else { return false }
+                guard record.isOfPushHook else {
+                    guard let report = queue.reportLackOfRoom(for: record, atMs: store.wallMs)
+                    else { return false }
+                    unsaved.insert(report, at: unsaved.startIndex)
+                    return true
+                }
                 // A user who is over a limit must not keep the deliveries of others from the disk.
-                guard record.isOfPushHook, status != .unwritable else { return false }
                 let limit = status == .overQuota ? "your quota" : "the server's memory"
                 queue.skipSaving(record, because: "\(limit) is used up", atMs: store.wallMs)
             }

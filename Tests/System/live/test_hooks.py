@@ -47,8 +47,9 @@ class Scene(ExitStack):
         ).wait_ready()
         self.admin = self.token("admin")
 
-    def start_three(self, environment=lambda node: {}):
-        self.nodes = [Member(n, [binary(), "--engine", engine(), "--ttl", "3000", *PUSH], self.home) for n in (1, 2, 3)]
+    def start_three(self, environment=lambda node: {}, shards=None):
+        command = [binary(), "--engine", engine(), "--ttl", "3000", *PUSH]
+        self.nodes = [Member(n, command, self.home, shards=shards) for n in (1, 2, 3)]
         for node in self.nodes:
             self.callback(node.kill)
             node.environment = environment(node)
@@ -869,6 +870,24 @@ def test_deletions_that_a_webhook_may_have_missed_are_a_problem_in_a_cluster_too
         scene.node,
         pause=0.1,
     )
+
+
+@pytest.mark.soak
+def test_deletions_that_a_full_node_could_not_store_as_pending_outlast_a_late_takeover(scene):
+    scene.start_three(lambda node: {"NEEDLETAIL_MAX_MEMORY": "32MiB", "NEEDLETAIL_MAX_VALUE": "1MiB"}, shards=4)
+    scene.receiver.replies["/w"] = 503
+    keys = long_keys("order", 500)
+    scene.put_many("t", keys)
+    scene.webhook("w", "t/*")
+    first = scene.node = sender(scene, scene.nodes)
+    fill_memory(scene)
+    scene.request(200, "DELETE", "/t/keys?prefix=")
+    # A cluster keeps the real time, and usually forgets a deletion after two minutes.
+    time.sleep(135)
+    first.drain()
+    del scene.receiver.replies["/w"]
+    scene.node = sender(scene, [node for node in scene.nodes if node is not first])
+    check_all_arrives(scene, "w", dict.fromkeys(keys), [])
 
 
 @pytest.mark.all
