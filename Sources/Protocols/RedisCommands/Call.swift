@@ -221,7 +221,12 @@ public import Wire
             if let event {
                 unsafe store.notifyKeyEvent(event, for: command.key.bytes.bytes, in: context.table)
             }
-        case .found, .missing, .conditionFailed: break
+        case .missing, .conditionFailed:
+            // The command may repeat one that is not on the disk yet, and its reply confirms that.
+            if store.commitPoint.waitsForDisk {
+                store.commitPoint.reveal(upTo: store.keyspace.position)
+            }
+        case .found: break
         default:
             refuseWrite(reply.status)
             return nil

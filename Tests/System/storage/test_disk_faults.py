@@ -6,6 +6,7 @@ harness/disk_faults.c.
 
 import errno
 import os
+import select
 import shutil
 import subprocess
 import tempfile
@@ -17,12 +18,12 @@ from functools import cache, partial
 import pytest
 
 from harness import until
-from harness.faults import Faults
+from harness.faults import HANG, Faults
 from harness.http1 import Connection, encode_request
 from harness.machine import need
 from harness.members import ADMIN
 from harness.node import Node, binary
-from harness.resp import encoded
+from harness.resp import Redis, encoded
 from harness.small_disk import Mount, shell
 from harness.strong import STRONG, Strong, make_strong
 
@@ -348,6 +349,39 @@ def test_a_write_behind_a_long_reply_is_not_acknowledged_if_it_finds_no_space(ho
         http.send(encode_request("GET", "/notes/key/long") + encode_request("PUT", "/notes/key/a", {"value": 1}, token))
         with suppress(ConnectionError):
             assert [http.read().status, http.read().status] == [200, 503]
+
+
+@pytest.mark.parametrize(
+    "request_, replies",
+    [
+        (("DELETE", "/default/key/a", None, []), [200, 404]),
+        (("DELETE", "/v1/kv/a", None, []), [200, 200]),
+        (("PUT", "/default/key/b", {"value": 1}, ["If-None-Match: *"]), [201, 412]),
+        (("DEL", "a"), [1, 0]),
+        (("SETNX", "b", 1), [1, 0]),
+    ],
+)
+def test_the_repeat_of_a_write_is_not_answered_before_the_first_one_is_synced(home, request_, replies):
+    faults = Faults(home)
+    with Node(binary(), home + "/data", "--fsync", "always", env=faults.environment, shards=1) as node:
+        http = Connection(node.wait_ready())
+        token = http.token("alice", ADMIN)
+        http.expect(201, "PUT", "/default/key/a", {"value": 1}, token)
+        http.expect(200, "PUT", "/v1/kv/a", {"value": 1}, token)
+        is_http = request_[1].startswith("/")
+        clients = [Connection(node) if is_http else Redis(node) for _ in replies]
+        if not is_http:
+            assert [client("AUTH", "alice", ADMIN) for client in clients] == ["OK", "OK"]
+        faults.arm("sync", HANG)
+        for client in clients:
+            client.socket.sendall(encode_request(*request_[:3], token, request_[3]) if is_http else encoded(*request_))
+            # The shard has then served the request.
+            for _ in range(2):
+                http.expect(200, "GET", "/health")
+        answered, _, _ = select.select([client.socket for client in clients], [], [], 0)
+        faults.disarm("sync")
+        assert answered == []
+        assert [client.read().status if is_http else client.reply() for client in clients] == replies
 
 
 # Failing.

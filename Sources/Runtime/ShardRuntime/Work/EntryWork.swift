@@ -52,14 +52,14 @@ enum EntryWork {
             guard let entry = unsafe shard.store.keyspace.previousEntry(&cursor),
                 entry.offset == query.offset
             else {
-                return cursor.state == .missing ? Shard.incompleteLog : entryNotFound(on: &shard)
+                return cursor.state == .missing ? Shard.incompleteLog : noEntry
             }
             write.deleted = entry.id
         }
         let reply = unsafe shard.store.writeLog(
             write, change: query.name.map { .remove($0) } ?? .none)
         if let refusal = shard.refusal(ofLogWrite: reply.status) { return refusal }
-        guard reply.hasDeleted else { return entryNotFound(on: &shard) }
+        guard reply.hasDeleted else { return noEntry }
         return Outcome(status: .ok, body: .text("{\"deleted\":1}"), position: reply.position)
     }
 
@@ -117,12 +117,7 @@ enum EntryWork {
 
     private static var noLog: Outcome { .error(.notFound, "There is no log at this key") }
 
-    /// A client that repeats its request takes this as success, so it waits for the first one's sync.
-    private static func entryNotFound(on shard: inout Shard) -> Outcome {
-        var outcome = Outcome.error(.notFound, "The log has no such entry")
-        outcome.position = shard.store.keyspace.position
-        return outcome
-    }
+    private static var noEntry: Outcome { .error(.notFound, "The log has no such entry") }
 
     private static func outcome(of refusal: EntryPage.Refusal, on shard: inout Shard) -> Outcome {
         let message: String

@@ -24,6 +24,11 @@ extension Shard {
         outcome.tenant = tenant
         if work.needsSync { outcome.needsSync = true }
         if work.kind != .get {
+            // A client that repeats a write takes these for the sign that its first attempt is
+            // stored, so they wait for the journal as the first reply does.
+            if outcome.status == .notFound || outcome.status == .preconditionFailed {
+                outcome.position = store.keyspace.position
+            }
             announceKeyChangesIfAny()
             if store.limits.quota != nil {
                 if work.caller.isBackend {
