@@ -106,16 +106,15 @@ enum SubscribeRoutes {
                     subscriber.needsOwnerCheck = true
                 }
             }
-            // No change after the reply's head may be missed, so the key's replica must know first.
-            if query.skipsInitial, topic.isKey,
-                shard.store.location(of: topic.bytes.bytes, in: table) != .here
-            {
-                subscriber.needsOwnerCheck = true
-            }
+            let from = query.logStart(of: topic)
+            let beginsNow =
+                query.skipsInitial || from == .end || from == nil && shard.store.isOrdered(table)
+            // No change after the reply's head may be missed, so the key's shard must know first.
+            if topic.isKey, beginsNow, query.lastID == nil { subscriber.needsOwnerCheck = true }
             topics.append(
                 Streams.RequestedTopic(
-                    table: table, isKey: topic.isKey, key: topic.bytes,
-                    from: query.logStart(of: topic), wantsStates: query.wantsStates))
+                    table: table, isKey: topic.isKey, key: topic.bytes, from: from,
+                    wantsStates: query.wantsStates))
         }
         if let id = query.lastID {
             LogFollowing.applyResumeID(

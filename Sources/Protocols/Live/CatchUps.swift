@@ -156,6 +156,11 @@ extension EventPage {
                 status: .forbidden, message: reason.addingTopic(shard.store.displayText(of: topic)))
             shard.requestServer.refuseStream(stream, with: refusal, on: &shard)
         case .confirmAccess:
+            if shard[.subscribers][head.subscription].state.missing != .replay {
+                let topic = shard[.subscribers].topic(of: head.subscription)
+                shard.states[.subscribers][stream].fixStart(
+                    of: topic, atEnd: head.logEnd, in: &shard.storage.store)
+            }
             Streams.sendHeadIfAuthorized(to: stream, on: &shard)
             CatchUps.continueCatchUp(of: stream, on: &shard)
         case .send(let isSingleReplay):

@@ -130,6 +130,14 @@ extension Subscriber {
         return index
     }
 
+    /// Call while the reply's head waits. A log's first page may be requested much later, so "the
+    /// next entry" is fixed now. `end` is nil if the key holds no log.
+    mutating func fixStart(of topic: Topic, atEnd end: LogOffset?, in store: inout Store) {
+        let from = logs.flatMap { logs in logs.index(of: topic).map { logs.positions[$0].from } }
+        guard from == .end || from == nil && end != nil else { return }
+        followLog(topic, from: .after(end ?? .zero), in: &store)
+    }
+
     /// What a request for one key says about a log. nil: it wants no entries.
     func logRequest(
         for topic: Topic, missing: SubscriptionState.Missing, isKeyUnderPrefix: Bool, idBytes: Int,
@@ -148,8 +156,9 @@ extension Subscriber {
             framing = EntryRun.Framing(format: format, logName: name)
         }
         // A stale key without a position was no log when its events were last delivered.
+        let isNewLog = missing == .stale || beginsAtHead
         return Message.CatchUpRequest.LogRequest(
-            from: position?.from ?? (missing == .stale ? .after(.zero) : .end), dialect: dialect,
+            from: position?.from ?? (isNewLog ? .after(.zero) : .end), dialect: dialect,
             isExpected: position != nil,
             announces: !isKeyUnderPrefix && position?.isAnnounced != true, wantsStates: wantsStates,
             isAfterReset: position?.resetAt != nil && position?.resetAt == position?.from.offset,

@@ -57,7 +57,9 @@ extension PageRequest {
             // absent.
             return access.reach.contains(.others) ? .complete : .refused
         }
-        guard head.missing != .fromNow else { return .complete }
+        guard head.missing != .fromNow else {
+            return unsafe record.kind == .log ? .entries(through: Log(record).end) : .complete
+        }
         guard unsafe add(record, isInitial: head.missing == .records, to: &page, in: &store) else {
             throw .outOfMemory
         }

@@ -217,8 +217,12 @@ struct StreamTable: ~Copyable {
         let change = frame.change
         let stream = topics[subscription].stream
         let state = topics[subscription].state
-        // The client takes "now" to be the reply's head, and another node's page comes much later.
-        if state.missing == .fromNow, store.isSpread(change.table) || self[stream].isTranslated {
+        // The client takes "now" to be the reply's head. A page may come much later, as from
+        // another node or behind the pages of other topics.
+        if state.missing == .fromNow,
+            store.isSpread(change.table) || self[stream].isTranslated
+                || self[stream].beginsAtHead && topics.isSingleKey(subscription)
+        {
             return self[stream].headWaits ? .unwanted : .wanted
         }
         let key = frame.key

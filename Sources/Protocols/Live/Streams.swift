@@ -52,7 +52,8 @@ public enum Streams {
         public var needsToken = false
         package var form = EventStreamFormat()
         package var presences: [StreamPresence] = []
-        /// The reply's head waits for the keys' shards, which know the owners of the records.
+        /// The reply's head waits for the keys' shards, which know the owners of the records and
+        /// the ends of the logs.
         public var needsOwnerCheck = false
         /// The client wants no records that exist already, only changes.
         public var skipsInitial = false

@@ -38,6 +38,7 @@ public struct Subscriber {
         static let followsLogs = Flags(rawValue: 1 << 10)
         static let mayGrow = Flags(rawValue: 1 << 11)
         static let sharesHeartbeat = Flags(rawValue: 1 << 12)
+        static let beginsAtHead = Flags(rawValue: 1 << 13)
     }
 
     static let spansShards = UInt16.max
@@ -115,6 +116,9 @@ public struct Subscriber {
     var hasEnded: Bool { flags.contains(.ended) }
     /// The reply's head waits until it is known whether the client may read the key.
     var headWaits: Bool { flags.contains(.headWaits) }
+    /// The reply's head has waited for the shards of the stream's keys. So all later changes of
+    /// those keys reach this shard, and one without a position in `logs` held no log then.
+    var beginsAtHead: Bool { flags.contains(.beginsAtHead) }
     /// One of the stream's tables is not public, so the stream ends when its token expires.
     var needsToken: Bool { flags.contains(.needsToken) }
     /// Its client asked for no initial records.
@@ -174,6 +178,7 @@ public struct Subscriber {
     /// Lets the output flow. The caller writes the head in the returned format.
     mutating func releaseHead() -> ReplyFormat {
         flags.remove(.headWaits)
+        flags.insert(.beginsAtHead)
         return replyFormat
     }
 
@@ -224,7 +229,7 @@ public struct Subscriber {
         logs?.removeUnnamedPositions()
         catchUpCount = subscriptionCount
         requestsInFlight = 0
-        flags.subtract([.lagging, .isCurrent])
+        flags.subtract([.lagging, .isCurrent, .beginsAtHead])
     }
 
     /// The logs that the stream follows. The first call makes them.
