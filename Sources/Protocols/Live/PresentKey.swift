@@ -42,8 +42,25 @@ struct PresentKey {
 
     // MARK: Clients
 
+    /// In a strong or ordered table, a majority must answer before the marker is written. The marker
+    /// of a node that is cut off would reach the others only when that node returns, and would then
+    /// end whatever the key holds by then, although the client was refused.
     func addClient(
         _ caller: Caller, terms: PresenceMarker.Terms, on shard: inout Shard, then: @escaping Joined
+    ) {
+        guard shard.store.writesNeedMajority(in: name.table) else {
+            return checkAndJoin(as: caller, terms: terms, on: &shard, then: then)
+        }
+        let isWaiting = shard.afterReadBarrier(awaitsLockedKeys: false) { shard, hasMajority in
+            guard hasMajority else { return then(&shard, refusal(for: .unwritable)) }
+            checkAndJoin(as: caller, terms: terms, on: &shard, then: then)
+        }
+        if !isWaiting { then(&shard, refusal(for: .unwritable)) }
+    }
+
+    private func checkAndJoin(
+        as caller: Caller, terms: PresenceMarker.Terms, on shard: inout Shard,
+        then: @escaping Joined
     ) {
         guard isHere(in: &shard.store) else {
             let call = PresenceCall(kind: .check, key: self, caller: caller, terms: terms)
@@ -54,7 +71,9 @@ struct PresentKey {
         }
         let check = checkAccess(for: caller, on: &shard)
         if check.mustWait || (shard.hasLocks && shard.mustWaitForLock(hash)) {
-            return shard.scheduleRetry { addClient(caller, terms: terms, on: &$0, then: then) }
+            return shard.scheduleRetry {
+                checkAndJoin(as: caller, terms: terms, on: &$0, then: then)
+            }
         }
         guard check.status == .ok else { return then(&shard, check) }
         join(as: caller, terms: terms, on: &shard, then: then)

@@ -313,3 +313,29 @@ def test_a_node_that_returns_without_its_holders_ends_no_record_that_was_written
     scene.is_quiet(watcher, "online", seconds=9)
     for node in nodes:
         until(lambda: node.request("GET", "/online/keys").json == [*KEYS, "marker"], "a record is gone", node)
+
+
+@pytest.mark.all
+def test_a_hold_that_a_lone_node_has_refused_ends_no_log_when_that_node_returns(scene):
+    def append(key):
+        until(lambda: scene.status("POST", f"/rooms/append/{key}", "kept") == 201, "no append succeeds", nodes[0])
+
+    nodes = scene.start_three()
+    append("other")
+    until(lambda: nodes[2].request("GET", "/rooms").json.get("consistency") == "ordered", "the table is not ordered")
+    for node in nodes[:2]:
+        node.kill()
+    until(lambda: nodes[2].alive_count() == 1, "the node does not miss the others", nodes[2], pause=0.05)
+    refusal = nodes[2].request("GET", "/subscribe?hold=rooms/lobby&linger=300ms", token=scene.alice)
+    assert refusal.body.startswith(b"retry:")
+    nodes[2].freeze_machine()
+    for node in nodes[:2]:
+        node.start()
+    for node in nodes[:2]:
+        node.wait_ready()
+    append("lobby")
+    nodes[2].signal(signal.SIGCONT)
+    until(lambda: all(node.alive_count() == 3 for node in nodes), "the node does not return", nodes[2], pause=0.05)
+    # The three nodes would end a hold one after another, two seconds apart.
+    time.sleep(12)
+    assert nodes[0].request("GET", "/rooms/keys").json == ["lobby", "other"]
