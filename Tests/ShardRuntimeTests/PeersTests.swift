@@ -76,6 +76,19 @@ private func record(_ key: String) -> Entry {
         #expect(asksForRound() == true)
     }
 
+    @Test mutating func `a second request that would fail does not join those that run again`() {
+        write(name("a"))
+        write(name("b"))
+        #expect(draft() == [name("a"), name("b")])
+        _ = queue.takeRequestThatFailedDraft()
+        write(name("c"))
+        #expect([draft(), draft()] == [[name("a")], [name("a")]])
+        #expect(asksForRound() == true)
+        #expect(names(queue.takeDrafted()) == [name("a")])
+        write(name("d"))
+        #expect(draft() == [name("c"), name("d")])
+    }
+
     @Test mutating func `a parked change holds back its key, and later requests that depend on it`()
     {
         write(name("a"), name("b"))

@@ -56,6 +56,9 @@ struct DraftQueue {
     private var order = DraftOrder()
     /// While a draft is being made: the indices of the requests that it may still take.
     private var undrafted: Range<Int>?
+    /// So many requests at the head were dropped with a draft that a later one has failed. They get a
+    /// draft of their own, or a user whose requests all fail would keep them from ever being stored.
+    private var retriedCount = 0
     /// The last draft has left some requests out, because their keys have parked changes.
     private var hasRequestsAwaitingMerges = false
     private var hasRequestedRound = false
@@ -124,8 +127,9 @@ struct DraftQueue {
     mutating func beginDraft(parkedNames: Set<RecordName>) {
         invariant(undrafted == nil, "a draft begins during another")
         invariant(queued.first?.isDrafted != true, "a request would be in two drafts")
-        queued = order.reordered(queued, by: \.request)
-        undrafted = 0..<setAsideRequests(awaiting: parkedNames)
+        if retriedCount == 0 { queued = order.reordered(queued, by: \.request) }
+        let readyCount = setAsideRequests(awaiting: parkedNames)
+        undrafted = 0..<(retriedCount == 0 ? readyCount : min(readyCount, retriedCount))
     }
 
     /// The request to run next in the draft; nil: the draft has all that are ready.
@@ -140,6 +144,7 @@ struct DraftQueue {
 
     mutating func endDraft() {
         guard let left = undrafted.take() else { invariantBroken("a draft ends twice") }
+        guard retriedCount == 0 else { return }
         order.recordDraft(filledBy: left.isEmpty ? nil : queued[left.lowerBound - 1].request)
     }
 
@@ -148,6 +153,7 @@ struct DraftQueue {
     mutating func takeRequestThatFailedDraft() -> StrongRequest {
         let count = discardReplies()
         invariant(count > 0, "a draft has failed that has no request")
+        retriedCount = count - 1
         return queued.remove(at: count - 1).request
     }
 
@@ -207,6 +213,7 @@ struct DraftQueue {
         invariant(undrafted == nil, "a request leaves the queue during a draft")
         let taken = Array(queued.prefix(while: holds))
         queued.removeFirst(taken.count)
+        retriedCount = max(0, retriedCount - taken.count)
         return taken
     }
 
