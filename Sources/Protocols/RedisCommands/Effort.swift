@@ -176,6 +176,13 @@ extension Call {
 }
 
 extension CommandMetadata {
+    /// How many times its estimate the command may take. That of a command with slices only decides
+    /// when to slice, and assumes that all data is in the cache.
+    public var uncachedEffortFactor: Int {
+        guard isSliced else { return 1 }
+        return flags.contains(.write) ? 16 : 8
+    }
+
     /// The microseconds that the command takes if it goes through all of values of this size.
     public func effortUs(_ arguments: RESPArguments, on size: ValueSize) -> Int {
         let copyUs = size.bytes / 256

@@ -344,6 +344,24 @@ private struct StrongProposal {
         return sum <= Self.effortUsMax
     }
 
+    /// Nothing pauses in a draft, so all commands of a user's request share the limit of one step.
+    /// Each is estimated just before it runs, because earlier ones may have grown its values. False:
+    /// the request has failed.
+    private func admitCommand(at index: Int, spentUs: inout Int, on shard: inout Shard) -> Bool {
+        guard context.caller.isOrdinaryUser else { return true }
+        let metadata = queue.entries[index].metadata
+        let effortUs = queue.withArguments(at: index) {
+            Execution.estimateEffortUs(metadata, $0, context: context, on: shard)
+        }
+        spentUs += (effortUs - 1) * metadata.uncachedEffortFactor
+        if spentUs <= Call.commandEffortUsMax { return true }
+        let refusal = RequestRefusal(
+            status: .contentTooLarge,
+            message: "This is too much work for a strong or ordered table: nothing was changed")
+        shard.currentDraft?.failRunningRequest(.refused(refusal))
+        return false
+    }
+
     private func runInDraft(scripts: inout StrongScripts, on shard: inout Shard) -> LongText {
         var out = RESPWriter(capacity: 256, countedIn: shard.clientMemory)
         out.version = context.version
@@ -362,7 +380,9 @@ private struct StrongProposal {
         if watched != nil { out.beginArray(queue.entries.count) }
         // The reply waits until the engines have stored the write, not for this shard's journal.
         let revealed = shard.store.commitPoint.revealed
+        var spentUs = 0
         for (index, entry) in queue.entries.enumerated() {
+            guard admitCommand(at: index, spentUs: &spentUs, on: &shard) else { break }
             let start = out.count
             queue.withArguments(at: index) { arguments in
                 guard entry.metadata.command.runsScript else {

@@ -35,6 +35,24 @@ def log_in(cluster):
     return redis
 
 
+def test_a_transaction_that_sorts_its_own_copy_too_often_changes_nothing(cluster):
+    mallory = log_in(cluster)
+    mallory("RPUSH", "{s}list", *range(15_000))
+    copy, sort = ("COPY", "{s}list", "{s}copy"), ("SORT", "{s}copy", "LIMIT", 0, 1)
+    mallory.pipeline(("MULTI",), copy, *[sort] * 100)
+    with pytest.raises(Refusal, match="too much work"):
+        mallory("EXEC")
+    assert mallory.pipeline(("MULTI",), copy, sort, ("EXEC",))[-1] == [1, ["0"]]
+
+
+def test_a_single_command_has_a_limit_too(cluster):
+    mallory = log_in(cluster)
+    mallory("SADD", "{u}set", *range(1000))
+    assert mallory("ZUNIONSTORE", "{u}sum", 2, *["{u}set"] * 2) == 1000
+    with pytest.raises(Refusal, match="too much work"):
+        mallory("ZUNIONSTORE", "{u}sum", 100, *["{u}set"] * 100)
+
+
 def test_appends_go_on_while_a_user_repeats_a_transaction_that_writes_too_much(cluster):
     log_in(cluster)("SET", "{w}value", "v" * 1_000_000)
     transaction = [("MULTI",), *[("COPY", "{w}value", f"{{w}}{number}") for number in range(16)], ("EXEC",)]

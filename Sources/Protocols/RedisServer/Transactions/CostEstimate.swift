@@ -163,10 +163,8 @@ struct CostEstimate {
         let (metadata, context) = (head.metadata, head.context)
         var effortUs =
             Execution.estimateEffortUs(metadata, arguments, context: context, on: shard) - 1
-        if metadata.isSliced {
-            // These estimates only decide when to slice, and assume that all data is in the cache.
-            effortUs *= metadata.flags.contains(.write) ? 16 : 8
-        } else if effortUs > Call.commandEffortUsMax {
+        effortUs *= metadata.uncachedEffortFactor
+        if !metadata.isSliced, effortUs > Call.commandEffortUsMax {
             effortUs += StoreLimits.effortUsMax
         }
         var sources = ValueSize()
