@@ -204,6 +204,9 @@ extension CommandMetadata {
             .getrange, .substr, .object, .bitfieldRO:
             return size.bytes / max(1, size.count) / 4096
         case .copy, .rename, .renamenx, .move, .lrem, .linsert: return copyUs + size.count / 64
+        case .lset:
+            let index = RESPNumber.parseInteger(arguments[2]) ?? 0
+            return min(size.count, Int(clamping: index.magnitude)) / 32
         case .restore: return restoreEffortUs(arguments)
         default:
             let isWalk =

@@ -243,3 +243,26 @@ def test_the_stacks_of_running_scripts_count_as_client_memory(home):
         answered = until(lambda: select.select(sockets, [], [], 0)[0], "all scripts still run", node)
         with pytest.raises(Refusal, match="OOM"):
             sockets[answered[0]].reply()
+
+
+@pytest.mark.parametrize(
+    ("count", "between", "command"),
+    [
+        (5000, "PING", "SORT copy LIMIT 0 1"),
+        (100_000, "PING", "LSET copy 50000 x"),
+        (2500, "PING", "GEORADIUS copy 13 52 1 m COUNT 1"),
+        (5000, "COPY none copy", "SORT_RO copy LIMIT 0 1"),
+    ],
+)
+def test_a_transaction_cannot_hide_its_work_in_a_copy_that_it_makes(home, count, between, command):
+    with start(home) as node:
+        mallory = log_in(node, "mallory")
+        if command.startswith("GEO"):
+            mallory("GEOADD", "source", *(part for name in range(count) for part in (13, 52, name)))
+        else:
+            mallory("RPUSH", "source", *range(count))
+        opening = [("MULTI",), ("COPY", "source", "copy"), between.split()]
+        mallory.pipeline(*opening, *[command.split()] * 400)
+        with pytest.raises(Refusal, match="at most 500 ms"):
+            mallory("EXEC")
+        assert mallory.pipeline(*opening, command.split(), ("EXEC",))[-1][0] == 1

@@ -29,7 +29,7 @@ struct CostEstimate {
     /// The most that the transaction adds to each key, by its hash.
     private var grown: [UInt64: ValueSize] = [:]
     /// The key that the last command fills. The next command waits until the size is known.
-    private var target: UInt64? = nil
+    private var target: (hash: UInt64, size: ValueSize)? = nil
 
     /// One shard's estimate for a command.
     private struct CommandCost: BitwiseCopyable {
@@ -71,7 +71,17 @@ struct CostEstimate {
     mutating func addShardEstimate(_ reply: [UInt8]) {
         let cost = unsafe reply.bytes.unsafeLoadUnaligned(as: CommandCost.self)
         effortUs += cost.effortUs
-        if let target { grown[target, default: ValueSize()].add(cost.sources) }
+        guard var filled = target else { return }
+        filled.size.add(cost.sources)
+        fill(filled.hash, with: filled.size)
+    }
+
+    /// The command may fail or find no source. Then its target keeps the former value.
+    private mutating func fill(_ hash: UInt64, with size: ValueSize) {
+        let former = grown[hash] ?? ValueSize()
+        target = (hash, size)
+        grown[hash] = ValueSize(
+            bytes: max(former.bytes, size.bytes), count: max(former.count, size.count))
     }
 
     /// Counts the work that follows from a command's arguments and from the commands before it.
@@ -133,8 +143,12 @@ struct CostEstimate {
             added.add(grown[hash(index)] ?? ValueSize())
         }
         let addedUs = added.bytes > 0 ? metadata.effortUs(arguments, on: added) : 0
+        // These can go through the same value again and again, although most count as writes.
         let isSearch =
-            metadata.command == .lrem || metadata.command == .linsert || metadata.command == .lpos
+            switch metadata.command {
+            case .lrem, .linsert, .lpos, .lset, .sort, .georadius, .georadiusbymember: true
+            default: false
+            }
         if !metadata.isSliced, addedUs > Call.commandEffortUsMax {
             effortUs += addedUs + StoreLimits.effortUsMax
         } else if written != nil || isSearch
@@ -146,10 +160,9 @@ struct CostEstimate {
             possibleUs += addedUs
         }
         if let written {
-            target = hash(written)
-            grown[hash(written)] = added
+            fill(hash(written), with: added)
         } else if metadata.command == .move {
-            target = hash(first)
+            fill(hash(first), with: added)
         } else if metadata.flags.contains(.denyoom) {
             grown[hash(first), default: ValueSize()].add(sent)
         }
