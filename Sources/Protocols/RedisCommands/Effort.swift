@@ -55,22 +55,22 @@ extension Call {
         // Assume the worst case: an earlier command of the transaction may still write the strings.
         case .lcs: return 10_000
         case .copy, .rename, .renamenx:
-            return unsafe (uncheckedRecord(arguments[1])?.valueCount ?? 0) / 4096 + 2
+            return unsafe (readableRecord(arguments[1])?.valueCount ?? 0) / 4096 + 2
         case .strlen, .getrange, .substr, .object:
             let name = arguments[metadata.command == .object ? arguments.count - 1 : 1]
-            guard let record = unsafe uncheckedRecord(name), unsafe record.kind == .json else {
+            guard let record = unsafe readableRecord(name), unsafe record.kind == .json else {
                 return 1
             }
             // A JSON string is decoded as a whole.
             return unsafe record.valueCount / 256 + 1
         case .hscan, .sscan, .zscan: return scanEffortUs()
-        case .dump where unsafe uncheckedStream(at: 1) != nil, .xrange, .xrevrange, .xread,
+        case .dump where unsafe readableStream(at: 1) != nil, .xrange, .xrevrange, .xread,
             .xreadgroup,
             .xtrim,
             .xdel, .xinfo, .xgroup, .xack, .xpending, .xclaim, .xautoclaim:
             return streamEffortUs()
         case .hrandfield:
-            let fields = uncheckedMembers(arguments[1], in: context.table)
+            let fields = readableMembers(arguments[1], in: context.table)
             let expiringUs =
                 unsafe fields?.hasExpired(at: store.wallMs) == true ? fields?.count ?? 0 : 0
             return expiringUs + metadata.effortUs(arguments, on: storedSourceSize()) + 1
@@ -79,7 +79,7 @@ extension Call {
             if metadata.hasOneKey, arguments.count == 2 { return 1 }
             return metadata.effortUs(arguments, on: storedSourceSize()) + 1
         case .lmove, .rpoplpush, .blmove, .brpoplpush:
-            guard let value = unsafe uncheckedValue(arguments[1], in: context.table),
+            guard let value = unsafe readableValue(arguments[1], in: context.table),
                 value.kind == .list
             else {
                 return 1
@@ -111,7 +111,7 @@ extension Call {
         var size = ValueSize()
         let target = metadata.targetKeyIndex(arguments)
         for index in metadata.keyIndices(in: arguments) where index != target {
-            guard let value = unsafe uncheckedValue(arguments[index], in: context.table) else {
+            guard let value = unsafe readableValue(arguments[index], in: context.table) else {
                 continue
             }
             size.bytes += unsafe value.bytes.count
@@ -129,7 +129,7 @@ extension Call {
         let speed = metadata.hasOneKey && !metadata.flags.contains(.write) ? 32 : 4
         var effort = 0
         for index in metadata.keyIndices(in: arguments) {
-            guard let members = uncheckedMembers(arguments[index], in: context.table) else {
+            guard let members = readableMembers(arguments[index], in: context.table) else {
                 continue
             }
             // A reply or a result copies about 4 KiB per microsecond.
@@ -145,7 +145,7 @@ extension Call {
     }
 
     private func listWalkEffortUs() -> Int {
-        guard let record = unsafe uncheckedRecord(arguments[1]), unsafe record.kind == .list else {
+        guard let record = unsafe readableRecord(arguments[1]), unsafe record.kind == .list else {
             return 1
         }
         let count = unsafe ListEncoding(record.value).count

@@ -266,3 +266,15 @@ def test_a_transaction_cannot_hide_its_work_in_a_copy_that_it_makes(home, count,
         with pytest.raises(Refusal, match="at most 500 ms"):
             mallory("EXEC")
         assert mallory.pipeline(*opening, command.split(), ("EXEC",))[-1][0] == 1
+
+
+def test_the_limit_on_work_does_not_reveal_where_the_members_of_a_hidden_record_are(home):
+    with start(home, "--table-read", "owner") as node:
+        alice = log_in(node, "alice")
+        alice("GEOADD", "friends", *(part for name in range(100) for part in (13, 52, name)))
+        for longitude in 13, 14:
+            search = ("GEOSEARCH", "friends", "FROMLONLAT", longitude, 52, "BYRADIUS", 10, "m", "WITHDIST")
+            mallory = log_in(node, "mallory")
+            mallory.pipeline(("MULTI",), *[search] * 1000)
+            with pytest.raises(Refusal, match=r"^NOPERM"):
+                mallory("EXEC")

@@ -40,7 +40,7 @@ extension Call {
         for index in keys {
             // A set counts as a sorted set whose scores are all 1.
             if kind == .sortedSet,
-                uncheckedMembers(arguments[index], in: context.table)?.kind == .set
+                readableMembers(arguments[index], in: context.table)?.kind == .set
             {
                 guard let one = lookUpSource(arguments[index], .set) else { return nil }
                 all.append(one)

@@ -24,24 +24,30 @@ extension Call {
         }
     }
 
-    /// The key's collection of any kind, also if another shard lent it. This does not check the
-    /// client's access. nil: the key holds no collection.
-    func uncheckedMembers(_ key: RawSpan, in table: TableNumber) -> Members? {
-        guard let value = unsafe uncheckedValue(key, in: table), value.kind.hasMembers else {
+    /// The key's collection of any kind, also if another shard lent it. nil: the key holds no
+    /// collection that the client may read.
+    func readableMembers(_ key: RawSpan, in table: TableNumber) -> Members? {
+        guard let value = unsafe readableValue(key, in: table), value.kind.hasMembers else {
             return nil
         }
         return unsafe Members(value.bytes)
     }
 
-    /// The key's value, also if another shard lent it. This does not check the client's access.
-    func uncheckedValue(_ key: RawSpan, in table: TableNumber) -> Value? {
+    /// The key's value, also if another shard lent it. See `readableRecord`.
+    func readableValue(_ key: RawSpan, in table: TableNumber) -> Value? {
         if let block = unsafe scratch.lent?.recordBlock(of: key) {
             return block.count > 0 ? unsafe RecordBlock.read(block).0 : nil
         }
         guard key.count <= Key.bytesMax else { return nil }
-        let key = unsafe Key(table, key.unsafeBuffer, hasher: store.keyspace.hasher)
-        return unsafe store.keyspace.get(key, at: store.wallMs).map {
-            unsafe Value($0.kind, $0.value)
+        return unsafe inTable(table).readableRecord(key).map { unsafe Value($0.kind, $0.value) }
+    }
+
+    /// The record that an estimate of work may look at. A user's estimate ignores what she may not
+    /// read, because a refusal for too much work would tell her what it holds.
+    func readableRecord(_ key: RawSpan) -> Record? {
+        unsafe uncheckedRecord(key).flatMap {
+            unsafe !context.caller.isOrdinaryUser || store.isVisible($0, to: context.caller)
+                ? $0 : nil
         }
     }
 
@@ -161,7 +167,7 @@ extension Call {
 
     /// Estimates how many microseconds one call of a scan takes.
     func scanEffortUs() -> Int {
-        guard let members = uncheckedMembers(arguments[1], in: context.table) else { return 1 }
+        guard let members = readableMembers(arguments[1], in: context.table) else { return 1 }
         var wanted = Int64(0)
         var workPerByte = 1
         // A pattern may look like an option, so the most costly reading counts.

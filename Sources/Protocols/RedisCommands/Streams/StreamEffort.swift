@@ -12,7 +12,7 @@ extension Call {
     func streamEffortUs() -> Int {
         if metadata.readsStreams { return streamReadEffortUs() }
         guard let index = metadata.keyIndices(in: arguments).first,
-            let log = unsafe uncheckedStream(at: index)
+            let log = unsafe readableStream(at: index)
         else {
             return 1
         }
@@ -85,7 +85,7 @@ extension Call {
         let limit = budget(of: read).entries
         var effort = 1
         for index in read.keys {
-            guard let log = unsafe uncheckedStream(at: index) else { continue }
+            guard let log = unsafe readableStream(at: index) else { continue }
             let group = unsafe read.group > 0 ? findGroup(at: read.group, of: log) : nil
             let id = LogID(arguments[index + read.keys.count])
             var count = min(limit, group?.memberCount ?? 1)

@@ -252,7 +252,7 @@ extension Call {
     /// Writes one stream's key and entries. False: there is nothing to report. nil: the error has
     /// been written.
     private func readStream(at index: Int, from start: Start, read: StreamRead) -> Bool? {
-        guard let log = unsafe uncheckedStream(at: index) else { return false }
+        guard let log = unsafe readableStream(at: index) else { return false }
         if out.version == 2 { out.beginArray(2) }
         out.writeBulk(arguments[index])
         let listStart = out.count
@@ -294,9 +294,9 @@ extension Call {
         return count > 0 || checkCursorComplete(cursor) ? count : nil
     }
 
-    /// The key's log. This does not check the client's access.
-    func uncheckedStream(at index: Int) -> Log? {
-        guard let value = unsafe uncheckedValue(arguments[index], in: context.table),
+    /// The key's log. See `readableRecord`.
+    func readableStream(at index: Int) -> Log? {
+        guard let value = unsafe readableValue(arguments[index], in: context.table),
             value.kind == .log
         else {
             return nil

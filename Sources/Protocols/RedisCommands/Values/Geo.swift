@@ -193,7 +193,7 @@ extension Call {
     /// Estimates the microseconds of a search by the members near its area.
     func geoSearchEffortUs() -> Int {
         let source = arguments[metadata.command == .geosearchstore ? 2 : 1]
-        guard let members = uncheckedMembers(source, in: context.table), members.kind == .sortedSet,
+        guard let members = readableMembers(source, in: context.table), members.kind == .sortedSet,
             let search = unsafe parseGeoSearch(members),
             let center = search.center, let extent = search.extent
         else { return 1 }
