@@ -7,7 +7,7 @@ import pytest
 from harness import until
 from harness.http1 import Connection, encode_request
 from harness.node import Node, binary
-from harness.resp import Redis
+from harness.resp import Redis, Refusal
 
 SECRET = "a secret of the tests"
 LONG_KEY = "k" * 900
@@ -54,3 +54,10 @@ def test_the_user_whose_patterns_take_too_long_is_disconnected_and_no_other(home
         send("news")
         for redis in alice:
             assert redis.reply()[:2] == ["pmessage", "*[/:]news"]
+
+
+def test_config_get_refuses_patterns_that_would_take_seconds(node):
+    redis = Redis(node)
+    assert redis("CONFIG", "GET", *["databases"] * 100) == ["databases", "16"]
+    with pytest.raises(Refusal, match="at most 4096 bytes"):
+        redis("CONFIG", "GET", *[f"*[{'#' * 1000}]"] * 5)

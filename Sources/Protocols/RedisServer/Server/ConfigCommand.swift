@@ -11,6 +11,9 @@ import Wire
 
 /// CONFIG: settings under the names that Redis' tools expect.
 enum ConfigCommand {
+    /// Every user may send CONFIG GET, and each pattern is compared at every position of every name.
+    private static var patternsBytesMax: Int { 4096 }
+
     /// The supported parameters of Redis, with their values.
     private static func parameters(
         of node: borrowing NodeState, _ store: borrowing Store, _ redis: borrowing SharedRedisState,
@@ -52,6 +55,10 @@ enum ConfigCommand {
             connectionsMax: shard.settings.connectionsMax)
         switch row.name {
         case "get":
+            let patternsBytes = (2..<arguments.count).reduce(0) { $0 + arguments[$1].count }
+            guard patternsBytes <= patternsBytesMax else {
+                return out.writeError("ERR CONFIG GET takes at most 4096 bytes of patterns")
+            }
             let found = current.filter { parameter in
                 (2..<arguments.count).contains { index in
                     if Tunables.hidden.contains(parameter.0) {
