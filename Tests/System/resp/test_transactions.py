@@ -278,3 +278,11 @@ def test_the_limit_on_work_does_not_reveal_where_the_members_of_a_hidden_record_
             mallory.pipeline(("MULTI",), *[search] * 1000)
             with pytest.raises(Refusal, match=r"^NOPERM"):
                 mallory("EXEC")
+
+
+def test_a_geo_search_locks_its_target_whatever_its_other_arguments_are(home):
+    with start(home) as node:
+        keys = log_in(node, "alice")(
+            "COMMAND", "GETKEYS", "GEORADIUSBYMEMBER", "none", "x", 1, "get", "STORE", "target"
+        )
+        assert sorted(keys) == ["none", "target"]

@@ -132,7 +132,8 @@ extension CommandMetadata {
 
     /// The index of the key in the last `STORE key` or `STOREDIST key`; 0 if there is none.
     private func storeKeyIndex(in arguments: RESPArguments) -> Int {
-        var index = 2
+        // The arguments before the options may look like options too.
+        var index = abs(Int(arity))
         var found = 0
         while index + 1 < arguments.count {
             let option = arguments[index]
