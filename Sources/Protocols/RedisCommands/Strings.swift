@@ -292,7 +292,7 @@ extension Call {
         let old = unsafe stringValueOrEmpty(of: record)
         let count = old.count - removed.count + added.count
         guard count <= store.limits.valueBytesMax else {
-            out.writeError(Self.tooLong)
+            out.replaceReply(from: replyStart, withError: Self.tooLong)
             return nil
         }
         let isStored: Bool

@@ -286,3 +286,11 @@ def test_a_geo_search_locks_its_target_whatever_its_other_arguments_are(home):
             "COMMAND", "GETKEYS", "GEORADIUSBYMEMBER", "none", "x", 1, "get", "STORE", "target"
         )
         assert sorted(keys) == ["none", "target"]
+
+
+def test_a_bit_field_beyond_the_largest_value_gets_one_reply(home):
+    with start(home, "--max-value", "64KiB") as node:
+        alice = log_in(node, "alice")
+        with pytest.raises(Refusal, match="exceeds maximum allowed size"):
+            alice("BITFIELD", "bits", "SET", "u16", 8 * 65535, 1)
+        assert alice("PING") == "PONG"
