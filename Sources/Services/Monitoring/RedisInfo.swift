@@ -78,7 +78,7 @@ public struct RedisInfo {
     private static func sections(requestedBy arguments: RESPArguments) -> [String] {
         var wanted: [String] = []
         for index in 1..<max(1, arguments.count) {
-            let name = String(decoding: arguments[index]).lowercased()
+            let name = arguments[index].lowercasedName
             if ["all", "everything"].contains(name) { return Self.sections }
             wanted += name == "default" ? Self.usualSections : [name]
         }

@@ -79,7 +79,7 @@ public enum ACLCommand {
             for category in all { out.writeBulk(String(category.dropFirst())) }
             return
         }
-        let requested = String(decoding: arguments[2]).lowercased()
+        let requested = arguments[2].lowercasedName
         let found = rows.filter { $0.1.categories.contains("@" + requested) }
         guard !found.isEmpty else {
             return out.writeError("ERR Unknown category '", quoting: arguments[2], tail: "'")

@@ -27,14 +27,13 @@ extension Call {
     }
 
     private func commandRow(named argument: RawSpan) -> (CommandRow, parent: CommandRow?)? {
-        let parts = String(decoding: argument).split(
+        let parts = argument.lowercasedName.split(
             separator: "|", omittingEmptySubsequences: false)
         guard parts.count <= 2, let row = CommandTable.row(named: String(parts[0])) else {
             return nil
         }
         guard parts.count == 2 else { return (row, nil) }
-        let name = parts[1].lowercased()
-        return row.subcommands.first { $0.name == name }.map { ($0, row) }
+        return row.subcommands.first { $0.name == parts[1] }.map { ($0, row) }
     }
 
     private func replyWithCommandInfo() {
@@ -206,7 +205,7 @@ extension Call {
     }
 
     private func replyWithCommandKeys() {
-        guard let row = CommandTable.row(named: String(decoding: arguments[2]))
+        guard let row = CommandTable.row(named: arguments[2].lowercasedName)
         else { return out.writeError("ERR Invalid command specified") }
         let count = arguments.count - 2
         if count > 1, let sub = (row.command ?? .ping).subcommand(arguments[3]), sub.keys.first > 0
@@ -265,7 +264,7 @@ extension RESPWriter {
 
 extension RESPCommand {
     public func subcommand(_ name: RawSpan) -> CommandRow? {
-        let lowercased = String(decoding: name).lowercased()
+        let lowercased = name.lowercasedName
         return CommandTable.row(self).subcommands.first { $0.name == lowercased }
     }
 }

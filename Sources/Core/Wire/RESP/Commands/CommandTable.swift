@@ -154,6 +154,10 @@ extension RawSpan {
     /// Whether the argument is this option, in upper or lower case. `option` must be in lower case.
     @inlinable
     public func equalsOption(_ option: StaticString) -> Bool { equalsIgnoringCase(option) }
+
+    /// The argument as the name of a command, a section or the like. It is cut at a length that no
+    /// such name has, because converting megabytes would take seconds.
+    public var lowercasedName: String { String(decoding: extracting(first: 32)).lowercased() }
 }
 
 /// The indices of a command's keys among its arguments, in order.
