@@ -156,7 +156,6 @@ class Mailbox {
     setTimeout(drop, ECHO_MS_MAX)
   }
 
-  /** The page may be leaving, so this can't wait for a new token. */
   async #send({ offset, upTo, state }) {
     const { table, key } = this.address
     const send = (options) => this.client.mark(table, key, offset ?? { upTo }, state, {
@@ -236,24 +235,26 @@ const push = new class {
     })
   }
 
-  /** A sign-out waits for this, so it must not wait long for the node. */
   async stop() {
     const unsubscribed = this.chosenTopic && this.#unsubscribe().catch(warn)
     const stopped = this.#inTurn(async () => {
       const hook = this.#hook
       this.#hook = undefined
-      await unsubscribed
+      const isEnded = await unsubscribed
       await hook?.stop().catch(warn)
+      if (isEnded && this.chosenTopic === 'stopping') delete localStorage.needletailInbox
     })
     await Promise.race([stopped, new Promise((resolve) => setTimeout(resolve, STOP_MS_MAX))])
   }
 
   async #unsubscribe() {
-    delete localStorage.needletailInbox
+    // If the page leaves first, the next bell tries again.
+    localStorage.needletailInbox = 'stopping'
     const registration = await navigator.serviceWorker.getRegistration()
     for (const notification of await registration.getNotifications()) notification.close()
     await (await registration.pushManager.getSubscription())?.unsubscribe()
-    await navigator.setAppBadge?.(0)
+    await navigator.setAppBadge?.(0).catch(warn)
+    return true
   }
 
   reportSeen({ topic, address }, { offset }) {

@@ -131,7 +131,7 @@ async def test_a_sign_out_waits_neither_for_a_silent_node_nor_for_a_worker_that_
     await user.run("navigator.serviceWorker.register = () => new Promise(() => {}); null")
     await user.click(SWITCH)
     await user.run("bell().stopPush()")
-    assert not await user.run("localStorage.needletailInbox")
+    assert await user.run("localStorage.needletailInbox !== bell().topic")
 
 
 @pytest.mark.all
@@ -179,6 +179,30 @@ async def test_the_next_user_gets_no_push_of_the_former_one(site, phone, how):
     else:
         await user.run("bell().removeAttribute('token-url')")
     await phone.shows()
+    await user.until("!localStorage.subscription && !localStorage.needletailInbox")
+
+
+@pytest.mark.all
+@needs_desktop
+@pytest.mark.parametrize(
+    "mishap",
+    [
+        pytest.param("new Promise(() => {})", id="the page leaves"),
+        pytest.param("Promise.resolve()", id="the page is outside the scope"),
+    ],
+)
+async def test_the_next_bell_ends_the_pushes_that_a_sign_out_has_left(site, phone, mishap):
+    await (await turn_on(site, phone)).page.close()
+    site.answer_me, answer_me = lambda: (401, ""), site.answer_me
+    user = await visit(site, phone)
+    await user.run(f"navigator.serviceWorker.getRegistration = () => {mishap}; bell().stopPush(); null")
+    assert await user.run("Boolean(localStorage.subscription)")
+    await user.page.close()
+
+    site.user += "-next"
+    site.answer_me = answer_me
+    user = await visit(site, phone)
+    assert await user.run(f"{SWITCH}.ariaChecked") == "false"
     await user.until("!localStorage.subscription && !localStorage.needletailInbox")
 
 
