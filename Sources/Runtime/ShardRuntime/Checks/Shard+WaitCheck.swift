@@ -15,13 +15,22 @@ extension Shard {
     /// Exempts a request that takes longer the more records there are, such as SAVE.
     package mutating func allowAnyTime(forReply ticket: UInt64) {
         guard let index = mail.pending.index(ofTicket: ticket) else { return }
-        mail.pending[index].wait.allowAnyTime()
+        changeWait(at: index) { $0.allowAnyTime() }
     }
 
     /// Starts the wait anew. A request of many parts stalls only if one of its parts does.
     package mutating func recordProgress(ofReply ticket: UInt64) {
         guard let index = mail.pending.index(ofTicket: ticket) else { return }
-        mail.pending[index].wait.didProgress()
+        changeWait(at: index) { $0.didProgress() }
+    }
+
+    /// It changes a copy, for ThreadSanitizer: see docs/internals/compiler-workarounds.md.
+    private mutating func changeWait<Result>(
+        at index: UInt32, _ change: (inout ObservedWait) -> Result
+    ) -> Result {
+        var wait = mail.pending[index].wait
+        defer { mail.pending[index].wait = wait }
+        return change(&wait)
     }
 
     /// Returns when the shard has to wake for the next check; nil: nothing waits. A wait that begins
@@ -54,7 +63,7 @@ extension Shard {
         for index in mail.pending.usedIndices where mail.pending.isAwaitingReply(at: index) {
             guard let kind = kindOfWait(at: index) else { continue }
             hasWaits = true
-            if mail.pending[index].wait.countSecond(of: kind) {
+            if changeWait(at: index, { $0.countSecond(of: kind) }) {
                 newlyStalled.append(mail.pending.ticket(at: index))
             }
             if mail.pending[index].wait.isStalled { stalledCount += 1 }
