@@ -6,6 +6,7 @@ import Hooks
 import Journal
 import Keyspace
 import Machine
+import Options
 import Safety
 import Storage
 
@@ -141,13 +142,16 @@ final class UnpackedBackup {
         guard parts.count > 1 else { return try readParts(.ownTables, begin: begin, visit) }
         // A rule may have changed between two parts. A running node that got the older one first
         // would trim the logs by it.
-        let names = [ReservedTable.settings, ReservedTable.logins].map(ReservedTable.name(of:))
+        let settings = ReservedTable.name(of: ReservedTable.settings)
+        let names = [settings, ReservedTable.name(of: ReservedTable.logins)]
         var newest: [[UInt8]: [[UInt8]: [UInt8]]] = [:]
         try readParts(.tables(names)) { _, table, item in
             guard case .record(let bytes) = item else { return }
             newest[table, default: [:]][BackupRecord(bytes).key] = bytes
         }
         try readParts(.ownTables) {
+            // They follow the first part's options, and so replace them.
+            rules += (newest[settings] ?? [:]).values.compactMap { BackupRecord($0).optionRule }
             try begin()
             for name in names {
                 for bytes in (newest[name] ?? [:]).values {
@@ -278,6 +282,14 @@ struct BackupRecord {
     }
 
     var value: [UInt8] { bytes.suffix(valueCount) }
+
+    /// For a record of `ReservedTable.settings`: the rule, if it holds an option of the cluster.
+    var optionRule: String? {
+        let (name, json) = (key, value)
+        return SharedOption.parseStored(key: name.bytes, value: json.bytes).map {
+            $0.option.rule(forValue: $0.value)
+        }
+    }
 
     func with(value: [UInt8]) -> [UInt8] { with(value: value) { _ in } }
 

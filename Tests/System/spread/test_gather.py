@@ -351,6 +351,23 @@ def test_a_restore_never_applies_a_rule_that_a_later_part_of_the_backup_replaces
     assert b'"888d"' in journal and b'"777d"' not in journal
 
 
+def test_a_restore_asks_for_the_option_that_a_later_part_of_the_backup_has(scene):
+    def parts_with(rule):
+        scene.nodes[0].redis("CONFIG", "SET", "table-write", rule)
+        expected = scene.nodes[0].redis("CONFIG", "GET", "table-write")
+        for node in scene.nodes:
+            until(lambda: node.redis("CONFIG", "GET", "table-write") == expected, "the option does not arrive", node)
+        scene.run("backup", f"http://{scene.nodes[0].address}", f"{rule}.backup")
+        return split_backup(pathlib.Path(scene.home, f"{rule}.backup").read_bytes())
+
+    # The later one is the default, which the new node has, and which the following tests need.
+    earlier, later = parts_with("admin"), parts_with("owner")
+    pathlib.Path(scene.home, "options.backup").write_bytes(join_backup(earlier[:1] + later[1:]))
+    folder = pathlib.Path(scene.home, "options")
+    with Node(binary(), str(folder), env=scene.cluster.env, shards=1, port=free_port()).wait_ready() as single:
+        scene.run("restore", "options.backup", f"http://127.0.0.1:{single.port}")
+
+
 def test_a_backup_of_one_node_has_the_whole_cluster_and_restores_into_a_directory_or_a_cluster(scene):
     ask(scene.nodes[0], 200, "PUT", "/diary", {"read": "owner"}, scene.admin)
     ask(scene.nodes[0], 200, "PUT", "/vault", {"consistency": "strong"}, scene.admin)
