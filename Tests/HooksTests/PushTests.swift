@@ -134,15 +134,19 @@ private let dayMs: Int64 = 86_400_000
 
     @Test func `a service refuses the node once it refuses most of at least ten users`() {
         var users = RefusedUsers()
+        // The sample keeps the latest users, so each push has a time of its own.
+        var nowMs: Int64 = 0
         func record(_ numbers: Range<UInt64>, isRefused: Bool) -> Bool {
             for number in numbers {
-                users.record(isRefused: isRefused, for: Identifier(high: 1, low: number), atMs: 0)
+                nowMs += 1
+                let user = Identifier(high: 1, low: number)
+                users.record(isRefused: isRefused, for: user, atMs: nowMs)
             }
-            return users.areMany(atMs: 0)
+            return users.areMany(atMs: nowMs)
         }
         for _ in 0..<100 { #expect(!record(0..<9, isRefused: true)) }
         #expect(record(9..<10, isRefused: true))
-        #expect(!users.areMany(atMs: RefusedUsers.windowMs))
+        #expect(!users.areMany(atMs: nowMs + RefusedUsers.windowMs))
         #expect(!record(10..<20, isRefused: false))
         #expect(record(20..<1000, isRefused: true))
         #expect(!record(1000..<2000, isRefused: false))
