@@ -27,7 +27,12 @@ public struct ProcessStats: Sendable {
 
     public var threads: Int { entries(of: "/proc/\(pid)/task").count }
 
-    public var descriptors: Int { entries(of: "/proc/\(pid)/fd").count }
+    /// A sanitizer opens pipes to its symbolizer when it first checks a report against the
+    /// suppressions. They don't count.
+    public var descriptors: Int {
+        isSanitized
+            ? openFiles.count { !$0.hasPrefix("pipe:") } : entries(of: "/proc/\(pid)/fd").count
+    }
 
     /// What its descriptors lead to.
     public var openFiles: [String] {
