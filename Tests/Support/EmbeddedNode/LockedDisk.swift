@@ -1,12 +1,12 @@
 import Journal
+import Machine
 import Simulation
-import Synchronization
 
 /// Lets the threads that load a node's files share its `SimulatedDisk`.
 final class LockedDisk: Disk {
-    private let disk: Mutex<SimulatedDisk>
+    private let disk: Guarded<SimulatedDisk>
 
-    init(_ disk: SimulatedDisk) { self.disk = Mutex(disk) }
+    init(_ disk: SimulatedDisk) { self.disk = Guarded(disk) }
 
     private func locked<Value>(_ body: (SimulatedDisk) throws(DiskFailure) -> Value)
         throws(DiskFailure) -> Value
