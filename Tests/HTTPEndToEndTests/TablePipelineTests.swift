@@ -212,7 +212,7 @@ import Testing
         let node = try TableNode(config)
         let (table, alice) = (node.table(), try node.asAlice())
         expect(200, try alice.post("/\(table)/store", "{\"0\":0,\"1\":1,\"2\":2,\"3\":3}"))
-        let before = node.server.stats.openFiles.count
+        let before = node.server.stats.descriptors
         for round in 0..<30 {
             let client = try node.server.connect()
             var bytes = (0..<100).flatMap { Client.requestBytes("GET", "/\(table)/key/\($0 % 4)") }
@@ -225,7 +225,7 @@ import Testing
             if round % 3 == 0 { _ = try? client.reply() }
             if round % 2 == 0 { client.reset() } else { client.close() }
         }
-        #expect(becomes { node.server.stats.openFiles.count <= before })
+        #expect(becomes { node.server.stats.descriptors <= before })
         for key in 0..<4 { expectRecord(try alice.get("/\(table)/key/\(key)"), "\(key)") }
     }
 
