@@ -157,11 +157,13 @@ import Testing
         let head = "POST /t/keys HTTP/1.1\r\nHost: t\r\n\(login)Content-Length: 16000\r\n"
         let long = "X: \(String(repeating: "x", count: 2000))\r\n\r\n"
         let clients = try (0..<80).map { _ in try server.connect() }
-        for client in clients.dropLast() { try client.send(head + long + " ") }
-        // The last request must not overtake the others.
-        expect(200, try ada.caller(server).get("/health"))
-        try clients[79].send(head + long + " ")
-        #expect(try clients[79].reply().status == 503)
+        for client in clients { try client.send(head + long + " ") }
+        // Which requests fit into the share depends on how their bytes arrive.
+        func refused() -> [Client] {
+            clients.filter { (try? $0.waitForData(withinMs: 1)) == true }
+        }
+        try #require(becomes { refused().count >= 40 })
+        for client in refused() { #expect(try client.reply().status == 503) }
         let value = String(repeating: "v", count: 100_000)
         expect(201, try ada.caller(server).put("/t/key/k", "\"\(value)\""))
         #expect(try ada.redis(server).call("SET", "k", value) == "OK")
