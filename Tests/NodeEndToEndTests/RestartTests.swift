@@ -329,11 +329,13 @@ import Testing
         let value = String(repeating: "x", count: 100_000)
         expect(201, try alice.put("/default/key/json", "\"\(value)\""))
         let redis = try RESPCaller(first)
+        // Time keeps running in a transaction, so this must outlast a stall of a busy machine.
+        let soon = "5000"
         for command in [
-            ["AUTH", "alice", "alice's secret"], ["MULTI"], ["SET", "text", value, "PX", "50"],
-            ["SET", "grown", "x", "PX", "50"], ["APPEND", "grown", value], ["SET", "gone", value],
-            ["PEXPIRE", "json", "50"], ["PERSIST", "text"], ["PERSIST", "grown"],
-            ["PERSIST", "json"], ["PEXPIRE", "gone", "50"], ["EXEC"],
+            ["AUTH", "alice", "alice's secret"], ["MULTI"], ["SET", "text", value, "PX", soon],
+            ["SET", "grown", "x", "PX", soon], ["APPEND", "grown", value], ["SET", "gone", value],
+            ["PEXPIRE", "json", soon], ["PERSIST", "text"], ["PERSIST", "grown"],
+            ["PERSIST", "json"], ["PEXPIRE", "gone", soon], ["EXEC"],
         ] {
             #expect(try !redis.call(command).contains("-"))
         }
@@ -345,7 +347,8 @@ import Testing
             #expect(try redis.call("EXPIRE", "json", "\(seconds)") == "1")
             #expect(try redis.call("GETEX", "text", "EX", "\(seconds)") == value)
         }
-        #expect(becomes { (try? redis.call("EXISTS", "gone")) == "0" })
+        // Once "gone" has expired, so have the other keys' first expiries, which a start replays.
+        #expect(becomes(everyMs: 50) { (try? redis.call("EXISTS", "gone")) == "0" })
         #expect(try (1..<100_000).contains(logged() - before))
         first.crash()
         let second = try config.start(directory: home.data)
