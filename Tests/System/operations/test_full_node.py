@@ -162,7 +162,9 @@ def test_no_advice_names_a_table_of_a_private_space(home):
         assert fill_values(redis) == "OOM the server is full: try again later"
         text = fill_values(Redis(node))
         check_advice(text, table="users' private spaces")
-        assert "db7" not in text + node.log() + local_status(node)[1]
+        said = text + node.log() + local_status(node)[1]
+        # The node's id is random and hexadecimal, so it can spell "db7" too.
+        assert "db7" not in re.sub(r"\b[0-9a-f]{16}\b", "", said)
 
 
 def test_a_key_that_was_evicted_after_a_start_does_not_return_after_its_deletion(home):
