@@ -54,7 +54,9 @@ import Testing
     func `who listens to a long list is told its newest state, not each push of a pipeline`(
         _ config: NodeConfig
     ) throws {
-        let server = try config.start()
+        // The feed is read only after the pushes, so its buffer must fit them. A full buffer would
+        // drop the last event too, which then counts as skipped and also arrives as the state.
+        let server = try config.start(["--stream-buffer", "32MiB"])
         let redis = try RESPCaller(server)
         #expect(try redis.call(["RPUSH", "list"] + Array(repeating: "e", count: 5_000)) == "5000")
         let feed = try Feed(try server.connect(), "/default/subscribe/list")
