@@ -5,6 +5,7 @@ import hashlib
 import hmac
 import json
 import time
+from contextlib import suppress
 
 from . import TIMEOUT_S
 from .http1 import Connection, encode_request
@@ -99,6 +100,7 @@ class Socket(Connection):
 
     def receive(self):
         """The next message, or the code of a Close."""
+        end = time.monotonic() + (self.socket.gettimeout() or TIMEOUT_S)
         while True:
             opcode, count = self.read_exactly(2)
             payload = self.read_exactly(
@@ -106,6 +108,13 @@ class Socket(Connection):
             )
             if opcode & 15 in (1, 8):
                 return json.loads(payload) if opcode & 15 == 1 else int.from_bytes(payload[:2], "big")
+            if opcode & 15 == 9:
+                # If the node has closed the connection, its last messages are still to be read.
+                with suppress(ConnectionError):
+                    self.send(frame(payload, opcode=10))
+                # Pings keep the socket from timing out.
+                if time.monotonic() > end:
+                    raise TimeoutError("no message comes")
 
     def send_only(self, op, **members):
         self.send(frame(json.dumps({"id": 1, "op": op, **members}).encode()))
