@@ -167,6 +167,7 @@ class Flood:
     def __init__(self):
         self.poll = select.epoll()
         self.sockets, self.unsent, self.held_back = {}, {}, {}
+        self.unanswered = set()
 
     def __enter__(self):
         return self
@@ -185,6 +186,7 @@ class Flood:
         self.sockets[number] = link.socket
         self.unsent[number] = memoryview(start)
         self.held_back[number] = rest
+        self.unanswered.add(number)
         self.poll.register(number, select.EPOLLIN)
         self.send(number)
 
@@ -218,6 +220,16 @@ class Flood:
 
         until(is_finished, "the attacker's requests have no end", seconds=LONG_TIMEOUT_S, pause=0)
 
+    def await_answers(self):
+        """Reads until each connection has got some reply, or was closed. It asks nothing that could wake the node."""
+
+        def are_answered():
+            await_input([self.poll])
+            self.advance()
+            return not self.unanswered
+
+        until(are_answered, "some of the attacker's requests have no reply", seconds=LONG_TIMEOUT_S, pause=0)
+
     def send(self, number):
         unsent = self.unsent[number]
         try:
@@ -230,6 +242,7 @@ class Flood:
         self.poll.modify(number, select.EPOLLIN | (select.EPOLLOUT if unsent else 0))
 
     def receive(self, number):
+        self.unanswered.discard(number)
         count = 0
         with suppress(ConnectionError):
             count = self.sockets[number].recv_into(NOWHERE, 0, socket.MSG_TRUNC)

@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from attacks.floods import SHARDS, TOKEN_S, WAIT_S_MAX, Bystander, Flood, Shards, Watch, connect_to, received
-from harness import MEASURING
+from harness import MEASURING, until
 from harness.bystander import SETTINGS
 from harness.http1 import Connection, Origin, encode_request
 from harness.limits import limited
@@ -119,8 +119,10 @@ def test_batches_to_the_largest_inboxes_delay_nobody_whether_they_are_refused_or
             links[0].expect(200, "DELETE", path, token=MALLORY)
         before_bytes = journal_bytes()
         assert attack(node, shards, bystander, links[: len(SHARDS)]) == []
-        shards.await_idle()
-        assert journal_bytes() - before_bytes > len(ROOMS) * 16 * len(ENTRY), "the batches have not rewritten the rooms"
+        until(
+            lambda: journal_bytes() - before_bytes > len(ROOMS) * 16 * len(ENTRY),
+            "the batches have not rewritten the rooms",
+        )
         counts = {
             backend.expect(200, "GET", f"/chat/key/{room}", token=BACKEND).json["value"]["count"] for room in ROOMS
         }

@@ -713,8 +713,8 @@ def test_one_write_wakes_many_blocked_clients(arena):
             until(lambda: f"blocked_clients:{count}\r" in arena.redis("INFO", "clients"), "the clients do not block")
             flood.add(*arena.redis_links(1), b"", encoded(*waking))
             waits = Watch(arena.shards, flood, arena.bystander.reads()).run(0.02)
-            flood.finish(arena.shards)
-            assert "blocked_clients:0\r" in arena.redis("INFO", "clients")
+            flood.await_answers()
+            until(lambda: "blocked_clients:0\r" in arena.redis("INFO", "clients"), "some clients count as blocked")
             return waits
 
     arena.judge(
